@@ -137,6 +137,11 @@ spec:
                     description: 'The last log entry to include. Absent: all entries that the volume proves.'
                     type: integer
                     minimum: 0
+                  skipCommandsFrom:
+                    description: Leave out the state machine's commands from this entry on, but keep all
+                      writes to keys.
+                    type: integer
+                    minimum: 1
               suspend:
                 description: Pause the backups.
                 type: boolean

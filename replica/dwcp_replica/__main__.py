@@ -28,6 +28,7 @@ from dwcp.wire.records import MachineSetting
 from dwcp_replica.node.config import EXIT_FAULT, EXIT_MACHINE, EXIT_REFUSED, Address, NodeConfig
 from dwcp_replica.node.process import ReplicaProcess
 from dwcp_replica.node.supervisor import leaves
+from dwcp_replica.node.watchdog import Watchdog
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.machine import load_machine
 from dwcp_runtime.certificates import TlsFiles
@@ -163,7 +164,13 @@ def _run(config: NodeConfig) -> int:
 
 async def _run_process(config: NodeConfig) -> int:
     asyncio.get_running_loop().set_exception_handler(on_loop_error)
-    return await ReplicaProcess(config).run()
+    process = ReplicaProcess(config)
+    watchdog = Watchdog(config.data, lambda: process.running.store if process.running else None)
+    watching = asyncio.create_task(watchdog.run())
+    try:
+        return await process.run()
+    finally:
+        watching.cancel()
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

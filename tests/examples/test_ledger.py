@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 from pathlib import Path
+from unittest.mock import ANY
 
 import msgspec
 import pytest
@@ -85,7 +86,7 @@ def test_a_cluster_runs_the_ledger(tmp_path: Path, ledger) -> None:  # type: ign
         response = await client.execute(
             encode(ledger.Balance("ann")), Command(b"nonsense"), PutRequest(b"key", b"2")
         )
-        assert response.results[0] == CommandResult(b"940")
+        assert response.results[0] == CommandResult(b"940", ANY)
         assert getattr(response.results[1], "message", None) == "not a Deposit, Move or Balance"
         balances = [
             int(await client.command(encode(ledger.Balance(f"b{number}")))) for number in range(7)

@@ -29,7 +29,14 @@ from dwcp_cli.common.exit_codes import (
     fail,
     print_error,
 )
-from dwcp_cli.common.options import EXISTING_FILE, NEW_DIR, Duration, data_option, timeout_option
+from dwcp_cli.common.options import (
+    EXISTING_FILE,
+    NEW_DIR,
+    SKIP_COMMANDS,
+    Duration,
+    data_option,
+    timeout_option,
+)
 from dwcp_cli.common.output import RESULT, output_format, row_text, say, show, warn
 from dwcp_cli.common.progress import progress
 from dwcp_cli.servers.gateway import HostPort
@@ -139,6 +146,7 @@ def keygen(file: Path) -> None:
     metavar="INDEX",
     help="With --volumes: the last log entry to include.",
 )
+@SKIP_COMMANDS
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
 @timeout_option(60.0, "How long to keep trying. With --volumes: how long one entry may take.")
@@ -155,6 +163,7 @@ def create(
     every_s: float | None,
     volumes: Path | None,
     until: int | None,
+    skip_commands_from: int | None,
     permit_file: Path | None,
     result: Path | None,
     timeout_s: float,
@@ -165,16 +174,16 @@ def create(
 
     if volumes is None and until is not None:
         raise click.UsageError("--until needs --volumes")
+    if volumes is None and skip_commands_from is not None:
+        raise click.UsageError("--skip-commands-from needs --volumes")
     if volumes is not None and (incremental or every_s):
         raise click.UsageError("--volumes takes one full backup: leave out --incremental, --every")
-    stopped = None if volumes is None else Volumes(volumes, until, timeout_s, "--until", warn)
+    stopped = None
+    if volumes is not None:
+        stopped = Volumes(volumes, until, timeout_s, "--until", warn, skip_commands_from)
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
-    if not location.startswith(S3_SCHEME) and not Path(location).is_dir():
-        create_it = (
-            "" if Path(location).exists() else f"create it with `mkdir -p {quote(location)}`, or "
-        )
-        fail(EXIT_REFUSED, f"{location} is not a directory: {create_it}name another with --to")
+    _check_destination(location)
     policy = BackupPolicy(incremental, keep, keep_days)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
@@ -198,6 +207,15 @@ def create(
         if every_s is None:
             sys.exit(code)
         time.sleep(min(every_s, 60) if code else every_s)
+
+
+def _check_destination(location: str) -> None:
+    if location.startswith(S3_SCHEME) or Path(location).is_dir():
+        return
+    advice = "name another with --to"
+    if not Path(location).exists():
+        advice = f"create it with `mkdir -p {quote(location)}`, or {advice}"
+    fail(EXIT_REFUSED, f"{location} is not a directory: {advice}")
 
 
 @backup.command("list")

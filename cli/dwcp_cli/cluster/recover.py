@@ -14,7 +14,13 @@ from dwcp_cli.common.exit_codes import (
     exit_on,
     exit_on_admin_errors,
 )
-from dwcp_cli.common.options import EXISTING_FILE, NEW_DIR, data_option, timeout_option
+from dwcp_cli.common.options import (
+    EXISTING_FILE,
+    NEW_DIR,
+    SKIP_COMMANDS,
+    data_option,
+    timeout_option,
+)
 from dwcp_cli.common.output import RESULT, show, warn
 from dwcp_cli.common.progress import progress
 
@@ -28,18 +34,24 @@ from dwcp_cli.common.progress import progress
     metavar="INDEX",
     help="The last log entry to keep. All later ones are lost.",
 )
+@SKIP_COMMANDS
 @click.option("--backup", type=EXISTING_FILE, help="At a site: the backup that all sites use.")
 @timeout_option(60.0, "How long one entry may take.")
 @RESULT
 @exit_on_admin_errors()
 def recover(
-    data_dir: Path, new_dir: Path, lose_above: int | None, backup: Path | None, timeout_s: float
+    data_dir: Path,
+    new_dir: Path,
+    lose_above: int | None,
+    skip_commands_from: int | None,
+    backup: Path | None,
+    timeout_s: float,
 ) -> None:
     """Recover a cluster that has permanently lost its quorum, from its members' volumes.
 
-    This also helps if a log entry stops every member. Without --lose-above the command only says
-    what would be lost. It prepares the new directory, with the same keys; `dwcp up` starts it. The
-    old members must never come back.
+    This also helps if a log entry stops every member, or if their states differ. Without
+    --lose-above the command only says what would be lost. It prepares the new directory, with the
+    same keys; `dwcp up` starts it. The old members must never come back.
 
     A site needs --backup. It needs --lose-above only if its own volumes have more than the backup.
     """
@@ -52,7 +64,9 @@ def recover(
 
     with exit_on(EXIT_NO_CLUSTER, LocalError):
         client_keys = wanted_key_files(data_dir)
-    volumes = Volumes(data_dir / "members", lose_above, timeout_s, "--lose-above", warn)
+    volumes = Volumes(
+        data_dir / "members", lose_above, timeout_s, "--lose-above", warn, skip_commands_from
+    )
     with (
         exit_on(EXIT_REFUSED, BackupError, OSError),
         exit_on(EXIT_NO_ANSWER, QuorumAliveError),

@@ -141,3 +141,11 @@ class WithSubcommands(click.Group):
                 raise click.UsageError(f"write {option.opts[-1]} after `{name}`", ctx)
         with command.make_context(name, args, parent=ctx) as context:
             return command.invoke(context)
+
+
+SKIP_COMMANDS: Final = click.option(
+    "--skip-commands-from",
+    type=click.IntRange(min=1),
+    metavar="INDEX",
+    help="Leave out the state machine's commands from this entry of the volumes' log on.",
+)

@@ -26,7 +26,11 @@ NEVER_EXECUTED: Final = {
 }
 """Reasons of Rejected that depend on the envelope's bytes alone, with the gRPC code for each."""
 
-_CODES: Final = {**NEVER_EXECUTED, "unknown-client": Code.PERMISSION_DENIED}
+_CODES: Final = {
+    **NEVER_EXECUTED,
+    "unknown-client": Code.PERMISSION_DENIED,
+    "state-diverged": Code.UNAVAILABLE,
+}
 INDETERMINATE: Final = {Code.NOT_FOUND, Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION}
 """Codes of an EnvelopeFailure after which the envelope may still have been executed: the session is
 gone, the client was revoked, the sequence number is used or too far ahead."""

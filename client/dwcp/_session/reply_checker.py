@@ -50,7 +50,7 @@ from dwcp.wire.envelope import (
     reply_signing_bytes,
 )
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
-from dwcp.wire.operations import Dropped, EnvelopeFailure, Failure, Result
+from dwcp.wire.operations import CommandResult, Dropped, EnvelopeFailure, Failure, Result
 from dwcp.wire.query import QueryReply, query_reply_signing_bytes
 from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum
 from dwcp.wire.records import EpochRecord, Member, scope_of
@@ -295,11 +295,13 @@ def contradict(one: Reply, other: Reply) -> bool:
     An envelope is executed once. An EnvelopeFailure may say that the envelope was refused as a
     whole, which can happen at an index besides the one where it was executed; or that its results
     are dropped, which names the first index. Single results may be dropped too. The message of a
-    failure may differ between versions of the replica, so only its code is compared.
+    failure may differ between versions of the replica, so only its code is compared. Honest members
+    give different answers to a command if the user's machine is not deterministic.
     """
     if content_of(one) == content_of(other) or _without_messages(one) == _without_messages(other):
         return False
-    if any(Dropped in map(type, results_of(reply.results) or ()) for reply in (one, other)):
+    kinds = [set(map(type, results_of(reply.results) or ())) for reply in (one, other)]
+    if Dropped in kinds[0] | kinds[1] or CommandResult in kinds[0] & kinds[1]:
         return False
     failures = [_envelope_failure(reply) for reply in (one, other)]
     if any(failure is not None and failure.code == ANSWER_DROPPED for failure in failures):

@@ -537,9 +537,14 @@ class SessionClosed(Struct, frozen=True, array_like=True, tag="session_closed"):
 
 
 class CommandResult(Struct, frozen=True, array_like=True, tag="command"):
-    """The answer of the user's own state machine."""
+    """The answer of the user's own state machine.
+
+    `checksum` covers the machine's writes. If the members have written different things, their
+    answers therefore differ, and the client accepts none.
+    """
 
     payload: bytes
+    checksum: bytes
 
 
 class Failure(Struct, frozen=True, array_like=True, tag="failure"):

@@ -321,6 +321,7 @@ class Origin(Struct, frozen=True, array_like=True):
       Otherwise it is empty.
     - `machine` has executed the last command, if there was any.
     - `append_only` has the prefixes that were append-only at `index`.
+    - `commands_skipped_from` is the first entry whose commands to the machine were left out.
     """
 
     genesis: Hash
@@ -336,6 +337,7 @@ class Origin(Struct, frozen=True, array_like=True):
     loss: Annotated[str, Meta(max_length=1024)] = ""
     machine: MachineSetting | None = None
     append_only: tuple[str, ...] = ()
+    commands_skipped_from: Count | None = None
 
     def hash(self) -> bytes:
         """The hash that identifies the origin. The new genesis contains it as `previous`."""

@@ -168,6 +168,28 @@ class DiskView(Struct, frozen=True, rename="camel"):
     is_low: bool = False
 
 
+class Divergence(Struct, frozen=True, rename="camel"):
+    """No quorum shares a member's state, since one of the entries `first_index` to `last_index`.
+
+    `is_machine`: the user's machine has given other results there than on the other members.
+    """
+
+    first_index: Count
+    last_index: Count
+    is_machine: bool
+
+    @property
+    def cause(self) -> str:
+        """The entries and the likely cause, for a message."""
+        entries = f"entries {self.first_index} to {self.last_index}"
+        if self.first_index == self.last_index:
+            entries = f"entry {self.last_index}"
+        if self.is_machine:
+            why = "it is not deterministic, or the members have different code"
+            return f"the state machine gave different results in {entries} ({why})"
+        return f"{entries} had different effects (a bug in DWCP, or faulty hardware)"
+
+
 class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     """A replica's status. Fields that need a genesis are null until there is one.
 
@@ -235,6 +257,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     ready: bool = False
     healthy: bool = False
     illness: str | None = None
+    divergence: Divergence | None = None
     commit_age_ms: int | None = None
     clock_skew_ms: int | None = None
     mute: str | None = None

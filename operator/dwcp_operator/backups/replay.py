@@ -59,7 +59,7 @@ LINKS_PER_PART: Final = 4096
 class Verified:
     """What a backup restores. `wall_ms` is the leader's clock in its last entry.
 
-    The members read the documents at `documents_ms`. `warning` says why edits may be missing.
+    The members read the documents at `documents_ms`. `warning` says what may be missing.
     """
 
     origin: Origin
@@ -93,6 +93,9 @@ class Verified:
             return f"has a state that only former members have signed, before epoch {since.epoch}"
         if ours.index < other.index:
             return f"ends at entry {ours.index} instead of {other.index}"
+        skipped_from = ours.commands_skipped_from
+        if skipped_from and skipped_from < (other.commands_skipped_from or other.index + 1):
+            return f"lacks the machine's commands from entry {skipped_from}"
         if (ours.genesis, ours.entry) == (other.genesis, other.entry):
             return None
         if ours.index > other.index and self.importer.is_proven_since(since, self.end):
@@ -181,7 +184,7 @@ class Replay:
         self.end = BackupEnd(None)
         self._reached = False
         self.is_cut = False
-        """True if entries at the end were left out, so that no backup can follow."""
+        """True if commands, or entries at the end, were left out, so that no backup can follow."""
 
     @property
     def index(self) -> int:
@@ -237,7 +240,7 @@ class Replay:
             importer.wall_ms,
             len(importer.images),
             importer.documents.at_ms or 0,
-            importer.documents.warning,
+            importer.warning,
             importer,
             self.end,
         )
@@ -314,6 +317,7 @@ class Replay:
     def _use(self, part: BackupPart) -> None:
         self.importer.take(part)
         self.is_cut |= isinstance(part, BackupLinks)
+        self.is_cut |= isinstance(part, BackupHead) and part.skipped is not None
         if self._out is not None:
             self._out.write(framed(part))
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -36,7 +37,12 @@ class _TimeLimitExceeded(BaseException):
 
 
 class _StuckError(Exception):
-    """An entry cannot be executed. The arguments are its index and the reason."""
+    """An entry cannot be executed. `has_machine`: a command that is not skipped may be why."""
+
+    def __init__(self, index: int, reason: str, *, has_machine: bool) -> None:
+        super().__init__(f"entry {index} {reason}")
+        self.index = index
+        self.has_machine = has_machine
 
 
 @dataclass(slots=True)
@@ -47,6 +53,7 @@ class Volumes:
     - `entry_s_max`: how long one entry may take
     - `option`: the command's option that sets `until`, for error messages
     - `warn`: called for each volume that cannot be used
+    - `skip_commands_from`: the first entry whose commands to the user's machine are left out
     """
 
     path: Path
@@ -54,7 +61,8 @@ class Volumes:
     entry_s_max: float
     option: str
     warn: Warn
-    _stuck: tuple[int, str] = (0, "")
+    skip_commands_from: int | None = None
+    _stuck: _StuckError | None = None
     _held: list[tuple[list[Holding], Signer]] | None = None
 
     def take(self, genesis: EpochRecord, file: Path) -> Verified:
@@ -62,13 +70,10 @@ class Volumes:
         draft = file.with_name(f"{file.name}.tmp")
         best = keep_newest(self._read_all(genesis, draft), draft, file)
         draft.unlink(missing_ok=True)
-        stuck_index, reason = self._stuck
+        stuck = self._stuck
         # The stuck volume holds entries that the best one lacks. Don't drop them silently.
-        if stuck_index > (0 if best is None else best.origin.index):
-            raise BackupError(
-                f"entry {stuck_index} {reason}. To leave out this entry and all later ones, run "
-                f"the command again with {self.option} {stuck_index - 1}"
-            )
+        if stuck is not None and stuck.index > (0 if best is None else best.origin.index):
+            raise BackupError(f"{stuck}. {self._way_around(stuck)}")
         if best is None:
             raise BackupError(
                 f"{self.path} contains no usable volume of this cluster. A local cluster's "
@@ -79,9 +84,20 @@ class Volumes:
                 f"the volumes prove entries only up to {best.origin.index}: add other members' "
                 f"volumes, or run the command again with {self.option} {best.origin.index}"
             )
-        if stuck_index:  # only a warning, or a liar's volume could block the others
-            self.warn(f"a volume is not used, because its entry {stuck_index} {reason}")
+        if stuck is not None:  # only a warning, or a liar's volume could block the others
+            self.warn(f"a volume is not used, because its {stuck}")
         return best
+
+    def _way_around(self, stuck: _StuckError) -> str:
+        if stuck.has_machine:
+            return (
+                "To keep all writes to keys, and leave out only the machine's commands from this "
+                f"entry on, run the command again with --skip-commands-from {stuck.index}"
+            )
+        return (
+            "To leave out this entry and all later ones, run the command again with "
+            f"{self.option} {stuck.index - 1}"
+        )
 
     def _read_all(self, genesis: EpochRecord, draft: Path) -> Iterator[tuple[str, Verified]]:
         for volume in volumes_in(self.path):
@@ -93,13 +109,14 @@ class Volumes:
                     verified = self._read(volume, genesis, out)
                 yield str(volume), verified
             except _StuckError as error:
-                self._stuck = max(self._stuck, error.args)
+                if self._stuck is None or error.index > self._stuck.index:
+                    self._stuck = error
             except Exception as error:  # noqa: BLE001 - a liar's volume must not block the others
                 self.warn(f"{volume} is not used: {str(error) or 'it is damaged'}")
 
     def _read(self, volume: Path, genesis: EpochRecord, out: BinaryIO) -> Verified:
         replay = Replay(genesis.hash(), out=out)
-        with closing(backup_of(volume, genesis)) as parts:
+        with closing(backup_of(volume, genesis, self.skip_commands_from)) as parts:
             log: list[BackupPart] = []
             for part in parts:
                 if log or isinstance(part, BackupEntries):
@@ -150,18 +167,21 @@ class Volumes:
         if self.until is not None and index > self.until:
             replay.take_part(BackupLinks((entry.header,)))
         elif index == replay.index + 1:  # this verifies the state first, without a time limit
+            machine = replay.importer.record(entry.header.epoch).settings.machine
+            is_skipped = self.skip_commands_from is not None and index >= self.skip_commands_from
+            stuck = partial(_StuckError, index, has_machine=machine is not None and not is_skipped)
             try:
                 with _time_limit(self.entry_s_max):
                     replay.take_part(part)
                     replay.importer.flush()
             except _TimeLimitExceeded:
-                raise _StuckError(index, f"takes longer than {self.entry_s_max:g} s") from None
+                raise stuck(f"takes longer than {self.entry_s_max:g} s") from None
             except BackupFaultError as error:
                 if isinstance(error.__cause__, MachineError):  # the volume is not to blame
-                    raise _StuckError(index, f"cannot be executed: {error}") from None
+                    raise stuck(f"cannot be executed: {error}") from None
                 raise
             except (MemoryError, RecursionError) as error:
-                raise _StuckError(index, f"causes a {type(error).__name__}") from None
+                raise stuck(f"causes a {type(error).__name__}") from None
 
 
 @contextmanager

@@ -186,6 +186,7 @@ def _report(status: StatusView, now: str) -> Report | None:
         activity=(status.revision, is_stuck),
         documents_behind=status.documents_behind,
         illness=status.illness and plain(status.illness),
+        divergence=status.divergence,
         suspects={
             peer.name[:64]: peer.suspicion[:64]
             for peer in status.peers[:64]

@@ -19,7 +19,7 @@ from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import CONTAINER
 from dwcp_operator.kube.snapshot import KubeSnapshot
-from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
+from dwcp_operator.plan.backoff import EXIT_MACHINE, EXIT_STUCK, machine_cause, stuck_cause
 from dwcp_operator.plan.observation import Cause, CauseReason
 
 EVENT: Final = Kind("v1", "Event")
@@ -127,7 +127,9 @@ def _of_exit(container: Object) -> Iterator[Cause]:
     if not ended or container.get("started"):
         return
     backs_off = state.get("waiting", {}).get("reason") == "CrashLoopBackOff"
-    if ended.get("reason") == "OOMKilled":
+    if (name, ended.get("exitCode")) == (CONTAINER, EXIT_STUCK):
+        yield stuck_cause(ended.get("message") or "")
+    elif ended.get("reason") == "OOMKilled":
         text = f"the container {name} ran out of memory: raise its memory limit"
         yield Cause(CauseReason.MEMORY, text)
     elif backs_off or (container.get("restartCount", 0) >= 2 and _run_s(ended) < SHORT_RUN_S):

@@ -10,7 +10,7 @@ from typing import Final
 from dwcp_operator.local import ports
 from dwcp_operator.local.layout import Layout, MemberPorts
 from dwcp_operator.local.processes import MemberProcess, find_members, kill, last_lines, terminate
-from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
+from dwcp_operator.plan.backoff import EXIT_MACHINE, EXIT_STUCK, machine_cause, stuck_cause
 from dwcp_operator.plan.observation import Cause
 
 STEADY_S: Final = 30.0
@@ -68,6 +68,9 @@ class MemberProcesses:
             if code == EXIT_MACHINE:
                 run.attempts = min(attempts, 4)  # corrected code is picked up within 8 s
                 run.cause = machine_cause("\n".join(last_lines(self._layout.log(name), 20)))
+                self._emit(f"{name} said: {run.cause.text}")
+            elif code == EXIT_STUCK:
+                run.cause = stuck_cause("\n".join(last_lines(self._layout.log(name), 20)))
                 self._emit(f"{name} said: {run.cause.text}")
             elif code is not None and code > 0:
                 for line in last_lines(self._layout.log(name), 3):

@@ -60,6 +60,10 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     # A member that is in the middle of a view change is not active, and does not vote.
     in_view = (name for name, r in reports.items() if (r.epoch, r.view) == (epoch, view))
     voting = (name for name in in_view if reports[name].ready and reports[name].active)
+    # A few diverged members are broken, and get replaced. If more have diverged, no state is the
+    # right one. They still vote then, so that an update can bring them all to the same code.
+    diverged = {name for name, report in reports.items() if report.divergence is not None}
+    broken = {*faulty, *diverged} if len(diverged) <= f else {*faulty}
     return Agreement(
         epoch=epoch,
         view=view,
@@ -67,7 +71,7 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
         mode=max(modes, default=None),
         final_index=agreed_highest((r.final_index for r in reports.values()), f, 0),
         faulty=faulty,
-        good=frozenset(name for name in voting if name in names and name not in faulty),
+        good=frozenset(name for name in voting if name in names and name not in broken),
         claimed=claimed,
         suspected=dict(sorted(agreed_values(suspicions, f))),
         round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n, trust)),

@@ -14,6 +14,8 @@ EXIT_DO_NOT_RESTART: Final = 78
 """The replica's exit code (sysexits EX_CONFIG) for a data directory it cannot use."""
 EXIT_MACHINE: Final = 69
 """The replica's exit code for the wrong code of a state machine. Its volume is intact."""
+EXIT_STUCK: Final = 71
+"""The replica's exit code for an entry whose execution does not end."""
 AFTER_ERROR: Final = Backoff(500, 10_000)
 """The wait after a round of the reconcile loop has failed."""
 
@@ -32,6 +34,16 @@ def restart_delay_ms(attempts: int, last_exit: int | None) -> int | None:
 
 def machine_cause(log: str) -> Cause:
     """Why a member has ended with EXIT_MACHINE, from the end of its log."""
-    details = re.findall(r'"machine-refused".*?"detail": "(.*?)(?<!\\)"', log)
-    text = details[-1] if details else "it refuses the machine's code: its log says why"
-    return Cause(CauseReason.MACHINE, plain(text, 600))
+    text = _detail(log, "machine-refused") or "it refuses the machine's code: its log says why"
+    return Cause(CauseReason.MACHINE, text)
+
+
+def stuck_cause(log: str) -> Cause:
+    """Why a member has ended with EXIT_STUCK, from the end of its log."""
+    text = _detail(log, "execution-stuck") or "an entry does not end: the member's log says which"
+    return Cause(CauseReason.STUCK, text)
+
+
+def _detail(log: str, event: str) -> str | None:
+    details = re.findall(rf'"{event}".*?"detail": "(.*?)(?<!\\)"', log)
+    return plain(details[-1], 600) if details else None

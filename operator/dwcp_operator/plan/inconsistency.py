@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from dwcp_operator.plan.execution_faults import differing_states, stuck_entry
 from dwcp_operator.plan.observation import Desired, Observed
 
 
@@ -19,6 +20,8 @@ class InconsistencyReason(StrEnum):
     """The reasons with which the condition Consistent is False."""
 
     HISTORY_WENT_BACK = "HistoryWentBack"
+    STATES_DIFFER = "StatesDiffer"
+    EXECUTION_STUCK = "ExecutionStuck"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,8 +35,11 @@ class Inconsistency:
 
 def find_inconsistency(desired: Desired, observed: Observed) -> Inconsistency | None:
     """Why the members' data cannot be trusted, or None if nothing shows that."""
-    del desired
     if observed.lost_history is not None:
         reason = InconsistencyReason.HISTORY_WENT_BACK
         return Inconsistency(reason, "History went back", observed.lost_history)
+    if (message := differing_states(desired, observed)) is not None:
+        return Inconsistency(InconsistencyReason.STATES_DIFFER, "States differ", message)
+    if (message := stuck_entry(desired, observed)) is not None:
+        return Inconsistency(InconsistencyReason.EXECUTION_STUCK, "A request is stuck", message)
     return None

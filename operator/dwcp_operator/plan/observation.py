@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from dwcp.wire.records import ModePolicy
-from dwcp.wire.status import DiskView, StoreView
+from dwcp.wire.status import DiskView, Divergence, StoreView
 
 _AUTO = ModePolicy(detect=True)
 
@@ -57,6 +57,7 @@ class CauseReason(StrEnum):
     CRASH = "CrashLoop"
     CONTAINER = "ContainerCannotStart"
     MACHINE = "MachineRefused"
+    STUCK = "ExecutionStuck"
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +215,7 @@ class Report:
     settled: bool = False
     documents_behind: bool = False
     illness: str | None = None
+    divergence: Divergence | None = None
     suspects: Mapping[str, str] = field(default_factory=dict)
     round_trip_us: int | None = None
     store: StoreView | None = None

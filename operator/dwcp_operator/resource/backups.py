@@ -24,6 +24,8 @@ class FromVolume(Model):
     """Name of the member. Its volume is mounted read-only."""
     until: Annotated[int, Field(ge=0)] | None = None
     """The last log entry to include. Absent: all entries that the volume proves."""
+    skip_commands_from: Annotated[int, Field(ge=1)] | None = None
+    """Leave out the state machine's commands from this entry on, but keep all writes to keys."""
 
 
 class BackupSpec(BackupStore):

@@ -20,7 +20,14 @@ from dwcp_operator.plan.agreement import (
     verified_reports,
 )
 from dwcp_operator.plan.inconsistency import Inconsistency, find_inconsistency
-from dwcp_operator.plan.observation import Desired, MemberObserved, NodeState, Observed, Volume
+from dwcp_operator.plan.observation import (
+    CauseReason,
+    Desired,
+    MemberObserved,
+    NodeState,
+    Observed,
+    Volume,
+)
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ConditionType, StatusCondition
 from dwcp_operator.resource.sites import HOW_TO
@@ -56,6 +63,7 @@ class Reason(StrEnum):
     GENESIS_CONFLICT = "GenesisConflict"
     MEMBER_STOPPED = "MemberStopped"
     MEMBER_MUTE = "MemberMute"
+    MEMBER_DIVERGED = "MemberDiverged"
     MEMBERS_NOT_READY = "MembersNotReady"
     MEMBERS_REJOINING = "MembersRejoining"
     NO_EVIDENCE = "NoEvidence"
@@ -250,7 +258,7 @@ def summary(seen: Situation) -> str:
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
         return "Starting"
     if len(seen.good) < seen.quorum:
-        return f"No quorum: {_votes(seen)}"
+        return f"No quorum: {CauseReason.MACHINE if _machine_refusal(seen) else _votes(seen)}"
     if (request := seen.observed.request) is None or (request.problem and request.was_sent):
         return "Starting" if request is None else "Requests fail"
     if _is_corrupt(seen):
@@ -326,7 +334,15 @@ def _available(seen: Situation) -> Verdict:
     if seen.planned is Reason.STARTING_MEMBERS:
         return "False", seen.planned, f"the members are starting: {votes}, {need} are needed"
     advice = "bring the others back. If they are permanently lost, see docs/how-to/backup.md"
+    advice = _machine_refusal(seen) or advice
     return "False", Reason.QUORUM_LOST, f"{votes}, {need} are needed: {advice}"
+
+
+def _machine_refusal(seen: Situation) -> str | None:
+    """Why members refuse the user's machine, if that alone costs the quorum."""
+    causes = [member.cause for member in seen.observed.members if member.cause is not None]
+    texts = [cause.text for cause in causes if cause.reason is CauseReason.MACHINE]
+    return texts[0] if len(texts) > seen.down_max else None
 
 
 def _is_full(seen: Situation) -> bool:
@@ -476,6 +492,11 @@ def _fault(seen: Situation) -> tuple[StrEnum, str] | None:
     if troubles := [trouble for step in seen.steps if (trouble := _trouble(step))]:
         return troubles[0][0], grouped(seen.desired.cluster, (text for _, text in troubles))
     for member in seen.observed.members:
+        if member.report is not None and (divergence := member.report.divergence) is not None:
+            return Reason.MEMBER_DIVERGED, (
+                f"{member.name} answers no client, because its state differs from the others': "
+                f"{divergence.cause}. It is replaced after spec.replaceAfter"
+            )
         if member.report is not None and member.report.mute is not None:
             message = (
                 f"{member.name} signs nothing ({member.report.mute}): it learns and answers, and "

@@ -176,7 +176,7 @@ class ReplicaMetrics:
             ("where",),
         )
         self.state_diverged = self._gauge(
-            "state_diverged", "1 when the state differs from a stable checkpoint."
+            "state_diverged", "1 when no quorum of members can share this state."
         )
         self.transfers = self._counter(
             "state_transfers", "States that had to be fetched from others.", ("reason",)

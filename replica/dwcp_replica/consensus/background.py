@@ -34,6 +34,7 @@ PARTS: Final = {
     "proofs": Part("keeping the proofs against members after their replacement"),
     "answers": Part("answering clients' requests"),
     "failures": Part("reporting operations that failed because of a bug"),
+    "comparison": Part("comparing the state with the other members"),
     "reads": Part("answering reads beside the log"),
     "watches": Part("telling clients about changes"),
     "documents": Part("storing and synchronizing documents"),

@@ -280,7 +280,7 @@ class PeerDialer:
         return ()
 
     def send_frame(self, to: int, frame: bytes) -> None:
-        """Send a frame that measures the link, and so must not wait for the window."""
+        """Send a small frame or a measurement at once. It is lost if there is no connection."""
         if (link := self._numbers.get(to)) is not None:
             link.write(frame)
 

@@ -27,11 +27,12 @@ from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import HttpServer, doubt, exempt, runner_of
 from dwcp_runtime.wire.gossip import GossipMessage, PeerFrame, decode_frame
 from dwcp_runtime.wire.links import LinkMessage
+from dwcp_runtime.wire.state_samples import StateSamples
 
 REPORT_EVERY_S: Final = 60.0
 _PAUSE_MS_MIN: Final = 10
 """Waking up for each frame of a flood would cost more than the frame."""
-_NOT_FOR_THE_ENGINE: Final = frozenset(get_args(GossipMessage | LinkMessage))
+_NOT_FOR_THE_ENGINE: Final = frozenset(get_args(GossipMessage | LinkMessage | StateSamples))
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
 """Gets a peer's number, its message, and the message's size in bytes."""

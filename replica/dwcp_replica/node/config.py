@@ -15,6 +15,8 @@ EXIT_MACHINE: Final = 69
 """The code of the user's machine is missing or wrong. The volume is intact."""
 EXIT_FAULT: Final = 70
 """An invariant was violated or the disk failed, so the process cannot continue."""
+EXIT_STUCK: Final = 71
+"""The execution of an entry does not end. The volume is intact."""
 EXIT_LOCKED: Final = 75
 """Another process holds the data directory."""
 EXIT_REFUSED: Final = 78

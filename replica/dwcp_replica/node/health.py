@@ -60,6 +60,8 @@ class HealthMonitor:
 
     def illness(self) -> str | None:
         """Why this member does not commit; None if it is healthy."""
+        if (divergence := self._engine.comparison.divergence) is not None:
+            return f"its state has diverged: {divergence.cause}"
         unable_ms = (
             None if self._unable_since_ms is None else monotonic_ms() - self._unable_since_ms
         )

@@ -22,11 +22,12 @@ from dwcp_replica.node.config import Address
 from dwcp_runtime.wire.gossip import GossipMessage, PeerFrame
 from dwcp_runtime.wire.links import LinkMessage, Ping, Pong
 from dwcp_runtime.wire.peer import PeerMessage
+from dwcp_runtime.wire.state_samples import StateSamples
 
 LEAVING_S_MAX: Final = 30.0
 """How long a removed member may hand its documents over. A liar could stay forever otherwise."""
 _LINK_MESSAGES: Final = (Ping, Pong)
-Deliver = Callable[[int, PeerMessage | GossipMessage, int], Awaitable[None] | None]
+Deliver = Callable[[int, PeerMessage | GossipMessage | StateSamples, int], Awaitable[None] | None]
 
 
 class PeerDocuments(LowPriorityFrames, Protocol):

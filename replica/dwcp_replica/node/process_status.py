@@ -212,6 +212,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "clock_ms": running.engine.core.clock_ms,
         "cluster_version": status.record.version,
         "machine_version_needed": _machine_version_needed(running),
+        "divergence": running.engine.comparison.divergence,
         "mute": status.mute,
         "evidence": tuple(_summary(status.record, proof) for proof in status.evidence),
         "peers": _peers(running),

@@ -66,6 +66,7 @@ from dwcp_replica.node.mode_agent import ModeAgent
 from dwcp_replica.node.orders import Refusal, key_refusal, order_fault, sites_order_fault
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
+from dwcp_replica.store import comparison
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.lease_voter import LeaseVoter
 from dwcp_replica.store.machine import load_machine
@@ -75,6 +76,7 @@ from dwcp_runtime.waiting import monotonic_ms, wait_at_most
 from dwcp_runtime.wire.gossip import GossipMessage
 from dwcp_runtime.wire.peer import Forward, PeerMessage
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey, sign_next_key
+from dwcp_runtime.wire.state_samples import StateSamples
 from dwcp_runtime.wire.switch import AdminOrder
 
 if TYPE_CHECKING:
@@ -255,6 +257,7 @@ class RunningReplica:
             ("volume", self.volume.run),
             ("farewells", self.mesh.dismiss),
             ("failures", self._failures.run),
+            ("comparison", self._compare_states),
             ("reads", self.admission.reads.run),
             ("reads", self.admission.reads.refresh_index),
             ("watches", self.admission.pulls.run),
@@ -270,8 +273,28 @@ class RunningReplica:
         while True:
             pause_s = (voter.due_ms() - monotonic_ms()) / 1000
             await wait_at_most(pause_s, self.engine.watch(voter.has_news))
-            if (vote := voter.poll(monotonic_ms(), self.signer)) is not None:
+            vote = voter.poll(monotonic_ms(), self.signer)
+            # Nobody can renew a lease here now, so its keys must stay for the recovery.
+            if vote is not None and self.engine.comparison.divergence is None:
                 self._submit(vote)
+
+    async def _compare_states(self) -> None:
+        states = self.engine.comparison
+        roster = self.mesh.roster
+        reported = None
+        while True:
+            await asyncio.sleep(comparison.POLL_MS / 1000)
+            if (samples := states.poll(self.record)) is not None:
+                for member in filter(roster.is_member, roster.others()):
+                    self.mesh.dialer.send_frame(member, msgspec.msgpack.encode(samples))
+            if states.divergence == reported:
+                continue
+            reported = states.divergence
+            self._metrics.state_diverged.set(reported is not None)
+            if reported is None:
+                self._report("state-agrees-again", logging.WARNING)
+            else:
+                self._report("state-diverged", logging.CRITICAL, detail=reported.cause)
 
     def _key_store(self) -> KeyStore | None:
         """The store with the documents' agreed settings; None in a transfer or after `close`."""
@@ -313,6 +336,8 @@ class RunningReplica:
             or self.store.is_fetching_state
             or executed < self._last_index_at_start
         ):
+            return False
+        if self.engine.comparison.divergence is not None:
             return False
         # Other members may still overrule the failed step, and with it this state.
         if self.store.failed.state.pending:
@@ -454,10 +479,14 @@ class RunningReplica:
     # --- peers ----------------------------------------------------------------------------------
 
     def _receive(
-        self, sender: int, message: PeerMessage | GossipMessage, size_bytes: int
+        self, sender: int, message: PeerMessage | GossipMessage | StateSamples, size_bytes: int
     ) -> Awaitable[None] | None:
         if isinstance(message, GossipMessage):
             self.supervisor.guard("documents", self.documents.receive)(sender, message, size_bytes)
+            return None
+        if isinstance(message, StateSamples):
+            key = self.mesh.roster.members[sender].identity
+            self.engine.comparison.receive(key, message, self.record)
             return None
         if type(message) is Forward:
             member = self.mesh.roster.members[sender]

@@ -29,7 +29,7 @@ from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.node.startup import recover
 from dwcp_replica.store.backup.documents import Holding, holdings_of
 from dwcp_replica.store.backup.state import full_parts
-from dwcp_runtime.wire.backup import FORMAT, BackupHead, BackupPart
+from dwcp_runtime.wire.backup import FORMAT, BackupHead, BackupPart, SkippedCommands
 
 _DOCUMENTS = "documents.db"
 _NOT_NEEDED = shutil.ignore_patterns("archive", SPARE, f"{_DOCUMENTS}*", "lost+found", "*.tmp")
@@ -70,7 +70,9 @@ def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:
             return holdings_of(file.load(rules).store), Ed25519Signer.load(volume / KEY)
 
 
-def backup_of(volume: Path, genesis: EpochRecord) -> Generator[BackupPart, None, None]:
+def backup_of(
+    volume: Path, genesis: EpochRecord, skip_commands_from: int | None
+) -> Generator[BackupPart, None, None]:
     """Generate an unverified backup: the saved state, and the final entries after it.
 
     It needs room for a copy of the volume in the temporary directory. Raises OSError and the
@@ -93,7 +95,14 @@ def backup_of(volume: Path, genesis: EpochRecord) -> Generator[BackupPart, None,
             raise ForeignDirectory("it has no certified state")
         results = ResultsFile(copy).read(recovered.checkpoints.saved)
         records = PackedRecords.of(recovered.core.certified)
-        head = BackupHead(FORMAT, signed, records, outline.checkpoint, outline.body, results)
+        skipped = None
+        if skip_commands_from is not None:
+            signer, _ = recovered.keys.of(recovered.core.record)
+            sig = signer.sign(SkippedCommands.signing_bytes(genesis.hash(), skip_commands_from))
+            skipped = SkippedCommands(skip_commands_from, signer.public_key, sig)
+        head = BackupHead(
+            FORMAT, signed, records, outline.checkpoint, outline.body, results, skipped
+        )
         yield from full_parts(
             head, outline, None if outline.is_empty else recovered.checkpoints.view()
         )

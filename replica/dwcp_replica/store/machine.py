@@ -4,6 +4,10 @@ The record of an entry's epoch names the machine and its version. That is only a
 code's author, so the state also has a running hash of all answers and writes. `ResultMarks` keeps
 this hash for recent entries, outside the state, which is saved only at checkpoints. A replay that
 gets another hash stops before it answers, signs a checkpoint or saves anything.
+
+If no code can repeat the results, a recovery skips the commands from some entry on, and executes
+everything else. A machine cannot touch keys, but it shares their quota and a request's budget. So
+the marks also have the keys' revision, and the recovery says if it gets another one.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from typing import Final
 
 from dwcp import machine as public
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import Failure
+from dwcp.wire.operations import CommandResult, Failure
 from dwcp.wire.records import MachineSetting
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
@@ -27,6 +31,7 @@ from dwcp_replica.store.undo import UndoRecords
 from dwcp_runtime.wire.backup import RESULTS_HASH_BYTES, ResultMark
 
 REFUSAL_CHARACTERS_MAX: Final = 1000
+CHECKSUM_BYTES: Final = 8
 _LATEST: Final = b"\x03"
 _DATA: Final = b"\x04"
 """The kinds of records that this module uses. store.py lists all kinds."""
@@ -64,6 +69,14 @@ class ResultMarks:
         self._marks: dict[int, ResultMark] = {}
         self.expected: ResultMark | None = None
         """The current entry's mark, until it has matched. Nobody may see a result before that."""
+        self.skipped_from: int | None = None
+        """In a recovery: the first entry whose commands are not executed."""
+        self.keys_differ_from: int | None = None
+        """The first entry in which skipping commands has changed what happens to keys."""
+
+    def skips_commands(self, index: int) -> bool:
+        """True if the commands of this entry are not executed."""
+        return self.skipped_from is not None and index >= self.skipped_from
 
     def expect(self, marks: Iterable[ResultMark]) -> None:
         """Add marks for entries that are executed later."""
@@ -84,12 +97,19 @@ class ResultMarks:
         if self.expected is None:
             if is_certain:
                 self.keep(mark)
-        elif mark == self.expected:
-            self.expected = None
         elif mark.place == self.expected.place:
+            self._compare(mark, self.expected)
+            self.expected = None
+
+    def _compare(self, mark: ResultMark, expected: ResultMark) -> None:
+        if self.skips_commands(mark.index):
+            if mark.revision != expected.revision and self.keys_differ_from is None:
+                self.keys_differ_from = mark.index
+        elif mark.hash != expected.hash:
             raise MachineError(
-                f"the machine gives other results than before at entry {mark.index}: go back to "
-                "the previous code, and put your change in a new version. The data is intact"
+                f"the machine gives other results than before at entry {mark.index}. If you have "
+                "changed it, go back to the previous code, and put your change in a new version. "
+                "If not, it is not deterministic: see docs/how-to/backup.md#if-the-states-differ"
             )
 
     def keep(self, mark: ResultMark) -> None:
@@ -135,6 +155,8 @@ class MachineRunner:
     def __init__(self, records: BulkRecords, answer_bytes_max: int) -> None:
         self.records = UndoRecords(records)
         self._answer_bytes_max = answer_bytes_max
+        self.running: public.Moment | None = None
+        """The moment of the command that is being executed."""
 
     def latest(self) -> tuple[MachineSetting | None, bytes]:
         """The machine that executed the last command, and the hash of all results so far."""
@@ -142,22 +164,29 @@ class MachineRunner:
         return (None, bytes(RESULTS_HASH_BYTES)) if data is None else _decode_latest(data)
 
     def apply(
-        self, setting: MachineSetting, command: bytes, moment: public.Moment, keys: KeyStore
-    ) -> bytes | Failure:
+        self,
+        setting: MachineSetting,
+        command: bytes,
+        moment: public.Moment,
+        keys: KeyStore,
+        salt: bytes,
+    ) -> CommandResult | Failure:
         """Execute a command. Returns the answer, or why the command was refused.
 
         The machine shares the quota of `keys`. After an exception, nothing has changed.
+        `salt` is unknown to other clients, so they cannot guess this command from their checksums.
         """
         kind, records = load_machine(setting), self.records
         (latest, results), before_bytes = self.latest(), records.size_bytes
         migrated = _StoredRecords(records)
         records.mark()
+        self.running = moment
         try:
             if latest != setting:
                 kind(migrated, setting.version).migrate(latest.version if latest else 0)
             answer, written = self._run(kind, setting.version, command, moment)
             added_bytes = records.size_bytes - before_bytes
-            results = sha256(encode((results, migrated.written(), written, answer))).digest()
+            results = sha256(encode((results, salt, migrated.written(), written, answer))).digest()
             records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
         except BaseException as error:
             records.undo()
@@ -166,11 +195,16 @@ class MachineRunner:
             if isinstance(error, RecursionError | OSError | SystemExit):
                 raise RuntimeError(f"{setting.name} raised {error!r}") from error  # noqa: TRY004
             raise
+        finally:
+            self.running = None
         if failure := keys.quota.resize_machine(added_bytes):
             records.undo()
             return failure
         records.keep()
-        return answer
+        if isinstance(answer, Failure):
+            return answer
+        # The other end of the digest, which says nothing about the part that is stored.
+        return CommandResult(answer, results[-CHECKSUM_BYTES:])
 
     def _run(
         self, kind: type[public.Machine], version: int, command: bytes, moment: public.Moment

@@ -38,6 +38,7 @@ class RefusalReason(StrEnum):
     SEQUENCE_AHEAD = "sequence-ahead"
     CLOCK = "clock"
     TOO_MANY_SESSIONS = "too-many-sessions"
+    STATE_DIVERGED = "state-diverged"
 
 
 class Refusal(Struct, frozen=True):

@@ -163,6 +163,8 @@ class Store:
         """Gets what each envelope adds to the audit trail, even if the trail drops it at once."""
         self._place = 0
         """The number of the current envelope or housekeeping task in its entry."""
+        self._signature = b""
+        """The client's signature on the current envelope."""
         self._known_failures: dict[int, int] = {}
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
@@ -421,10 +423,11 @@ class Store:
         return None
 
     def _answer(self, envelope: Envelope) -> Outcome:
+        self._signature = envelope.sig
         execute = partial(self._execute, envelope)
         outcome = self._audited(envelope.client, execute) or self._fail(envelope)
         if self._machine_setting and (latest := self.guarded(self.machine.latest)):
-            mark = ResultMark(self.applied_index, self._place, latest[1])
+            mark = ResultMark(self.applied_index, self._place, latest[1], self.revision)
             self._results.reached(mark, is_certain=self.failed.is_certain(self.applied_index))
         return outcome
 
@@ -640,12 +643,16 @@ class Store:
             return failures.NO_MACHINE, 0
         if not self._keys.access.may_command(client):
             return failures.PERMISSION_DENIED, 0
+        if self._results.skips_commands(self.applied_index):
+            return CommandResult(b"", b""), 0  # no client sees the answers in a recovery
         moment = Moment(self.applied_index, self.stamp_ms, self._keys.access.of(client).name)
-        answer = self.machine.apply(self._machine_setting, payload, moment, self._keys)
+        answer = self.machine.apply(
+            self._machine_setting, payload, moment, self._keys, self._signature
+        )
         if isinstance(answer, Failure):
             return answer, len(answer.message.encode())
-        self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer))
-        return CommandResult(answer), len(answer)
+        self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer.payload))
+        return answer, len(answer.payload)
 
     def _refuse(
         self, client: bytes, body: EnvelopeBody, request: bytes, failure: Failure

@@ -60,15 +60,35 @@ _LENGTH_BYTES: Final = 4
 class ResultMark(Struct, frozen=True, array_like=True):
     """The hash of all results of a user's machine, up to step `place` of entry `index`.
 
-    Nobody signs it. A false one can only make a backup fail, as any other damage can.
+    `revision` is that of the keys at this point. Nobody signs a mark. A false one can only make a
+    backup fail or warn, as any other damage can.
     """
 
     index: Count
     place: Count
     hash: bytes
+    revision: Count
 
 
 ResultMarks = Annotated[tuple[ResultMark, ...], Meta(max_length=RESULT_MARKS_MAX)]
+
+
+class SkippedCommands(Struct, frozen=True, array_like=True):
+    """Says that the machine's commands in entry `first_index` and later ones are not restored.
+
+    It is signed with the key on the volume that was read, so that whoever stores a backup cannot
+    add it. Every command that reads such a backup warns of the loss.
+    """
+
+    first_index: Count
+    key: PublicKey
+    sig: Signature
+
+    @staticmethod
+    def signing_bytes(genesis: bytes, first_index: int) -> bytes:
+        """The bytes that the member's key signs. `genesis` is the hash of the genesis record."""
+        payload = first_index.to_bytes(8, "big")
+        return Scope(genesis, ZERO_HASH).signing_bytes("skipped-commands", payload)
 
 
 class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
@@ -84,6 +104,7 @@ class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
     checkpoint: Certificate | None
     body: bytes
     results: ResultMarks = ()
+    skipped: SkippedCommands | None = None
 
 
 class BackupRecords(Struct, frozen=True, array_like=True, tag="backup-records"):

@@ -26,6 +26,7 @@ from dwcp.wire.documents.gossip import (
 from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
 from dwcp.wire.signing import Hash, digest
 from dwcp_runtime.wire.links import Frame
+from dwcp_runtime.wire.state_samples import StateSamples
 
 PARTS: Final = 64
 """The number of groups into which documents are divided, by the hash of their names."""
@@ -65,7 +66,7 @@ GossipMessage = (
     Digests | Versions | Processed | SyncMessage | ImageRequest | ImagePart | Claim | Receipts
 )
 """Sent between members."""
-PeerFrame = Frame | GossipMessage
+PeerFrame = Frame | GossipMessage | StateSamples
 """Everything that can arrive on a connection between members."""
 
 

@@ -183,14 +183,14 @@ def test_the_data_survives_an_entry_that_never_ends(
         create = ("backup", "create", "--data", old, "--volumes", old / "members", "--to", tmp_path)
         output = dwcp(*create, "--timeout", 1, code=1)
         (stuck,) = map(int, re.findall(r"entry (\d+) takes longer than 1 s", output))
-        assert f"--until {stuck - 1}" in output
+        assert f"--skip-commands-from {stuck}" in output
         assert "cannot go back further: use --until" in dwcp(*create, "--until", 3, code=1)
         row = json.loads(dwcp(*create, "--until", stuck - 1, "-o", "json"))
         assert (row["index"], row["revision"]) == (stuck - 1, revision)
         assert f"revision {revision}" in dwcp("backup", "verify", row["file"], "--data", old)
 
         recover = ("recover", "--data", old, "--to", new)
-        assert f"--lose-above {stuck - 1}" in dwcp(*recover, "--timeout", 1, code=1)
+        assert f"--skip-commands-from {stuck}" in dwcp(*recover, "--timeout", 1, code=1)
         tree = yaml.safe_load((old / "manifest.yaml").read_text())
         orders = {"dwcp.dev/remove-members": "small-0", "rotate-client.dwcp.dev/default": "1"}
         tree["metadata"]["annotations"] |= orders

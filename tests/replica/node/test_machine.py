@@ -17,6 +17,7 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.node.config import EXIT_MACHINE
+from dwcp_runtime.wire.backup import framed, parts_of
 from support.replica.backups import from_backup, take
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient, Tasks
 from support.replica.membership import catch_up, reach
@@ -194,3 +195,27 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
     (others[0].data / "results").unlink()
     volumes.take(genesis, tmp_path / "backup")
     assert "other results" in warnings[-1]
+
+
+async def test_only_a_members_key_can_leave_commands_out_and_never_silently(tmp_path: Path) -> None:
+    async with Tasks(tmp_path / "old") as cluster:
+        client = await cluster.bootstrap(Settings(machine=BANK_1))
+        genesis = cluster.genesis.record
+        await deposit(cluster, client, cluster.places)
+        for place in cluster.places:
+            await cluster.stop(place)
+
+    file = tmp_path / "backup"
+    whole = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(genesis, file)
+    skipping = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail, 1).take(genesis, file)
+    assert "commands from entry 1 on are left out" in skipping.warning
+    with pytest.raises(BackupError, match="lacks the machine's commands"):
+        skipping.check_contains(whole)
+
+    replay = Replay(genesis.hash())
+    replay.take("a download", [file.read_bytes()])
+    assert replay.is_cut
+    head, *rest = parts_of([file.read_bytes()])
+    forged = replace(head, skipped=replace(head.skipped, first_index=2))
+    with pytest.raises(BackupError, match="no member's key has signed"):
+        Replay(genesis.hash()).take("forged", map(framed, (forged, *rest)))

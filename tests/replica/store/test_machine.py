@@ -7,6 +7,7 @@ import json
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -39,9 +40,9 @@ def reopened(folder: Path) -> ResultsFile:
 
 def test_commands_and_keys_share_a_log() -> None:
     assert Log(TALLY).run(Command(b"a"), PutRequest(b"a", b"key"), Command(b"a")) == (
-        CommandResult(b"1 of 1, entry 2"),
+        CommandResult(b"1 of 1, entry 2", ANY),
         PutResponse(),
-        CommandResult(b"2 of 1, entry 2"),
+        CommandResult(b"2 of 1, entry 2", ANY),
     )
 
 
@@ -52,7 +53,7 @@ def test_a_repeated_command_is_executed_once_even_after_a_restart() -> None:
     log.store = Store(GENESIS, records=MemoryRecords(log.records.committed))
     log.store.enter(with_machine(GENESIS, BANK_1))
     assert log.apply(request)[0].results == first.results
-    assert log.run(Command(b"1")) == (CommandResult(b"6"),)
+    assert log.run(Command(b"1")) == (CommandResult(b"6", ANY),)
 
 
 def test_without_a_machine_a_command_is_refused_and_nothing_is_written(tmp_path: Path) -> None:
@@ -68,7 +69,7 @@ def test_a_command_whose_answer_does_not_fit_is_undone(monkeypatch: pytest.Monke
     with monkeypatch.context() as patch:
         patch.setattr(Bank, "apply", lambda *given: APPLY(*given) * 9 * 1024**2)
         assert log.run(Command(b"5")) == (failures.COMMAND_ANSWER_TOO_LARGE,)
-    assert log.run(Command(b"1")) == (CommandResult(b"1"),)
+    assert log.run(Command(b"1")) == (CommandResult(b"1", ANY),)
     assert [row.outcome for _, row in log.store.trail.rows()] == ["resource_exhausted", "ok"]
 
 
@@ -95,7 +96,7 @@ def test_a_mistake_in_the_machine_fails_only_its_command(mistake: str, method: s
         code.setattr(Bank, method, MISTAKES[mistake])
         assert log.run(Command(b"1")) == (failures.INTERNAL,)
     log.report(0, 1, 2)
-    assert log.run(Command(b"2")) == (CommandResult(b"2"),)
+    assert log.run(Command(b"2")) == (CommandResult(b"2", ANY),)
     assert log.replayed().digest() == log.store.digest()
 
 
@@ -117,7 +118,7 @@ def test_records_behave_in_a_unit_test_as_in_a_cluster(monkeypatch: pytest.Monke
         return repr([scan(), scan(b"a", b"c"), scan(b"c", b"a"), scan(b"b", limit=1)]).encode()
 
     monkeypatch.setattr(Bank, "apply", apply)
-    assert Log(BANK_1).run(Command(b"")) == (CommandResult(Bank().apply(b"", Moment())),)
+    assert Log(BANK_1).run(Command(b"")) == (CommandResult(Bank().apply(b"", Moment()), ANY),)
 
 
 def test_the_state_is_migrated_once_although_commands_fail_or_are_refused() -> None:
@@ -128,7 +129,7 @@ def test_the_state_is_migrated_once_although_commands_fail_or_are_refused() -> N
     assert log.store.machine.latest()[0] == BANK_1
     assert log.run(Command(b"-6")) == (Failure(Code.INVALID_ARGUMENT, "overdrawn"),)
     assert log.store.machine.latest()[0] == BANK_2
-    assert log.run(Command(b"1")) == (CommandResult(b"600"),)
+    assert log.run(Command(b"1")) == (CommandResult(b"600", ANY),)
 
 
 @pytest.mark.parametrize(
@@ -184,6 +185,30 @@ def test_a_replay_with_changed_code_shows_no_result(change: str, tmp_path: Path)
     assert log.replayed(reopened(tmp_path)).digest() == log.store.digest()
 
 
+def test_skipped_commands_leave_the_keys_as_they_were(tmp_path: Path) -> None:
+    log = Log(BANK_1, ResultsFile(tmp_path))
+    log.run(Command(b"1"))
+    before = log.store.machine.latest()
+    log.run(Command(b"2"), PutRequest(b"a", b"b"))
+    marks = reopened(tmp_path)
+    marks.skipped_from = log.store.applied_index
+    store = log.replayed(marks)
+    assert (store.machine.latest(), store.revision) == (before, log.store.revision)
+    assert marks.keys_differ_from is None
+
+
+def test_a_write_that_has_another_outcome_without_the_commands_is_noticed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Bank, "apply", lambda *_: bytes(7 * 1024**2))
+    log = Log(BANK_1, ResultsFile(tmp_path))
+    assert log.run(Command(b""), PutRequest(b"a", b"b"))[1] != PutResponse()
+    marks = reopened(tmp_path)
+    marks.skipped_from = 1
+    log.replayed(marks)
+    assert marks.keys_differ_from == log.store.applied_index
+
+
 def test_a_damaged_mark_is_not_taken_for_changed_code(tmp_path: Path) -> None:
     log, file = Log(BANK_1, ResultsFile(tmp_path)), tmp_path / "results"
     log.run(Command(b"1"))
@@ -210,7 +235,7 @@ def test_a_machine_knows_a_client_by_its_name(*, was_removed: bool) -> None:
         if was_removed:
             store.enter(without_client(store.record, "web"))
         store.enter(with_client(store.record, "web", key=key_of(key), rights=rights))
-        assert log.run(key, Command(b"")) == CommandResult(b"web")
+        assert log.run(key, Command(b"")) == CommandResult(b"web", ANY)
 
 
 def test_a_command_needs_the_right_to_write_the_machines_key() -> None:

@@ -108,8 +108,10 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
     body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     if (source := spec.from_volume) is not None:
         claim, path = subject.claim(source.member), f"{_MEMBERS}/{source.member}"
-        until = [] if source.until is None else ["--until", str(source.until)]
-        mount(body, claim_volume("member", claim), path, "--volumes", path, *until)
+        options = [] if source.until is None else ["--until", str(source.until)]
+        if source.skip_commands_from is not None:
+            options += ["--skip-commands-from", str(source.skip_commands_from)]
+        mount(body, claim_volume("member", claim), path, "--volumes", path, *options)
     return _as_job(body, subject)
 
 

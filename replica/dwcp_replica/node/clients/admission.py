@@ -129,6 +129,9 @@ class Admission:
     ) -> None:
         """Accept an envelope, or answer it at once; see ClientService."""
         is_client = self.is_client(envelope.client)
+        if is_client and (divergence := self._engine.comparison.divergence) is not None:
+            message = f"the members' states differ: {divergence.cause}. See the cluster's status"
+            return self._reject(envelope, RefusalReason.STATE_DIVERGED, message, answer)
         verdict = self._rules.check(envelope, is_client=is_client)
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
@@ -245,6 +248,8 @@ class Admission:
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these requests."""
+        if self._engine.comparison.divergence is not None:
+            return
         shared: list[Outcome] = []
         for outcome in outcomes:
             since = self._rules.forget(outcome.request)

@@ -52,6 +52,7 @@ from dwcp_replica.node.engine.pace import DiskPace
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
 from dwcp_replica.node.engine.site_time import SiteTime
 from dwcp_replica.store.checkpoint_store import CheckpointStore
+from dwcp_replica.store.comparison import StateComparison
 from dwcp_replica.store.records import View
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Entry, decode_batch
@@ -172,6 +173,7 @@ class Engine:
         """Anybody may read it. Events reach it only through `inbox`."""
         self._store = store
         self._checkpoints = checkpoints
+        self.comparison = StateComparison(store)
         self._journal = journal
         self._compactor = compactor
         self._effects = effects
@@ -478,6 +480,7 @@ class Engine:
             self.inbox.put(TransferBegun(group.transfer[0]))
         if group.transferred:
             await self._retry_if_disk_full(partial(_call, self._checkpoints.end_transfer))
+            self.comparison.restored()
             self._begin_next()
             self.inbox.put(Restored(self._store.applied_index))
         if group.apply or group.transferred:
@@ -612,6 +615,7 @@ class Engine:
                 self.inbox.put(Executed(batch.envelopes, self.timing(), self.rtts_ms))
             # First, or the next epoch's quota would decide this on the members that know it.
             state = self._checkpoints.executed(len(entry.body))
+            self.comparison.executed(state)
             if self._next is not None:
                 self._begin_next()
             if state is not None or entry is entries[-1]:

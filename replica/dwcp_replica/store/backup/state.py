@@ -58,6 +58,7 @@ from dwcp_runtime.wire.backup import (
     BackupRecords,
     BackupWitnesses,
     DocumentPart,
+    SkippedCommands,
 )
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
 
@@ -203,6 +204,21 @@ class Importer:
         """The certificate of the state, or None if the entries start from the initial state."""
         return None if self._head is None else self._head.checkpoint
 
+    @property
+    def warning(self) -> str:
+        """What may be missing from the restored data. Empty if nothing is."""
+        losses = []
+        if (index := self._results.skipped_from) is not None:
+            losses.append(f"the machine's commands from entry {index} on are left out")
+        if (index := self._results.keys_differ_from) is not None:
+            losses.append(
+                f"check the keys written from entry {index} on: without those commands, a write "
+                "has another outcome, for example because the store was full"
+            )
+        if self.documents.warning:
+            losses.append(self.documents.warning)
+        return "; ".join(losses)
+
     def is_proven_since(self, record: EpochRecord, end: BackupEnd) -> bool:
         """True if this epoch record or a later one proves the last entry.
 
@@ -276,8 +292,21 @@ class Importer:
         self._top = head.genesis.record.start_hash
         if head.checkpoint is not None:
             self._check_checkpoint(head)
+        if head.skipped is not None:
+            self._skip_commands(head.skipped, self._chain)
         state = ZERO_HASH if head.checkpoint is None else head.checkpoint.state
         self._records.set_target((self._index, state))
+
+    def _skip_commands(self, skipped: SkippedCommands, chain: RecordChain) -> None:
+        signed = SkippedCommands.signing_bytes(chain.genesis.hash(), skipped.first_index)
+        is_member = chain.current.member_with(skipped.key) is not None
+        if not (is_member and self._verifier.verify(skipped.key, signed, skipped.sig)):
+            raise BackupFaultError("it leaves out commands, and no member's key has signed that")
+        if skipped.first_index <= self._index:
+            raise BackupFaultError(
+                f"it has a checkpoint at entry {self._index}, so only later commands can be skipped"
+            )
+        self._results.skipped_from = skipped.first_index
 
     def _check_checkpoint(self, head: BackupHead) -> None:
         certificate = head.checkpoint
@@ -500,6 +529,7 @@ class Importer:
             sum(map(len, self.images.values())),
             machine=store.machine.latest()[0],
             append_only=in_force.settings.append_only,
+            commands_skipped_from=self._results.skipped_from,
         )
 
     def _restart_documents(self) -> dict[str, Frontier]:

@@ -65,13 +65,16 @@ from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.consensus.restore import OwnState
 from dwcp_replica.net.throttle import Throttle
+from dwcp_replica.store import comparison
 from dwcp_replica.store.admission_rules import AdmissionRules, Verdict
 from dwcp_replica.store.checkpoint_store import CheckpointStore
+from dwcp_replica.store.comparison import StateComparison
 from dwcp_replica.store.lease_voter import POLL_MS, LeaseVoter
 from dwcp_replica.store.refusals import Refusal
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import Entry, decode_batch
 from dwcp_runtime.wire.peer import PeerMessage, decode_message, encode_message, is_proposal
+from dwcp_runtime.wire.state_samples import StateSample, StateSamples
 from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_runtime.wire.volume import VOLUME_BYTES_MIN
 from dwcp_sim.world import limits
@@ -197,6 +200,8 @@ class Host:
         self.store = Store(self.genesis, limits.STORE, records=self.records)
         self.store.on_error(reraise)  # in a simulation, a bug in the store is a finding
         self.checkpoints = CheckpointStore(self.store)
+        self.comparison = StateComparison(self.store)
+        self._compare_at_ms = 0
         self._admission = AdmissionRules(self.store, lambda *asked: self.core.has_room(*asked))  # noqa: PLW0108
         self._throttle = Throttle()
         self._paused: dict[int, deque[tuple[PeerMessage, int]]] = {}
@@ -547,6 +552,7 @@ class Host:
             self.feed(TransferBegun(ready.transfer[0]))
         if ready.transferred:
             state = self.checkpoints.end_transfer()
+            self.comparison.restored()
             self.observer.restored(self, self.store.applied_index, state)
             self.feed(Restored(self.store.applied_index))
         for answer in ready.reads:
@@ -582,6 +588,7 @@ class Host:
         self._answer_early()
         if (state := self.checkpoints.executed(len(entry.body))) is not None:
             self.observer.digested(self, index, state)
+        self.comparison.executed(state)
         self.feed(Applied(index, state, self.checkpoints.saved, self.store.has_garbage))
 
     def _stable(self, index: int) -> None:
@@ -678,4 +685,22 @@ class Host:
 
     def _tick(self, incarnation: int) -> None:
         if incarnation == self.incarnation:
+            self._compare_states()
             self.feed(None)
+
+    def _compare_states(self) -> None:
+        """Send samples of the state. All arrive, which is the worst case for a false alarm."""
+        if self.clock_ms < self._compare_at_ms:
+            return
+        self._compare_at_ms = self.clock_ms + comparison.POLL_MS
+        message = self.comparison.poll(self.record)
+        divergence = self.comparison.divergence
+        assert not (self.honest and divergence), f"{self.name} has stopped answering: {divergence}"
+        if message is None:
+            return
+        if not self.honest:
+            lies = (StateSample(sample.index, b"a lie", b"") for sample in message.samples)
+            message = StateSamples(tuple(lies))
+        for peer in self.peers:
+            if peer.up:
+                peer.comparison.receive(self.identity, message, peer.record)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import count, starmap
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 from hypothesis import given
@@ -201,4 +202,4 @@ def test_a_users_machine_shares_the_quota() -> None:
     assert 90 < taken < 110
     assert len(list(log.store.storage.scan(b"\x04", b"\x05"))) == taken
     assert log.run(PUT) == (failures.NO_SPACE,)
-    assert log.run(Command(b""), PUT) == (CommandResult(b""), PutResponse())
+    assert log.run(Command(b""), PUT) == (CommandResult(b"", ANY), PutResponse())

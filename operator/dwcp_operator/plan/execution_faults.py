@@ -1,0 +1,53 @@
+"""Describes faults in executing the log that stop the whole cluster, and not only one member.
+
+Up to d members with such a fault are only broken members, and are replaced like any other.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum
+from dwcp.wire.status import Divergence
+from dwcp_operator.plan.agreement import verified_reports
+from dwcp_operator.plan.observation import CauseReason, Desired, Observed
+
+_GUIDE: Final = "docs/how-to/backup.md"
+
+
+def differing_states(desired: Desired, observed: Observed) -> str | None:
+    """The cause, the entries and the way out, if no quorum of members shares a state."""
+    n = len(desired.members)
+    reports = verified_reports(observed).values()
+    found = [report.divergence for report in reports if report.divergence is not None]
+    if len(found) <= faulty_max(n, desired.trust):
+        return None
+    # Liars cannot stretch the range beyond what an honest member reports.
+    f = liars(n, desired.trust)
+    first_index = sorted(divergence.first_index for divergence in found)[f]
+    last_index = agreed_highest((divergence.last_index for divergence in found), f, 0)
+    agreed = Divergence(
+        first_index=min(first_index, last_index),
+        last_index=max(first_index, last_index),
+        is_machine=sum(divergence.is_machine for divergence in found) > f,
+    )
+    return (
+        f"the members refuse requests, because their states differ: {agreed.cause}. "
+        f"To recover with all writes to keys, see {_GUIDE}#if-the-states-differ"
+    )
+
+
+def stuck_entry(desired: Desired, observed: Observed) -> str | None:
+    """The entry and the way out, if its execution does not end and so has cost the quorum."""
+    n = len(desired.members)
+    own = observed.own(desired.members)
+    causes = [member.cause for member in own if member.cause and member.report is None]
+    texts = [cause.text for cause in causes if cause.reason is CauseReason.STUCK]
+    # A site cannot see why the members of other sites are silent.
+    needed = min(faulty_max(n, desired.trust) + 1, len(own))
+    has_quorum = len(verified_reports(observed)) >= quorum(n, desired.trust)
+    if not texts or len(texts) < needed or has_quorum:
+        return None
+    ((text, _),) = Counter(texts).most_common(1)
+    return f"{text}. The members keep trying. See {_GUIDE}#if-a-request-stops-every-member"

@@ -1,0 +1,159 @@
+"""Notices that no quorum can share this member's state.
+
+A stable checkpoint exposes a member whose state is wrong. But if too many states differ, as after
+a command that stores the time, no checkpoint becomes stable. And a quiet cluster may not reach its
+next checkpoint for hours. Meanwhile it would acknowledge writes that no restart can bring back.
+
+So members send each other samples: the digest of the state after an entry. All take them after the
+same entries:
+
+- at each checkpoint, where the digest costs nothing;
+- after the first entry that is SAMPLE_EVERY_MS of agreed time later than the last such sample;
+- after the last entry, once the log is quiet.
+
+The rule: a member has *diverged* while more than d other members have another digest at the newest
+sample that it shares with them. It then answers no client. Only n - d - 1 members are left that
+could agree with it, which is less than a quorum. Liars cannot cause this, because f <= d.
+
+The member goes on voting, since the order of the log does not depend on the state. It answers again
+if the states agree again, as after an update that was half done.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from dwcp.wire.quorum import agreed_highest, faulty_max, quorum
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.status import Divergence
+from dwcp_replica.store.store import Store
+from dwcp_runtime.wire.state_samples import (
+    SAMPLE_HASH_BYTES,
+    SAMPLES_PER_MESSAGE,
+    StateSample,
+    StateSamples,
+)
+
+POLL_MS: Final = 1000
+SAMPLE_EVERY_MS: Final = 2000
+REPEAT_EVERY_POLLS: Final = 10
+"""Unchanged samples are sent again, for members that have restarted or were cut off."""
+OWN_SAMPLES_MAX: Final = 64
+
+
+@dataclass(slots=True)
+class _Peer:
+    """Another member's newest samples, and what the comparison with them has shown so far."""
+
+    samples: tuple[StateSample, ...] = ()
+    equal_upto: int = 0
+    differs_since: int | None = None
+    machine_differs: bool = False
+
+    def compare(self, own_samples: dict[int, StateSample]) -> None:
+        for sample in self.samples:
+            own = own_samples.get(sample.index)
+            if own is None:
+                continue
+            if own == sample:
+                self.equal_upto = sample.index
+                self.differs_since = None
+            elif self.differs_since is None:
+                self.differs_since = sample.index
+                self.machine_differs = own.machine != sample.machine
+
+
+class StateComparison:
+    """Samples one member's store, and compares it with the other members. It reads no clock."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self.divergence: Divergence | None = None
+        """Where this member's state has left that of the others. None if it has not."""
+        self._own: dict[int, StateSample] = {}
+        self._peers: dict[bytes, _Peer] = {}
+        self._certified_index = store.applied_index
+        self._sampled_ms = store.stamp_ms
+        self._last_entry: tuple[int, int] | None = None
+        """The epoch and the index of the last executed entry."""
+        self._is_quiet = True
+        self._polls_until_send = 0
+
+    def executed(self, checkpoint: bytes | None) -> None:
+        """An entry was executed. `checkpoint` is the state's digest, if a checkpoint was made."""
+        store = self._store
+        self._last_entry = (store.record.epoch, store.applied_index)
+        self._is_quiet = False
+        if checkpoint is not None or store.stamp_ms >= self._sampled_ms + SAMPLE_EVERY_MS:
+            self._sampled_ms = store.stamp_ms
+            self._sample(checkpoint or store.digest())
+
+    def restored(self) -> None:
+        """A state transfer has replaced the state with one that a quorum has certified."""
+        self._own.clear()
+        self._peers.clear()
+        self.divergence = None
+        self._certified_index = self._store.applied_index
+        self._sampled_ms = self._store.stamp_ms
+
+    def receive(self, sender: bytes, message: StateSamples, record: EpochRecord) -> None:
+        """Compare the samples of the replica with the key `sender`. `record` is the newest one."""
+        # Former members and learners do not count, or there could be more than f liars.
+        if record.member_with(sender) is not None:
+            self._peers.setdefault(sender, _Peer()).samples = message.samples
+            self._judge(record)
+
+    def poll(self, record: EpochRecord) -> StateSamples | None:
+        """Call this every POLL_MS. Returns a message for all other members, if one is due."""
+        if self._is_quiet and self._may_sample_last_entry():
+            self._sample(self._store.digest())
+        self._is_quiet = True
+        self._judge(record)
+        self._polls_until_send -= 1
+        if self._polls_until_send > 0 or not self._own:
+            return None
+        self._polls_until_send = REPEAT_EVERY_POLLS
+        return StateSamples(tuple(self._own.values())[-SAMPLES_PER_MESSAGE:])
+
+    def _may_sample_last_entry(self) -> bool:
+        store = self._store
+        if store.in_entry or store.is_fetching_state or store.applied_index in self._own:
+            return False
+        # Members enter the next epoch at different times, so a sample must not depend on that.
+        return self._last_entry == (store.record.epoch, store.applied_index)
+
+    def _sample(self, state: bytes) -> None:
+        index = self._store.applied_index
+        _, results = self._store.machine.latest()
+        self._own[index] = StateSample(
+            index, state[:SAMPLE_HASH_BYTES], results[:SAMPLE_HASH_BYTES]
+        )
+        if len(self._own) > OWN_SAMPLES_MAX:
+            del self._own[min(self._own)]
+        self._polls_until_send = 0
+
+    def _judge(self, record: EpochRecord) -> None:
+        for former in [key for key in self._peers if record.member_with(key) is None]:
+            del self._peers[former]
+        for peer in self._peers.values():
+            peer.compare(self._own)
+        faulty = faulty_max(len(record.members), record.trust)
+        differing = [peer for peer in self._peers.values() if peer.differs_since is not None]
+        if len(differing) <= faulty:
+            self.divergence = None
+        elif self.divergence is None:
+            self.divergence = self._locate(differing, record)
+
+    def _locate(self, differing: list[_Peer], record: EpochRecord) -> Divergence:
+        """Find the entries between the last sample that a quorum shared and the first it can't."""
+        others_needed = quorum(len(record.members), record.trust) - 1
+        faulty = faulty_max(len(record.members), record.trust)
+        equal_upto = (peer.equal_upto for peer in self._peers.values())
+        shared_index = max(agreed_highest(equal_upto, others_needed - 1, 0), self._certified_index)
+        last_index = sorted(peer.differs_since or 0 for peer in differing)[faulty]
+        return Divergence(
+            first_index=min(shared_index + 1, last_index),
+            last_index=last_index,
+            is_machine=sum(peer.machine_differs for peer in differing) > faulty,
+        )

@@ -1,0 +1,127 @@
+"""A state machine reads the clock, or never returns: the status says so, and no key is lost."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from dwcp import DWCPError, SyncClient
+from dwcp_replica.node.watchdog import STUCK_S
+from support.cli.local import Local, local_cluster
+from support.store import unsteady
+
+pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.faults, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(autouse=True)
+def importable(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(Path(unsteady.__file__).parents[2]))
+    monkeypatch.setenv("UNSTEADY_SLEEP_S", "3600")
+
+
+@contextmanager
+def running(folder: Path, spec: str) -> Iterator[Local]:
+    manifest = folder / "cluster.yaml"
+    manifest.write_text(
+        "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo}\n"
+        f"spec: {{{spec}, machine: {{name: '{unsteady.NAME}', version: 1}}}}\n"
+    )
+    with local_cluster(folder / "data") as local:
+        local.start(manifest)
+        assert command(local, b"steady") == b"1"
+        yield local
+
+
+def command(local: Local, payload: bytes, timeout_ms: int = 30_000) -> bytes:
+    with SyncClient.from_directory(local.root) as client:
+        return client.command(payload, timeout_ms=timeout_ms)
+
+
+def break_while_writing(local: Local, payload: bytes) -> dict[bytes, int]:
+    """Send a bad command. Returns the revisions of the puts that another client got through."""
+    acknowledged: dict[bytes, int] = {}
+    with (
+        ThreadPoolExecutor() as threads,
+        SyncClient.from_directory(local.root) as client,
+        suppress(DWCPError),
+    ):
+        for number in range(2000):
+            key = b"plain/%d" % number
+            acknowledged[key] = client.put(key, "x", timeout_ms=8000).revision
+            if number == 5:
+                threads.submit(command, local, payload, 8000)
+    assert 5 < len(acknowledged) < 2000
+    return acknowledged
+
+
+def wait_for_reason(local: Local, reason: str) -> str:
+    local.wait(reason, lambda: local.condition("Consistent")["reason"] == reason)
+    assert local.status()["summary"] != "Healthy"
+    return local.condition("Consistent")["message"]
+
+
+def recover(local: Local, acknowledged: dict[bytes, int]) -> int:
+    """Follow the command's advice, and check the data. Returns the first skipped entry."""
+    local.here("down")
+    with local_cluster(local.root.with_name("recovered")) as recovered:
+        options = ["--to", str(recovered.root), "--timeout=2s"]
+        for advised in ("--skip-commands-from", "--lose-above"):
+            advice = local.dwcp("recover", *options).stderr
+            found = re.search(rf"again with ({advised} \d+)", advice)
+            assert found, advice
+            options += found[1].split()
+        assert "commands from entry" in advice
+        assert "check the keys" not in advice
+        local.ok("recover", *options)
+        recovered.start(recovered.root / "manifest.yaml")
+        with SyncClient.from_directory(recovered.root) as client:
+            revisions = {kv.key: kv.mod_revision for kv in client.scan(prefix="plain/")}
+        assert acknowledged.items() <= revisions.items()
+        assert command(recovered, b"steady") == b"2"
+    return int(options[-3])
+
+
+@pytest.mark.parametrize("spec", ["mode: Internet", "replicas: 3, trust: Crash"])
+def test_states_that_differ_are_named_and_the_keys_are_recovered(tmp_path: Path, spec: str) -> None:
+    with running(tmp_path, spec) as local:
+        acknowledged = break_while_writing(local, b"nanoseconds")
+        message = wait_for_reason(local, "StatesDiffer")
+        assert "state machine" in message
+        assert "states differ" in local.dwcp("put", "a", "b").stderr
+        local.here("down")
+        local.dwcp("up", "--detach", "--timeout=1s")
+        local.wait("the cause", lambda: "not deterministic" in str(local.status()["conditions"]))
+        named = [int(number) for number in re.findall(r"\d+", message)]
+        assert named[0] <= recover(local, acknowledged) <= named[-1]
+
+
+def test_a_quiet_cluster_notices_and_does_not_acknowledge_the_command(tmp_path: Path) -> None:
+    with running(tmp_path, "mode: Datacenter") as local:
+        with pytest.raises(DWCPError, match="states differ"):
+            command(local, b"nanoseconds")
+        wait_for_reason(local, "StatesDiffer")
+
+
+@pytest.mark.parametrize(
+    ("spec", "payload"), [("replicas: 4", b"sleep"), ("replicas: 1, trust: Crash", b"backtrack")]
+)
+def test_a_stuck_command_is_named_with_its_stack(tmp_path: Path, spec: str, payload: bytes) -> None:
+    with running(tmp_path, spec) as local:
+        acknowledged = break_while_writing(local, payload)
+        message = wait_for_reason(local, "ExecutionStuck")
+        assert f"client default to the machine {unsteady.NAME}" in message
+        assert any("unsteady.py" in log.read_text() for log in (local.root / "logs").iterdir())
+        assert f"in entry {recover(local, acknowledged)}," in message
+
+
+def test_a_command_that_is_only_slow_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("UNSTEADY_SLEEP_S", str(STUCK_S + 4))
+    with running(tmp_path, "mode: Internet") as local:
+        assert command(local, b"sleep", 120_000) == b"2"
+        assert "exit code 71" in local.log()
+        local.wait("health", lambda: local.status()["summary"] == "Healthy", 90)
