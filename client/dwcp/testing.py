@@ -1,4 +1,4 @@
-"""The pytest plugin, which gives an application's tests a real, empty cluster.
+"""For an application's tests: a pytest plugin with a real cluster, and a check of state machines.
 
 pytest imports this module in every project that has DWCP installed, so it imports little. The
 cluster runs in other processes, which a test's patches and frozen clocks don't reach.
@@ -9,16 +9,43 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib.metadata import entry_points
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import pytest
+
+if TYPE_CHECKING:
+    from dwcp.machine import Machine, Moment
 
 _DIRECTORY: Final = pytest.StashKey[Path]()
 _WARNINGS: Final = pytest.StashKey[list[str]]()
 _PROCESS: Final = pytest.StashKey[subprocess.Popen[bytes]]()
+
+
+def check_determinism(
+    machine: type[Machine],
+    commands: Iterable[bytes | tuple[bytes, Moment]],
+    versions: Iterable[int] | None = None,
+) -> None:
+    """Check that a state machine answers and writes the same on every member.
+
+    The commands run in several new processes that differ in their clock, hash seed, environment
+    and earlier commands. Only the code that these commands reach is checked, on this platform.
+
+    Args:
+        machine: Your subclass of `Machine`.
+        commands: The commands, in order. To choose a command's `Moment`, give a pair.
+        versions: Each of these migrates the records, and then runs all commands. By default, all.
+
+    Raises:
+        AssertionError: If a result differs, or the machine raises an unexpected exception. The
+            message has the command, both results and the likely cause.
+    """
+    from dwcp._determinism.check import check
+
+    check(machine, list(commands), machine.versions if versions is None else versions)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

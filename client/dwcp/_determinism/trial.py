@@ -1,0 +1,153 @@
+"""Executes a machine's commands once, in a process of its own and under given conditions.
+
+It reads a Trial from standard input, and writes the effects to the file that the Trial names.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import sys
+import time
+from collections.abc import Callable
+from importlib import import_module
+from pathlib import Path
+from typing import Final, Self
+
+import msgspec
+from msgspec import Struct
+
+from dwcp.machine import CommandRefusedError, Machine, Moment, Records
+
+CLOCK_SHIFT_S: Final = ((400 * 24 + 13) * 60 + 31) * 60 + 7
+"""This changes the year, the month, the day, the weekday, the hour, the minute and the second."""
+
+
+class Step(Struct, frozen=True):
+    """One command. If the version before it was another one, the machine migrates first."""
+
+    command: bytes
+    moment: Moment
+    version: int
+    previous_version: int
+
+
+class Effect(Struct, frozen=True):
+    """What a step has answered and written."""
+
+    answer: str
+    written: dict[bytes, bytes | None]
+
+
+class Trial(Struct, frozen=True):
+    """The machine as MODULE:CLASS, its steps, and the conditions that the process sets itself.
+
+    With `known_effects`, the steps run backwards, each on the records that these effects give it.
+    """
+
+    machine: str
+    steps: list[Step]
+    output: str
+    shifts_clocks: bool = False
+    known_effects: list[Effect] | None = None
+
+
+class _StepRecords(Records):
+    """A copy of the state that notes what one step writes."""
+
+    def __init__(self, state: dict[bytes, bytes | None]) -> None:
+        super().__init__()
+        self._written.update(state)
+        self.changes: dict[bytes, bytes | None] = {}
+
+    def set(self, key: bytes, value: bytes | None) -> None:
+        super().set(key, value)
+        self.changes[key] = value
+
+
+def _execute(kind: type[Machine], step: Step, state: dict[bytes, bytes | None]) -> Effect:
+    """Like a member: a refusal undoes the command, but not the migration."""
+    records = _StepRecords(state)
+    if step.previous_version != step.version:
+        kind(records, step.version).migrate(step.previous_version)
+    migrated = dict(records.changes)
+    try:
+        answer = kind(records, step.version).apply(step.command, step.moment)
+    except CommandRefusedError as refusal:
+        return Effect(f"the refusal {str(refusal)!r} with code {int(refusal.code)}", migrated)
+    assert isinstance(answer, bytes), f"{kind.__name__}.apply must return bytes"
+    return Effect(repr(answer), records.changes)
+
+
+def _forwards(kind: type[Machine], steps: list[Step]) -> list[Effect]:
+    state: dict[bytes, bytes | None] = {}
+    effects = []
+    for step in steps:
+        effect = _execute(kind, step, state)
+        state.update(effect.written)
+        effects.append(effect)
+    return effects
+
+
+def _backwards(kind: type[Machine], steps: list[Step], known: list[Effect]) -> list[Effect]:
+    """A variable that an earlier command has set is now missing, as it is after a restart."""
+    effects = []
+    for number in reversed(range(len(steps))):
+        state: dict[bytes, bytes | None] = {}
+        for earlier in known[:number]:
+            state.update(earlier.written)
+        effects.append(_execute(kind, steps[number], state))
+    return effects[::-1]
+
+
+class _ShiftedDatetime(dt.datetime):
+    """`datetime.now` asks the system, and not the module `time`."""
+
+    @classmethod
+    def now(cls, tz: dt.tzinfo | None = None) -> Self:
+        return cls.fromtimestamp(time.time(), tz)
+
+    @classmethod
+    def utcnow(cls) -> Self:
+        return cls.now(dt.UTC).replace(tzinfo=None)
+
+
+class _ShiftedDate(dt.date):
+    """For a subclass, `today` always asks the module `time`."""
+
+
+def _shifted(clock: Callable[[], float], shift: int) -> Callable[[], float]:
+    return lambda: clock() + shift
+
+
+def _at_shifted_time(convert: Callable[[float], object]) -> Callable[..., object]:
+    return lambda seconds=None: convert(time.time() if seconds is None else seconds)
+
+
+def _shift_clocks() -> None:
+    """Two runs within a second would not expose a machine that stores only the date."""
+    functions = vars(time)
+    for name in ("time", "monotonic", "perf_counter"):
+        functions[name] = _shifted(functions[name], CLOCK_SHIFT_S)
+        functions[f"{name}_ns"] = _shifted(functions[f"{name}_ns"], CLOCK_SHIFT_S * 10**9)
+    for name in ("gmtime", "localtime", "ctime"):
+        functions[name] = _at_shifted_time(functions[name])
+    strftime = time.strftime
+    functions["strftime"] = lambda layout, when=None: strftime(layout, when or time.localtime())
+    vars(dt).update(datetime=_ShiftedDatetime, date=_ShiftedDate)
+
+
+def _main() -> None:
+    trial = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=Trial)
+    if trial.shifts_clocks:
+        _shift_clocks()  # before the machine's module can bind the real ones
+    module, _, name = trial.machine.partition(":")
+    kind = getattr(import_module(module), name)
+    if trial.known_effects is None:
+        effects = _forwards(kind, trial.steps)
+    else:
+        effects = _backwards(kind, trial.steps, trial.known_effects)
+    Path(trial.output).write_bytes(msgspec.msgpack.encode(effects))
+
+
+if __name__ == "__main__":
+    _main()
