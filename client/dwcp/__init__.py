@@ -26,6 +26,7 @@ if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp.errors import Conflict as Conflict
     from dwcp.errors import DocumentDeleted as DocumentDeleted
     from dwcp.errors import DWCPError as DWCPError
+    from dwcp.errors import HistoryWentBack as HistoryWentBack
     from dwcp.errors import Indeterminate as Indeterminate
     from dwcp.errors import LockLost as LockLost
     from dwcp.errors import NotAcquired as NotAcquired
@@ -88,7 +89,7 @@ _NAMES = {
     "dwcp.documents.doc": "Change Doc",
     "dwcp.documents.errors": "DocumentFileError",
     "dwcp.errors": "BadCluster BadReceipt BrokenAnswer Busy ClientClosed ClientFailed "
-    "Compacted Conflict DocumentDeleted DWCPError Indeterminate LockLost "
+    "Compacted Conflict DocumentDeleted DWCPError HistoryWentBack Indeterminate LockLost "
     "NotAcquired NotEnoughReplies NotExecuted Refused Stale TimedOut "
     "TooLarge",
     "dwcp.identity": "Ed25519Signer KeyFileError",

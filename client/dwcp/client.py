@@ -52,6 +52,7 @@ class Client(Calls):
     - `TimedOut`, `Busy` or `Refused`: nothing was executed.
     - `Indeterminate`: the request was sent, and may have been executed. Read before you retry.
     - `BrokenAnswer`: the members signed an answer that does not match the request.
+    - `HistoryWentBack`: the cluster has lost writes that this client has seen. Do not retry.
     - `ClientClosed` or `ClientFailed`: the client is not running. If the call had already begun, it
       may have been executed.
     - `TypeError`: an argument has the wrong type. Nothing was sent.

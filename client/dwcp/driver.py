@@ -25,6 +25,8 @@ from dwcp import errors, rights, tracing
 from dwcp._client_key import ClientKey
 from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower
+from dwcp._session.history_guard import HistoryGuard
+from dwcp._session.history_probe import HistoryProbe
 from dwcp._session.in_flight import Output
 from dwcp._session.operation_queue import GROUP_BYTES_MAX, Limits, checked_value
 from dwcp._session.outcomes import (
@@ -69,6 +71,10 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
 _Response = TypeVar("_Response")
 _REFUSALS: Final = (BusyReply, Rejected)
 _decode_pull: Final = decoder_of(Pull)
+_WENT_BACK_ADVICE: Final = (
+    "Acknowledged writes may be lost, probably because volumes were restored from snapshots. "
+    "Recover the cluster as in docs/how-to/alerts.md#dwcphistorywentback, then restart this program"
+)
 _log = logging.getLogger("dwcp")
 
 
@@ -124,6 +130,7 @@ class Driver:
         checker = self._core.checker
         self._follower = EpochFollower(checker, self._records_of, self._learn)
         self._confirmations = Confirmations(checker)
+        self._probe = HistoryProbe(checker, self._history)
         self._usable = frozenset[int]()
         self._connections = [self._connection(n) for n in range(checker.n)]
         assert self._core.reads is not None, "created with a seed"
@@ -159,10 +166,11 @@ class Driver:
     # --- lifecycle -------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Connect at the first use. Raises ClientClosed or ClientFailed if it cannot work here."""
+        """Connect at the first use. Raises ClientClosed, ClientFailed, HistoryWentBack."""
         place.check(self.place)
         if self._is_closed:
             raise errors.ClientClosed(place.CLOSED)
+        self._fail_if_history_went_back()
         if self._failure is not None:
             raise self._failed()
         if not self._running:
@@ -171,6 +179,7 @@ class Driver:
             self._loop, self._running = loop, True
             self._start(place.until_cancelled(self._stop), "dwcp-loop")
             self._start(self._follower.run(), "dwcp-epochs")
+            self._start(self._probe.run(), "dwcp-history")
             self._follow_key()
             self._connect()
 
@@ -435,6 +444,15 @@ class Driver:
         """The verified epoch records."""
         return self._core.checker.records
 
+    @property
+    def history_guard(self) -> HistoryGuard:
+        """What this client has seen. Drivers of one cluster can share it."""
+        return self._core.checker.history
+
+    @history_guard.setter
+    def history_guard(self, shared: HistoryGuard) -> None:
+        self._core.checker.history = shared
+
     def heard_of(self, epoch: int) -> None:
         """Fetch the records up to an epoch that f+1 members have reported."""
         self._follower.heard_of(epoch)
@@ -517,6 +535,12 @@ class Driver:
             self._fail(ticket, self._failed())
         self._watches.fail(self._failed())
 
+    def _fail_if_history_went_back(self) -> None:
+        if self._core.checker.history.proof and self._failure is None:
+            self._fail_client("dwcp-history", self._failed())
+            for release in list(self.releases):  # somebody else may have our locks already
+                release()
+
     def _fail_revoked(self, refusal: errors.Refused) -> None:
         """Fail all waiting calls, because this client was revoked."""
         for ticket in list(self._waiters):
@@ -526,7 +550,9 @@ class Driver:
             )
         self._watches.fail(refusal)
 
-    def _failed(self) -> errors.ClientFailed:
+    def _failed(self) -> errors.DWCPError:
+        if proof := self.history_guard.proof:
+            return errors.HistoryWentBack(f"{proof}. {_WENT_BACK_ADVICE}")
         error = errors.ClientFailed(
             f"this client cannot continue: {self._failure!r}; create a new one"
         )
@@ -567,6 +593,7 @@ class Driver:
             self._core.open(secrets.token_bytes(16), now_ms)
         self._claim_session()
         self._carry_out(self._core.poll(now_ms))
+        self._fail_if_history_went_back()
         deadline_ms = self._core.deadline_ms()
         # a timer that rings too early costs less than moving it at every step
         if deadline_ms is not None and deadline_ms < self._timer_ms:
@@ -609,6 +636,7 @@ class Driver:
             _log.warning("member %s lied: it %s", name, description)
 
     def _send_pull(self, member: int, pull: Pull) -> None:
+        self._probe.check_after_outage()
         self._connections[member].send(msgspec.msgpack.encode(pull))
 
     async def _history(self) -> tuple[int, int]:
@@ -709,11 +737,15 @@ class Driver:
     def _on_change(self, member: int, up: bool) -> None:
         if up:
             connection = self._connections[member]
-            return self._on_epoch(member, connection.epoch, connection.stamp_ms)
+            self._probe.connected(member)
+            self._on_epoch(member, connection.epoch, connection.stamp_ms)
+            if self._confirmations.is_quorum_behind:
+                self._probe.check_now()
+            return
         self._confirmations.disconnected(member)
         if sum(self.connected.values()) < self.needed:
             self._follower.check_later()
-        return self._use_members()
+        self._use_members()
 
     def _on_epoch(self, member: int, epoch: int, stamp_ms: int) -> None:
         self._core.heard_time(member, stamp_ms)

@@ -13,6 +13,7 @@ DWCPError
 │   └── NotEnoughReplies   it was sent, and fewer than f+1 replicas gave the same answer in time
 ├── LockLost               a lock, a leadership or a lease ended before its block did
 ├── BrokenAnswer           f+1 replicas agree on an answer that does not match the request
+├── HistoryWentBack        the cluster has lost writes that this client has seen
 ├── Stale                  a mirror could not confirm for too long that it is current
 ├── DocumentDeleted        an open document was deleted, with all its edits
 ├── BadCluster             the genesis or the client key is not valid
@@ -114,6 +115,15 @@ class BrokenAnswer(DWCPError):
     """f+1 replicas signed an answer that does not match the request.
 
     Either more than f replicas are faulty, or they speak a newer protocol than this client.
+    """
+
+
+class HistoryWentBack(DWCPError):
+    """The cluster has lost writes that this client has seen, for example to restored volumes.
+
+    All calls, watches and mirrors of this client fail from now on, and its locks and leases are
+    lost. A call that had begun may have been executed. Recover the cluster, then restart the
+    program.
     """
 
 

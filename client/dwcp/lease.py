@@ -152,7 +152,7 @@ class LeaseKeeper:
 
     def _on_close(self) -> asyncio.Future[Answered]:
         if self._task is not None:
-            self._why_lost = "the client was closed"
+            self._why_lost = self._driver.history_guard.proof or "the client was closed"
             self._lost.set()
             self.revoke()
         return self._revoked

@@ -104,7 +104,7 @@ class Subscription:
         return self
 
     async def __anext__(self) -> WatchResponse:
-        """Wait for the next response. Raises Compacted, Refused, ClientClosed, ClientFailed."""
+        """Wait for the next response. Raises Compacted, Refused, or what ended the client."""
         if not self._entered:
             raise RuntimeError(
                 "the watch has not started: use it in a `with` or `async with` block"

@@ -171,6 +171,9 @@ def code_of(error: Exception, *, is_write: bool = False) -> tuple[int, str] | No
             return Code.RESOURCE_EXHAUSTED if is_write else Code.UNAVAILABLE, TOO_MANY_REQUESTS
         case errors.TimedOut() | errors.NotEnoughReplies():
             return Code.UNAVAILABLE, "etcdserver: request timed out"
+        case errors.HistoryWentBack():
+            # With UNAVAILABLE, clients would resume at a gateway that has not seen the lost writes.
+            return Code.DATA_LOSS, str(error)
         case errors.DWCPError():
             return Code.UNAVAILABLE, str(error)
         case Unsupported():

@@ -144,6 +144,7 @@ async def open_backends(
     accounts = await stack.enter_async_context(open_accounts(store))
     own.presence = Presence(file)
     for backend in (own, *by_client.values()):
+        backend.driver.history_guard = own.driver.history_guard
         backend.presence, backend.limits = own.presence, own.limits
         backend.accounts, backend.progress_notify_ms = accounts, progress_notify_ms
     return Backends(own, by_client)

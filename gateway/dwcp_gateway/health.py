@@ -100,6 +100,7 @@ async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
     """
     timeout_ms = backend.limits.health_timeout_ms
     try:
+        backend.driver.start()  # if the client cannot continue, that is the reason to report
         if not serializable:
             backend.presence.require_leader()
         if (store := backend.accounts) is not None:

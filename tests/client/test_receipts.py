@@ -57,7 +57,11 @@ class History(Epochs):
         """Members with odd numbers sign it together with another reply."""
         key = self._signers[self.record.members[member].identity]
         scope = scope_of(self.genesis, self.record)
-        reply = Reply(envelope.digest(), 7, 3, content, self.record.epoch, 1, member, bytes(64))
+        index = 6 if envelope.opens_session else 7
+        revision = 2 if envelope.opens_session else 3
+        reply = Reply(
+            envelope.digest(), index, revision, content, self.record.epoch, 1, member, bytes(64)
+        )
         if member % 2:
             return sign_together(scope, key, [reply, replace(reply, index=1)], [bytes(16)] * 2)[0]
         return replace(reply, sig=key.sign(reply_signing_bytes(scope, reply)))

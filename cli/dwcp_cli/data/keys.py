@@ -267,7 +267,12 @@ def with_client(
         fail(EXIT_NO_CLUSTER, error)
     except errors.TimedOut as error:
         fail(EXIT_NO_ANSWER, error)
-    except (errors.Indeterminate, errors.BrokenAnswer, errors.ClientFailed) as error:
+    except (
+        errors.Indeterminate,
+        errors.BrokenAnswer,
+        errors.ClientFailed,
+        errors.HistoryWentBack,
+    ) as error:
         fail(EXIT_INDETERMINATE, error)
     except errors.DWCPError as error:
         is_full = "database space exceeded" in str(error)

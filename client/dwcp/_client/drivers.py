@@ -77,13 +77,14 @@ class Drivers:
             self._forget(lambda _: True)
 
     def reset(self) -> None:
-        """Like `release`, but for a thread without a running loop. It waits for every driver."""
+        """Close every driver, and forget the cluster's history. No loop may run in this thread."""
         for loop, driver in self._own():
             if loop.is_running():
                 asyncio.run_coroutine_threadsafe(driver.close(), loop).result(CLOSE_S_MAX)
             elif not loop.is_closed():
                 loop.run_until_complete(driver.close())
         self._forget(lambda _: True)
+        self._latest.history_guard.reset()
 
     def _own(self) -> list[tuple[asyncio.AbstractEventLoop, Driver]]:
         drivers = self._by_place.copy().items()
@@ -96,7 +97,9 @@ class Drivers:
 
     def _new_driver(self) -> Driver:
         # The newest key, because a worker that runs as another user cannot read the directory.
-        return self._create(self._latest.key.signer, records=self._records())
+        driver = self._create(self._latest.key.signer, records=self._records())
+        driver.history_guard = self._latest.history_guard
+        return driver
 
     def _records(self) -> tuple[CertifiedRecord, ...]:
         """The newest records. A worker may be forked when all the first members are long gone."""

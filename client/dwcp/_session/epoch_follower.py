@@ -84,6 +84,13 @@ class Confirmations:
         return max(0, checker.quorum - sum(epoch <= checker.epoch for epoch in named))
 
     @property
+    def is_quorum_behind(self) -> bool:
+        """True if a quorum has named an epoch before the client's."""
+        checker = self._checker
+        named = checker.counted(self._epochs).values()
+        return sum(epoch < checker.epoch for epoch in named) >= checker.quorum
+
+    @property
     def usable(self) -> frozenset[int]:
         """The members that the client may ask and believe now."""
         return frozenset() if self.missing else self._checker.members & self._connected

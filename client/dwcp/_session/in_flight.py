@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from dwcp._session.history_guard import Position
 from dwcp._session.operation_queue import Group
 from dwcp._session.outcomes import Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp._session.reply_checker import Answer, Collector, Lie, Rejection
@@ -55,6 +56,8 @@ class InFlight(Struct):
     envelope: Envelope
     groups: tuple[Group, ...]
     collector: Collector
+    seen: Position
+    """What the client had verified when it signed the envelope."""
     started_ms: int
     is_behind_bulk: bool
     """True if a large envelope was in flight when this one was sent."""

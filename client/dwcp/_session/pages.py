@@ -264,6 +264,7 @@ class Pages:
         # An honest member has reached the lowest, and has read the requested revision.
         revision = max(min(reply.revision for reply in replies), asked.request.revision)
         index = min(reply.index for reply in replies)
+        self._checker.history.advance(revision, index)
         out.answers.append((asked.group.ticket, Answered(index, revision, (page,), ordered=False)))
         for member in sorted(asked.votes.keys() - agreeing.keys()):
             out.lies.append(Lie(member, (asked.votes[member].reply,), replies))

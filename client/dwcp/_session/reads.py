@@ -35,6 +35,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from dwcp._session.history_guard import Position
 from dwcp._session.operation_queue import Group, Limits, OperationQueue
 from dwcp._session.outcomes import TicketProgress
 from dwcp._session.pages import Pages, ReadOutput, is_fixed_page
@@ -109,9 +110,13 @@ class _PendingQuery(Struct):
     began_ms: int
     widen_ms: int
     deadline_ms: int
+    seen: Position
+    """What the client had verified when it signed the query."""
     votes: dict[int, list[QueryReply]] = field(default_factory=dict)
     busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
+    outdated: dict[int, int] = field(default_factory=dict)
+    """The members that have answered in an epoch before `seen`, and that epoch."""
     rounds: int = 1
     accepted: tuple[QueryReply, ...] = ()
     hashed: tuple[bytes, bytes] | None = None
@@ -399,6 +404,7 @@ class Reads:
             now_ms,
             now_ms + max(read_ms // WIDEN_SHARE, slow_ms),
             now_ms + max(read_ms, *[group.timeout_ms for group in groups]),
+            self._checker.position,
         )
         self._out.send.extend((member, query) for member in sorted(targets))
 
@@ -419,6 +425,8 @@ class Reads:
         return _content(reply) in known or len(own) >= ROUNDS_MAX
 
     def _vote(self, asked: _PendingQuery, member: int, reply: QueryReply) -> Finding:
+        if asked.fast and reply.epoch < asked.seen.epoch:
+            self._note_outdated(asked, member, reply.epoch)
         own = asked.votes.setdefault(member, [])
         for vote in own:
             if contradict(vote, reply):
@@ -428,6 +436,17 @@ class Reads:
         if asked.accepted and contradict(asked.accepted[0], reply):
             return Finding(lies=(Lie(member, (reply,), asked.accepted),))
         return NOTHING
+
+    def _note_outdated(self, asked: _PendingQuery, member: int, epoch: int) -> None:
+        """Check the history if a quorum still serves an epoch that had ended before the query."""
+        checker = self._checker
+        record = checker.records.record(epoch)
+        # With other members, the old record may have more liars than it tolerates.
+        if record is None or record.members != checker.records.current.members:
+            return
+        asked.outdated[member] = epoch
+        if list(asked.outdated.values()).count(epoch) >= checker.quorum:
+            checker.history.check_epoch(asked.seen, epoch)
 
     def _judge(self, asked: _PendingQuery) -> tuple[Lie, ...]:
         """Answer when enough members agree, give up when they no longer can."""
@@ -448,13 +467,17 @@ class Reads:
         if not asked.waits_for or len(asked.waits_for.union(asked.votes)) < needed:
             if asked.others:
                 self._widen(asked)
-            else:
+            # The missing replies may still prove that the history went back.
+            elif len(asked.waits_for.union(asked.outdated)) < needed or not asked.waits_for:
                 self._fall_back(asked, "different")
         return ()
 
     def _settle(
         self, asked: _PendingQuery, best: tuple[QueryReply, ...], index: int
     ) -> tuple[Lie, ...]:
+        if asked.fast:
+            self._checker.history.check_read(asked.seen, best[0].revision)
+        self._checker.history.advance(best[0].revision, index)
         results = results_of(best[0].results)
         if results is None or len(results) != max(asked.order) + 1:
             self._fall_back(asked, "unfit")

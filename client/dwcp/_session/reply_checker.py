@@ -39,6 +39,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 from msgspec import Struct
 
+from dwcp._session.history_guard import HistoryGuard, Position
 from dwcp.wire.codes import ANSWER_DROPPED
 from dwcp.wire.committed_reply import Committed, proves
 from dwcp.wire.envelope import (
@@ -140,6 +141,7 @@ class ReplyChecker:
 
     def __init__(self, genesis: EpochRecord, verifier: Verifier) -> None:
         self.records = RecordChain(genesis, verifier)
+        self.history = HistoryGuard()
         self.peers: list[Member] = []
         self._epoch_claims: dict[int | None, int] = {}
         self._epoch_claim_max = 0
@@ -184,6 +186,11 @@ class ReplyChecker:
     def epoch(self) -> int:
         """The newest epoch whose record was verified."""
         return self.records.current.epoch
+
+    @property
+    def position(self) -> Position:
+        """How far the cluster has come, by everything that was verified so far."""
+        return self.history.position(self.records.current)
 
     @property
     def wants_records(self) -> bool:

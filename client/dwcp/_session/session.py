@@ -33,6 +33,9 @@ late answer, because the sequence numbers are `Limits.window` ahead of it.
 A session belongs to one key. When that key ends, no member reports the outcomes of its envelopes
 any more. Their writes end as Unknown, because a copy with the next key could be executed too.
 
+Once an answer proves that the cluster's history went back (history_guard.py), `poll` gives no
+output any more, not even that answer. The shell then fails all calls.
+
 Sans-IO: time and randomness come in as arguments, so that a simulator may drive it.
 After any input the shell calls `open` if `wants_session` says so, and then `poll`.
 
@@ -87,9 +90,11 @@ from dwcp.wire.operations import (
     EnvelopeFailure,
     OpenSession,
     Operation,
+    Result,
     SessionOpened,
     TxnRequest,
     reads_only,
+    writes,
 )
 from dwcp.wire.query import QueryReply
 from dwcp.wire.quorum import agreed_highest
@@ -370,6 +375,8 @@ class SessionCore:
 
     def poll(self, now_ms: int) -> Output:
         """Batch waiting operations into envelopes if there is room, and return all output."""
+        if self.checker.history.proof:
+            return Output()
         self._now_ms = now_ms
         self._poll_reads(now_ms)
         if self._is_blocked() and self._waiting.has_vital:
@@ -459,6 +466,7 @@ class SessionCore:
             envelope=envelope,
             groups=groups,
             collector=Collector(self.checker, request, envelope.sig),
+            seen=self.checker.position,
             started_ms=now_ms,
             is_behind_bulk=any(i.size_bytes > SAMPLE_BYTES_MAX for i in self._in_flight.values()),
             resend_at_ms=now_ms + self.limits.retry_ms,
@@ -502,10 +510,14 @@ class SessionCore:
         """Settle a request if its outcome is known. Returns True if it is."""
         if (answer := item.collector.answer) is not None:
             self._settle(item, now_ms)
+            results = results_of(answer.results)
+            revision_before = answer.revision - sum(map(writes, results or ()))
+            self.checker.history.check_envelope(item.seen, answer.index, revision_before)
+            self.checker.history.advance(answer.revision, answer.index)
             if item.session == 0:
-                self._opened(answer, now_ms)
+                self._opened(results, now_ms)
             else:
-                self._answered(item, answer, now_ms)
+                self._answered(item, answer, results, now_ms)
         elif (rejection := item.collector.rejection) is not None:
             self._settle(item, now_ms)
             if item.session == 0:
@@ -551,8 +563,7 @@ class SessionCore:
             elif other.sequence > item.sequence:
                 other.allow_for_transfer(now_ms)  # it had to wait for this one
 
-    def _opened(self, answer: Answer, now_ms: int) -> None:
-        results = results_of(answer.results)
+    def _opened(self, results: tuple[Result, ...] | None, now_ms: int) -> None:
         match results:
             case (SessionOpened(session),) if session > 0:
                 self._session, self._sequence, self._acked = session, 0, 0
@@ -575,8 +586,9 @@ class SessionCore:
     def _fail_waiting(self, outcome: TicketOutcome) -> None:
         self._out.outcomes.extend(ended(group, outcome) for group in self._waiting.drain())
 
-    def _answered(self, item: InFlight, answer: Answer, now_ms: int) -> None:
-        results = results_of(answer.results)
+    def _answered(
+        self, item: InFlight, answer: Answer, results: tuple[Result, ...] | None, now_ms: int
+    ) -> None:
         count = sum([len(group.operations) for group in item.groups])
         match results:
             case (EnvelopeFailure(code, message),):

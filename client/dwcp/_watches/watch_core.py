@@ -514,6 +514,7 @@ class WatchCore:
 
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Check all claims up to `revision` against the result: `data` there, nothing before."""
+        self._checker.history.advance(revision)
         watch.resumes = True
         for member, claims in watch.claims.items():
             if member in self._ignored:

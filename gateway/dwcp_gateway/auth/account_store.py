@@ -124,6 +124,7 @@ class AccountStore:
     def current(self) -> Accounts:
         """The current accounts. Raises errors.DWCPError if they are not known."""
         if not self.is_known:
+            self._driver.start()  # if the client cannot continue, that is the reason to report
             raise errors.TimedOut(UNKNOWN)
         return self.last_known()
 
@@ -153,7 +154,8 @@ class AccountStore:
         return self._complete()
 
     async def refresh(self) -> None:
-        """Wait for a read that begins after this call. Raises errors.TimedOut."""
+        """Wait for a read that begins after this call. Raises errors.DWCPError."""
+        self._driver.start()
         if self._file is not None:
             self._reload_file()
             return

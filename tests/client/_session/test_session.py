@@ -173,12 +173,14 @@ def test_every_ticket_gets_its_own_results_and_revision() -> None:
         DeleteRangeResponse(1),
     )
     for member in (1, 2):
-        reply = world.members.reply(member, folded.digest(), revision=12, content=results(*content))
+        reply = world.members.reply(
+            member, folded.digest(), index=20, revision=12, content=results(*content)
+        )
         world.receive(member, reply)
     world.poll()
-    assert world.outcomes[a] == Answered(7, 11, content[:2])
-    assert world.outcomes[b] == Answered(7, 11, content[2:3])
-    assert world.outcomes[c] == Answered(7, 12, content[3:])
+    assert world.outcomes[a] == Answered(20, 11, content[:2])
+    assert world.outcomes[b] == Answered(20, 11, content[2:3])
+    assert world.outcomes[c] == Answered(20, 12, content[3:])
 
 
 @pytest.mark.parametrize("content", [b"nonsense", results(), results(*[PutResponse()] * 2)])

@@ -247,6 +247,19 @@ class Loopback:
         for node in self.nodes:
             await node.stop()
 
+    async def restart(self, *, entries: int) -> None:
+        """Stop all members, and start them with only the first entries of the log."""
+        for node in self.nodes:
+            await node.stop()
+        del self.log[entries:]
+        for node in self.nodes:
+            node.be(Store(self.members.genesis, self._store_limits, records=MemoryRecords()))
+            node.handler = ConnectHandler(node, ReplicaMetrics())
+            for index, batch in enumerate(self.log, start=1):
+                node.apply(index, batch)
+        for node in self.nodes:
+            await node.start()
+
     def set_client(self, name: str, **changes: Any) -> None:
         """Begin an epoch in which a client has this `key` or these `rights`."""
         record = with_client(self.members.record, name, **changes)

@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 
 import msgspec
 
-from dwcp._session.reply_checker import ReplyChecker
+from dwcp._session.reply_checker import ReplyChecker, results_of
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.chain import VoteSig
 from dwcp.wire.envelope import (
@@ -23,7 +23,7 @@ from dwcp.wire.envelope import (
     signed_refusal,
 )
 from dwcp.wire.epoch_chain import CertifiedRecord, slot_signing_bytes
-from dwcp.wire.operations import PutResponse, Result
+from dwcp.wire.operations import PutResponse, Result, writes
 from dwcp.wire.query import Query, QueryReply, query_reply_signing_bytes
 from dwcp.wire.records import (
     ClientIdentity,
@@ -85,6 +85,7 @@ class Members:
         self.scope = scope_of(self.genesis, self.genesis)
         self.record = self.genesis
         self.certified: list[CertifiedRecord] = []
+        self._positions: dict[bytes, tuple[int, int]] = {}
 
     def enter(self, record: EpochRecord) -> None:
         """Certify the next epoch's record, and sign under it from now on."""
@@ -108,15 +109,28 @@ class Members:
         member: int,
         request: bytes,
         *,
-        index: int = 7,
-        revision: int = 3,
+        index: int | None = None,
+        revision: int | None = None,
         content: bytes = OK,
         view: int = 1,
         epoch: int = 0,
         signed_by: int | None = None,
     ) -> Reply:
+        usual_index, usual_revision = self._position_of(request, content)
+        index = usual_index if index is None else index
+        revision = usual_revision if revision is None else revision
         unsigned = Reply(request, index, revision, content, epoch, view, member, bytes(64))
         return self.sign(unsigned, signed_by)
+
+    def _position_of(self, request: bytes, content: bytes) -> tuple[int, int]:
+        """A request's index and revision. As in a real log, each follows the one before."""
+        if not self._positions:
+            self._positions[request] = (7, 3)
+        elif request not in self._positions:
+            index, revision = next(reversed(self._positions.values()))
+            written = sum(map(writes, results_of(content) or ()))
+            self._positions[request] = (index + 1, revision + written)
+        return self._positions[request]
 
     def sign(self, unsigned: Reply, signed_by: int | None = None) -> Reply:
         key = self.signers[unsigned.member if signed_by is None else signed_by]

@@ -230,6 +230,8 @@ class SimClient:
         if self.session.wants_session(now):
             self.session.open(self._random.randbytes(16), now)
         out = self.session.poll(now)
+        proof = self.session.checker.history.proof
+        assert not proof, f"{self.name}: {proof}"
         for member, envelope in out.send:
             self._send(member, envelope)
             for ticket in self.session.tickets_of(envelope.digest()):
