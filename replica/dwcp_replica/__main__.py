@@ -142,6 +142,7 @@ def _command(
         token=_token(token_file),
         client_tls_files=_tls_files(client_tls_certificate, client_tls_key),
         stay_on_refusal=os.environ.get("DWCP_STAY_ON_REFUSAL") == "1",
+        owns_process=True,
         is_copy=_is_restored_pod(fields["namespace"]),
         **fields,  # the other options are named like its fields
     )

@@ -44,10 +44,9 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
     """Make sure that a directory exists, and that its name and the names in it are durable.
 
     An existing one is synced too: a killed process may have left names that a power failure would
-    take back, after the caller has relied on them. Raises OSError.
+    take back, after the caller has relied on them. Raises OSError, also if the parent is missing:
+    a server must not bring back a data directory that somebody has deleted.
     """
-    if not path.parent.is_dir():
-        make_directory(path.parent)
     path.mkdir(mode, exist_ok=True)
     if os.access(path.parent, os.R_OK | os.W_OK):  # or else it belongs to somebody else
         sync_directory(path.parent)

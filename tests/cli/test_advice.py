@@ -86,6 +86,7 @@ NOT_FOLLOWED = {
     SAME: {
         "cli/cluster/backup.py: up",
         "cli/cluster/lifecycle.py: status",
+        "cli/common/copies.py: down",
         "cli/common/interrupt.py: status",
         "cli/data/keys.py: status",
         "cli/data/lock.py: status",

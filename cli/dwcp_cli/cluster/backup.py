@@ -305,7 +305,7 @@ def export(
 @NEW_DIR
 @click.option("-f", "--file", type=EXISTING_FILE, help="The new cluster's manifest.")
 @_at
-@data_option(help="The old cluster's or a client's directory, instead of --genesis.")
+@data_option(callback=None, help="The old cluster's or a client's directory, instead of --genesis.")
 @GENESIS_HASH
 @KEY_FILE
 @RESULT

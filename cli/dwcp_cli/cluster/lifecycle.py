@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 import click
 
 from dwcp_cli.common.advice import completed
+from dwcp_cli.common.copies import refuse_copy
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
     EXIT_NO_CLUSTER,
@@ -46,7 +47,6 @@ def _port_or_off(text: str) -> int | None:
     return int(text)
 
 
-_data_option = data_option(type=click.Path(path_type=Path))
 WATCH: Final = click.option(
     "-w", "--watch", is_flag=True, help="Show each change, until you press Ctrl-C."
 )
@@ -64,7 +64,7 @@ WATCH: Final = click.option(
     metavar="FILE",
     help="The manifest (a DWCPCluster). Not needed to start an existing cluster again.",
 )
-@_data_option
+@data_option(type=click.Path(path_type=Path))
 @click.option(
     "--create",
     is_flag=True,
@@ -155,11 +155,18 @@ def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -
     from dwcp_operator.local.control import run_here
     from dwcp_operator.local.errors import LocalError
 
+    context = click.get_current_context()
+
+    def emit(line: str) -> None:
+        # The thread that watches the directory reports too, and has no context of its own.
+        with context.scope(cleanup=False):
+            _print_event(line)
+
     try:
         asyncio.run(
             run_here(
                 layout,
-                emit=_print_event,
+                emit=emit,
                 on_available=lambda status: _print_up(layout, status),
                 timeout_s=timeout_s,
             )
@@ -189,6 +196,7 @@ def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, SupervisorLoc
     from dwcp_operator.local.layout import prepare
     from dwcp_operator.local.ports import NoFreePortsError
 
+    refuse_copy(data_dir)  # again, because the original may have started in the meantime
     try:
         return prepare(data_dir, wanted, partial(_announce, data_dir))
     except AlreadyRunningError:
@@ -461,7 +469,7 @@ def _relative(path: Path) -> Path:
 
 
 @click.command()
-@_data_option
+@data_option(type=click.Path(path_type=Path), callback=None)
 @RESULT
 def down(data_dir: Path) -> None:
     """Stop the local cluster, and keep its data."""

@@ -26,7 +26,7 @@ from dwcp_cli.common.progress import progress
 
 
 @click.command()
-@data_option(help="The directory of the cluster to recover.")
+@data_option(callback=None, help="The directory of the cluster to recover.")
 @NEW_DIR
 @click.option(
     "--lose-above",

@@ -8,12 +8,22 @@ from typing import Any, Final, TypeVar
 
 import click
 
+from dwcp_cli.common.copies import refuse_copy
+
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
+
+def _unless_copy(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
+    if path is not None and not context.resilient_parsing:
+        refuse_copy(path)
+    return path
+
+
 _directory: Final = partial(
     click.option,
+    callback=_unless_copy,
     type=click.Path(path_type=Path, file_okay=False),
     default=Path(".dwcp"),
     show_default="./.dwcp",
@@ -21,7 +31,10 @@ _directory: Final = partial(
     help="The local cluster's directory.",
 )
 data_option: Final = partial(_directory, "--data", "data_dir")
-"""Creates the option's decorator. Keyword arguments override these settings."""
+"""Creates the option's decorator. Keyword arguments override these settings.
+
+With `callback=None`, a command that cannot affect the running original also accepts its copy.
+"""
 ANY_DIRECTORY: Final = data_option(
     type=click.Path(path_type=Path), help="The local cluster's directory, or a client's."
 )

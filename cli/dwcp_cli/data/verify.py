@@ -23,7 +23,9 @@ from dwcp_cli.data.keys import lease_text
 @click.argument("file", type=EXISTING_FILE)
 @click.option("--genesis", metavar="HASH", help="The genesis hash that you trust.")
 @click.option("--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`.")
-@data_option(default=None, help="A directory with genesis.msgpack and epochs.msgpack.")
+@data_option(
+    default=None, callback=None, help="A directory with genesis.msgpack and epochs.msgpack."
+)
 @click.option("--require-current", is_flag=True, help="Fail unless f+1 signers are still members.")
 @RESULT
 def verify(file: Path, anchor: Path | None, *, require_current: bool, **trusted: Any) -> None:

@@ -320,12 +320,13 @@ async def run_here(
 
     def log(line: str) -> None:
         """Also keep the event for `dwcp top` and `dwcp report`, unless the disk is full."""
-        with suppress(OSError), layout.supervisor_log.open("a") as file:
-            file.write(f"{utc_now()} {line}\n")
+        with suppress(OSError, ValueError):  # or closed, after a cancellation
+            log_file.write(f"{utc_now()} {line}\n".encode())
         with suppress(OSError):  # nobody reads our output any more
             emit(line)
 
-    layout.supervisor_log.touch()
+    # It stays open, so that the last line creates no file in a directory that was emptied.
+    log_file = layout.supervisor_log.open("ab", buffering=0)
     supervisor = Supervisor(layout, emit=log, on_status=on_status)
     run = asyncio.create_task(supervisor.run())
     waits = asyncio.create_task(available.wait())
@@ -349,6 +350,7 @@ async def run_here(
         await run
     finally:
         waits.cancel()
+        log_file.close()
 
 
 def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[bytes]:

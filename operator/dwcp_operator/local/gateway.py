@@ -186,7 +186,7 @@ class LocalGateway:
         self._process = MemberProcess.start(
             command, log, revision=revision, variables=settings.variables
         )
-        file = file_of(self._process.process)
+        file = file_of(self._process.process, self._layout)
         replace_file(self._layout.gateway_file, msgspec.json.encode(file))
 
     def _note_stop(self, code: int | None) -> None:

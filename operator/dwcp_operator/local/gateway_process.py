@@ -29,6 +29,7 @@ from dwcp_gateway.backend import PROGRESS_NOTIFY_MS
 from dwcp_gateway.backends import Backends
 from dwcp_runtime.addresses import split_address
 from dwcp_runtime.certificates import TlsFiles
+from dwcp_runtime.directory_watch import DirectoryWatch
 from dwcp_runtime.expiry import time_text, validity_of
 
 if TYPE_CHECKING:
@@ -133,7 +134,9 @@ def main() -> int:
     options = process.Options(
         arguments.data, listen, progress_notify_ms=notify_ms, key_file=arguments.key_file
     )
-    return run(options, actions=True)
+    report = partial(print, flush=True)
+    with DirectoryWatch(arguments.data / "supervisor.lock", report, process.EXIT_NO_CLUSTER):
+        return run(options, actions=True)
 
 
 if __name__ == "__main__":

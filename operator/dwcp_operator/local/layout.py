@@ -48,6 +48,7 @@ from dwcp_operator.resource.manifest import load_manifest
 from dwcp_operator.resource.sites import origin_line, policy_line
 from dwcp_operator.secret_store import new_key
 from dwcp_runtime.addresses import join_address
+from dwcp_runtime.directory_watch import directory_id
 from dwcp_runtime.files import DRAFTS, replace_file, write_once
 from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
@@ -497,6 +498,8 @@ class SupervisorFile(Struct, frozen=True):
     started: float
     version: str
     boot_start: str = ""
+    directory: str = ""
+    """The `directory_id` of the process's cluster. Empty if version 0.1.0 wrote the file."""
     problem: str = ""
     """Why the supervisor's last round failed. Such a round may not get to write a status."""
 
@@ -507,9 +510,11 @@ def read_supervisor(layout: Layout) -> SupervisorFile | None:
 
 
 def read_process(file: Path) -> SupervisorFile | None:
-    """Read supervisor.json or gateway.json. Returns None if it is missing or damaged."""
+    """Read supervisor.json or gateway.json. Returns None if it is missing, damaged or copied."""
     try:
-        return msgspec.json.decode(file.read_bytes(), type=SupervisorFile)
+        named = msgspec.json.decode(file.read_bytes(), type=SupervisorFile)
+        # In a copy of the directory, it names a process of the original.
+        return named if named.directory in ("", directory_id(file.parent)) else None
     except (FileNotFoundError, msgspec.DecodeError):
         return None
 

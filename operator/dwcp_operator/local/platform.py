@@ -283,6 +283,7 @@ class LocalPlatform:
             client, peer = ports.choose(2, taken=self._file.taken_ports)
             new_ports = MemberPorts(name, client, peer)
             self._store(members=(*self._file.members, new_ports))
+        make_directory(self._layout.volume(name).parent)
         make_directory(self._layout.volume(name), 0o700)
 
     async def keep_volume(self, name: str) -> None:

@@ -23,6 +23,7 @@ from dwcp.system import boot_start
 from dwcp_operator.local.layout import ClusterFile, Layout, MemberPorts, SupervisorFile
 from dwcp_operator.resource.sites import listen_host
 from dwcp_runtime.addresses import join_address
+from dwcp_runtime.directory_watch import directory_id
 from dwcp_runtime.files import PUBLIC, replace_file
 
 VERSION: Final = version("dwcp")
@@ -77,9 +78,15 @@ def find_members(layout: Layout, names: Iterable[str]) -> dict[str, psutil.Proce
     return processes
 
 
-def file_of(process: psutil.Process) -> SupervisorFile:
+def file_of(process: psutil.Process, layout: Layout) -> SupervisorFile:
     """What `find_supervisor` needs to recognize this process."""
-    return SupervisorFile(process.pid, process.create_time(), VERSION, boot_start(process.pid))
+    return SupervisorFile(
+        process.pid,
+        process.create_time(),
+        VERSION,
+        boot_start(process.pid),
+        directory_id(layout.root),
+    )
 
 
 def find_supervisor(file: SupervisorFile | None) -> psutil.Process | None:

@@ -25,6 +25,7 @@ from dwcp_operator.local.processes import file_of, rotate
 from dwcp_operator.local.status_file import forget_health
 from dwcp_operator.plan.backoff import AFTER_ERROR
 from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_runtime.directory_watch import DirectoryWatch
 from dwcp_runtime.files import replace_file
 from dwcp_runtime.waiting import wait_at_most
 
@@ -42,7 +43,7 @@ class Supervisor:
     `emit` gets a line for each event, `on_status` every status that is written.
 
     Only `stop` stops the members. If the supervisor ends in any other way, they keep running, and
-    the next one takes them over.
+    the next one takes them over. If the directory disappears, each process exits by itself.
     """
 
     def __init__(
@@ -56,7 +57,8 @@ class Supervisor:
         self._emit = emit
         self._on_status = on_status
         self._failed_rounds = 0
-        self._ours = file_of(psutil.Process())
+        self._ours = file_of(psutil.Process(), layout)
+        self._watch = DirectoryWatch(layout.lock, emit, exit_code=1)
         self._gateway = LocalGateway(layout, emit)
         self._processes = MemberProcesses(layout, emit)
         forget_health(layout, open_layout(layout.root)[1])  # before the platform reads the status
@@ -72,6 +74,10 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self.stop)
+        with self._watch:
+            await self._supervise()
+
+    async def _supervise(self) -> None:
         file = open_layout(self._layout.root)[1]
         replace_file(self._layout.supervisor_file, msgspec.json.encode(self._ours))
         try:
@@ -110,6 +116,7 @@ class Supervisor:
                 if self._platform.has_changed():
                     reconciler.touch()
                 delay_s = await reconciler.round()
+                self._watch.exit_if_gone()
                 self._platform.confirm_status()
                 self._platform.note_ready()
                 for log in (self._layout.supervisor_log, *self._layout.root.glob("logs/*.log")):
@@ -130,6 +137,7 @@ class Supervisor:
 
     async def _pause(self, seconds: float) -> None:
         await wait_at_most(seconds, self._stop.wait())
+        self._watch.exit_if_gone()
 
     async def _stop_members(self) -> None:
         """Ask all members to stop; those that take too long are killed."""

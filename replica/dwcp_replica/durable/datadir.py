@@ -167,6 +167,11 @@ class DataDirectory:
         return self.path / "tls.crt"
 
     @property
+    def lock_path(self) -> Path:
+        """The file that this process has locked."""
+        return self.path / _LOCK
+
+    @property
     def wal_path(self) -> Path:
         """The directory of the write-ahead log."""
         return self.path / _WAL

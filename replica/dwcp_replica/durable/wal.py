@@ -87,7 +87,9 @@ class _Tail:
     """The current segment: its file, and where its valid records end."""
 
     header: SegmentHeader
+    path: Path
     fd: int
+    opened: os.stat_result
     end: int
 
 
@@ -109,10 +111,9 @@ class Wal:
         self._mark = SyncMark(directory)
         self._other_bytes = recovered.total_bytes - recovered.end
         if recovered.header is not None:
-            fd = os.open(
-                segment_path(directory, recovered.header.segment), os.O_WRONLY | os.O_APPEND
-            )
-            self._tail = _Tail(recovered.header, fd, recovered.end)
+            path = segment_path(directory, recovered.header.segment)
+            fd = os.open(path, os.O_WRONLY | os.O_APPEND)
+            self._tail = _Tail(recovered.header, path, fd, os.fstat(fd), recovered.end)
 
     @classmethod
     def open(
@@ -175,8 +176,21 @@ class Wal:
             with suppress(OSError):  # if even this fails, no process can open the log
                 (self._directory / SYNC_FAILED).touch()
             raise self._fail(f"fdatasync failed: {error}") from error
+        self._check_in_place(self._tail)
         self._unsynced = 0
         self._mark.write(self._next - 1)
+
+    def _check_in_place(self, tail: _Tail) -> None:
+        """A sync also succeeds on a file that was deleted, or replaced by an older copy."""
+        with suppress(OSError):
+            found = tail.path.stat()
+            if os.path.samestat(found, tail.opened) and found.st_size == tail.end:
+                return
+        self._broken = DiskFailure(
+            f"{tail.path} was deleted, moved or overwritten while in use: the replica must stop, "
+            "because a restart would not find its votes"
+        )
+        raise self._broken
 
     def clear_damage(self) -> None:
         """Forget the damage, because the replica may sign again. Raises DiskFailure."""
@@ -265,6 +279,8 @@ class Wal:
         sync_directory(self._directory)
 
     def _begin_segment(self, number: int) -> _Tail:
+        if self._tail is not None:  # or the log would continue in a copy of its directory
+            self._check_in_place(self._tail)
         header = SegmentHeader(number, self._next, self.binding, secrets.token_bytes(SALT_BYTES))
         path = segment_path(self._directory, number)
         state = msgspec.structs.replace(self._state, segment=number)
@@ -284,7 +300,7 @@ class Wal:
             self._other_bytes += self._tail.end
             os.close(self._tail.fd)
         self._state = state
-        self._tail = _Tail(header, fd, HEADER_BYTES)
+        self._tail = _Tail(header, path, fd, os.fstat(fd), HEADER_BYTES)
         return self._tail
 
     def _write(self, tail: _Tail, data: bytes) -> None:

@@ -59,6 +59,8 @@ class NodeConfig:
     peer_listen: Address
     token: bytes | None = None
     stay_on_refusal: bool = False
+    owns_process: bool = False
+    """True if nothing else runs in this process, so that it may exit when its volume disappears."""
     is_copy: bool = False
     log_bytes: int | None = None
     log_retention_bytes: int = 0

@@ -13,6 +13,7 @@ import logging
 import signal
 import ssl
 from collections.abc import Iterator
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from typing import Final
 
@@ -42,6 +43,7 @@ from dwcp_replica.durable.retained_log import RetainedLog
 from dwcp_replica.node import process_status, restore_backup
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.config import (
+    EXIT_FAULT,
     EXIT_LOCKED,
     EXIT_MACHINE,
     EXIT_REFUSED,
@@ -57,6 +59,7 @@ from dwcp_replica.node.supervisor import TaskSupervisor, leaves
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.records import View
 from dwcp_runtime.certificates import TlsFiles, renewing_context
+from dwcp_runtime.directory_watch import DirectoryWatch
 from dwcp_runtime.self_signed import temporary_context
 from dwcp_runtime.waiting import wait_at_most
 from dwcp_runtime.wire.backup import ResultMarks
@@ -74,6 +77,10 @@ _REASONS: Final[dict[type[DataFault], str]] = {
 _log = logging.getLogger(__name__)
 
 
+def _report_lost_volume(detail: str) -> None:
+    _log.critical("volume-lost", extra={"detail": detail})
+
+
 class ReplicaProcess:
     """One replica process (api.host.Host)."""
 
@@ -84,6 +91,8 @@ class ReplicaProcess:
         self.running: RunningReplica | None = None
         self.refusal: str | None = None
         self._directory: DataDirectory | None = None
+        self._watch: DirectoryWatch | None = None
+        self._opened = ExitStack()
         self._genesis: MemberGenesis | None = None
         self._spans = None
         if tracing.is_enabled():
@@ -114,8 +123,7 @@ class ReplicaProcess:
                 _log.critical("machine-refused", extra={"detail": str(leaves(errors)[0])})
                 code = EXIT_MACHINE
             finally:
-                if self._directory is not None:
-                    self._directory.close()
+                self._opened.close()
         if code == EXIT_STOPPED:
             _log.info("stopped")
         return code
@@ -156,6 +164,10 @@ class ReplicaProcess:
                 "the status of the DWCPCluster says how to recover the data"
             )
         self._directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
+        self._opened.callback(self._directory.close)
+        if config.owns_process:
+            watch = DirectoryWatch(self._directory.lock_path, _report_lost_volume, EXIT_FAULT)
+            self._watch = self._opened.enter_context(watch)
         self._genesis = MemberGenesis(config, self._directory)
 
     def _client_context(self) -> ssl.SSLContext:
@@ -291,6 +303,8 @@ class ReplicaProcess:
             try:
                 await self._api.disconnect_clients()  # after a failure, they are still connected
             finally:
+                if self._watch is not None:  # the log may have noticed it first
+                    self._watch.exit_if_gone()
                 await running.close()
         if running.removed.is_set():
             await self._retire(running)

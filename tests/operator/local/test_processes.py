@@ -9,7 +9,7 @@ import msgspec
 import psutil
 import pytest
 
-from dwcp_operator.local.layout import SupervisorFile
+from dwcp_operator.local.layout import Layout, SupervisorFile
 from dwcp_operator.local.processes import (
     MemberProcess,
     file_of,
@@ -98,7 +98,7 @@ def test_a_process_id_with_another_start_time_is_not_the_supervisor() -> None:
 
 
 def test_the_supervisor_is_recognized_after_the_clock_was_set() -> None:
-    file = file_of(psutil.Process())
+    file = file_of(psutil.Process(), Layout(Path.cwd()))
     assert find_supervisor(msgspec.structs.replace(file, started=file.started - 86_400))
     other_boot = "0/" + file.boot_start.partition("/")[2]
     assert find_supervisor(msgspec.structs.replace(file, boot_start=other_boot)) is None

@@ -64,6 +64,35 @@ def test_a_new_log_is_empty_and_a_reopened_one_accepts_more_records(tmp_path: Pa
     assert read(tmp_path / "wal") == ([*records(3), entry_record(9)], None)
 
 
+@pytest.mark.parametrize("segment_bytes", [1, 1_000_000])
+@pytest.mark.parametrize("fate", ["deleted", "moved", "replaced", "overwritten"])
+def test_no_sync_succeeds_once_the_log_has_left_its_place(
+    tmp_path: Path, fate: str, segment_bytes: int
+) -> None:
+    directory = tmp_path / "wal"
+    wal, _, _ = open_wal(directory, segment_bytes=segment_bytes)
+
+    def persist() -> None:
+        wal.append(records(1))
+        wal.sync()
+
+    persist()
+    if fate == "deleted":
+        shutil.rmtree(directory)
+    elif fate == "overwritten":
+        last = segment(directory, wal.segment)
+        last.write_bytes(last.read_bytes()[:HEADER_BYTES])
+    else:
+        directory.rename(tmp_path / "moved")
+    if fate == "replaced":
+        shutil.copytree(tmp_path / "moved", directory)
+    files = set(tmp_path.rglob("*"))
+    with pytest.raises(DiskFailure, match="deleted, moved or overwritten"):
+        persist()
+    wal.close()
+    assert set(tmp_path.rglob("*")) == files
+
+
 def test_a_full_segment_is_followed_by_a_new_one(tmp_path: Path) -> None:
     items = records(40, bytes(100))
     write(tmp_path, items, segment_bytes=2000)

@@ -1,0 +1,77 @@
+"""Refuses the copy of a local cluster's directory while the cluster runs in another directory.
+
+A copy has the same ports and keys. Its commands would change the original's data, and its
+supervisor would give orders to the original's members.
+
+Nearly every command comes through here, so this reads the files without the operator's code.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from typing import Any, Final
+
+from dwcp_cli.common.exit_codes import EXIT_REFUSED, fail
+
+_UNREADABLE: Final = (OSError, ValueError, KeyError, TypeError)
+
+
+def refuse_copy(data_dir: Path) -> None:
+    """Fail if the cluster in this directory is running in another one."""
+    try:
+        cluster = json.loads((data_dir / "cluster.json").read_bytes())
+    except _UNREADABLE:
+        return  # a client's directory, or a problem that the command reports
+    if _has_supervisor(data_dir) or (other := _running_elsewhere(data_dir, cluster)) is None:
+        return
+    from dwcp.directory import data_flag
+
+    fail(
+        EXIT_REFUSED,
+        f"{data_dir} is a copy of the cluster that runs in {other}, with the same ports and keys. "
+        f"Use that directory, or stop it first with `dwcp down {data_flag(other)}`. "
+        "For a second cluster with the same data, restore a backup",
+    )
+
+
+def _has_supervisor(data_dir: Path) -> bool:
+    """The usual case, which is much faster to check than all processes."""
+    from dwcp.system import boot_start
+    from dwcp_runtime.directory_watch import directory_id
+
+    with suppress(*_UNREADABLE):
+        supervisor = json.loads((data_dir / "supervisor.json").read_bytes())
+        is_running = boot_start(supervisor["pid"]) == (supervisor["boot_start"] or None)
+        return bool(is_running and supervisor["directory"] == directory_id(data_dir))
+    return False
+
+
+def _running_elsewhere(data_dir: Path, cluster: dict[str, Any]) -> Path | None:
+    import psutil
+
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, *_UNREADABLE):
+            options = dict(pairwise(process.cmdline()))
+            if options["-m"] == "dwcp_replica":
+                root = Path(options["--data"]).parent.parent
+            elif options["-m"] == "dwcp_operator.local":
+                root = Path(options["--data"])
+            else:
+                continue
+            try:
+                other = json.loads((root / "cluster.json").read_bytes())
+                is_twin = other["clusterId"] == cluster["clusterId"] and not root.samefile(data_dir)
+            except PermissionError:  # another user runs it
+                is_twin = _is_member(options, cluster)
+            if is_twin:
+                return root
+    return None
+
+
+def _is_member(options: dict[str, str], cluster: dict[str, Any]) -> bool:
+    """True if a replica's options have the name and the port of one of the cluster's members."""
+    ports = {member["name"]: member["clientPort"] for member in cluster["members"]}
+    return options["--client-listen"].endswith(f":{ports.get(options['--name'])}")

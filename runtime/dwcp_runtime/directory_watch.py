@@ -1,0 +1,67 @@
+"""Ends a server whose directory was deleted, moved, or replaced by a copy.
+
+Open files keep working without their names. So such a server would carry on with data that no
+restart finds, and hold its ports where `dwcp down` cannot find it.
+
+The server's lock file stands for the directory. The watch keeps it open, so that no other file can
+get its inode, and regularly checks that the path still leads to it. If not, the process exits as in
+a crash. An orderly stop would write and delete files by their paths, which may belong to another
+cluster by now.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, Self
+
+CHECK_EVERY_S: Final = 0.25
+"""Less than `dwcp up` needs to start, so that it finds the ports free."""
+
+
+def directory_id(path: Path) -> str:
+    """A text that is the same for all names of a directory, and differs for a copy."""
+    found = path.stat()
+    return f"{found.st_dev}:{found.st_ino}"
+
+
+class DirectoryWatch:
+    """Watches in a thread while its block runs. `report` gets the process's last message."""
+
+    def __init__(self, lock_file: Path, report: Callable[[str], None], exit_code: int) -> None:
+        self._path = lock_file.absolute()
+        self._report = report
+        self._exit_code = exit_code
+        self._stop = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="directory-watch", daemon=True)
+
+    def __enter__(self) -> Self:
+        self._fd = os.open(self._path, os.O_RDONLY)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stop.set()
+        self._thread.join()
+        os.close(self._fd)
+
+    def exit_if_gone(self) -> None:
+        """Check now, before the caller changes files."""
+        try:
+            if os.path.samestat(self._path.stat(), os.fstat(self._fd)):
+                return
+            problem = "was replaced"
+        except FileNotFoundError:
+            problem = "was deleted or moved"
+        except OSError as error:
+            problem = f"cannot be checked ({error.strerror})"
+        try:
+            self._report(f"stopping, because {self._path} or its directory {problem}")
+        finally:
+            os._exit(self._exit_code)
+
+    def _run(self) -> None:
+        while not self._stop.wait(CHECK_EVERY_S):
+            self.exit_if_gone()
