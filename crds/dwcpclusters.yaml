@@ -155,13 +155,13 @@ spec:
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
               compaction:
-                description: 'How much history the store keeps. Absent: one hour. Whatever you set, the
-                  store compacts earlier if it needs the space. This field is refused with spec.policy.'
+                description: 'How much history the store keeps. If that does not fit the quota, writes
+                  are refused. Absent: as much as there is room for. This field is refused with spec.policy.'
                 type: object
                 properties:
                   age:
-                    description: Keep the history for this long, such as 30m or 24h. 0s turns the schedule
-                      off, for an application that compacts by itself.
+                    description: Keep the history for this long, such as 30m or 24h. 0s keeps it until
+                      a client compacts.
                     type: string
                     pattern: ^[0-9]{1,6}[smh]$
                     maxLength: 7
@@ -6163,7 +6163,8 @@ spec:
                               x-kubernetes-preserve-unknown-fields: true
               logRetention:
                 description: 'How much old log each member keeps on its volume for incremental backups,
-                  such as 256Mi. Absent: none. A change restarts members one at a time.'
+                  such as 256Mi. A member that is low on disk space deletes it. Absent: none. A change
+                  restarts members one at a time.'
                 type: string
                 pattern: ^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$
                 maxLength: 8
@@ -6462,7 +6463,8 @@ spec:
                     pattern: ^[0-9]{1,6}(ms|s)$
                     maxLength: 8
                   keepHistory:
-                    description: 'How long old revisions are kept. Absent: 1h. Default: "1h".'
+                    description: 'How long old revisions are kept. A site that writes more than its share
+                      in this time is refused. 0s keeps them for as long as there is room. Default: "0s".'
                     type: string
                     pattern: ^[0-9]{1,6}[smh]$
                   machine:
@@ -6827,11 +6829,14 @@ spec:
                 - quotaBytes
                 properties:
                   sizeBytes:
-                    description: The size of data and history. Compaction keeps it below the quota.
+                    description: The size of data and history.
                     type: integer
                   dataBytes:
-                    description: The size without the history. The store is full when this reaches 15/16
-                      of the quota.
+                    description: The size without the history.
+                    type: integer
+                  retainedBytes:
+                    description: 'The size of the history if spec.compaction is set. The store is full
+                      when this and the data reach 15/16 of the quota. Default: 0.'
                     type: integer
                   quotaBytes:
                     description: The quota that applies now.

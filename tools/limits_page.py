@@ -110,8 +110,8 @@ ROWS: Final = (
         f"the [quota](../concepts/store.md#size), at most {_size(volume.QUOTA_BYTES_MAX)}. "
         "With sites, each prefix has one",
         "writers, as the data grows",
-        "`database space exceeded`, or `would exceed its quota`",
-        "Delete keys, or raise the quota",
+        "`database space exceeded`, `would exceed its quota`, or `share of the history`",
+        "Delete keys, raise the quota, or keep less history",
         "store-quota",
     ),
     Row(

@@ -46,8 +46,9 @@ ADVICE: Final = {
     ),
     failures.LEASE_NOT_FOUND: "The lease may have expired. Grant a new one.",
     failures.NO_SPACE: (
-        "Delete keys that you don't need, or [raise the quota](../how-to/alerts.md#dwcpstorefull)."
+        "[Make room](../how-to/alerts.md#dwcpstorefull): raise the quota, delete keys, or compact."
     ),
+    failures.HISTORY_SHARE_USED: "See [the limits](../design/sites.md#limits-for-each-site).",
     failures.LEASE_EXISTS: "Use another ID, or 0 to let the cluster choose.",
     failures.COMPACTED: "Read the current keys, and continue from that revision.",
     failures.FUTURE_REVISION: "Use a revision that this cluster has returned.",

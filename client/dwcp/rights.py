@@ -1,4 +1,4 @@
-"""Puts rights into words. Members refuse with etcd's text, which gives no reason."""
+"""Puts rights and refusals into words. Members refuse with etcd's text, which gives no reason."""
 
 from __future__ import annotations
 
@@ -28,6 +28,11 @@ from dwcp.wire.rights import (
 )
 
 DENIED: Final = "etcdserver: permission denied"
+NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
+HOW_TO_MAKE_ROOM: Final = (
+    "delete keys, or raise the quota. If spec.compaction is set, the history counts too: compact "
+    "it, or keep less"
+)
 RIGHTS_SHOWN_MAX: Final = 5
 KEY_SHOWN_BYTES_MAX: Final = 200
 
@@ -36,6 +41,8 @@ def refusal(
     code: int, message: str, operation: Operation, record: EpochRecord | None = None
 ) -> errors.Refused:
     """The error for a refused operation. If rights are missing, it names those that are needed."""
+    if message == NO_SPACE:
+        return errors.Refused(code, message, HOW_TO_MAKE_ROOM)
     if message != DENIED:
         return errors.Refused(code, message)
     needs = list(dict.fromkeys(_needs(operation)))

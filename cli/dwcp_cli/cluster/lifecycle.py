@@ -353,10 +353,17 @@ def _announce(data_dir: Path, update: Update) -> None:
         say(f"  {cell_text(sentence)}")
     last = read_status(Layout(data_dir.absolute()))
     quota_bytes = update.cluster.spec.quota_bytes
-    if last is not None and last.store is not None and last.store.overflows(quota_bytes):
+    has_retention = update.cluster.spec.settings.has_retention
+    store = None if last is None else last.store
+    if store is not None and store.overflows(quota_bytes):
         say(
-            f"Warning: {last.store.data_bytes / 1024**2:.1f} MiB of data are too much for a quota "
+            f"Warning: {store.data_bytes / 1024**2:.1f} MiB of data are too much for a quota "
             f"of {quota_bytes / 1024**2:.0f} MiB. Puts fail until you delete keys or raise it."
+        )
+    elif store is not None and store.overflows(quota_bytes, with_history=has_retention):
+        say(
+            "Warning: with spec.compaction, the history counts towards the quota, and it does not "
+            "fit. Puts fail until it is compacted, or until you raise the quota."
         )
     if update.changes and update.cluster.spec.policy and (data_dir / "admin.key").exists():
         _warn_of_read_only_data(data_dir, update.cluster.spec.policy.encoded())
@@ -615,6 +622,11 @@ def _describe_disk(disk: Mapping[str, Any]) -> str:
 
 def _describe_store(store: Mapping[str, Any]) -> str:
     size, data, quota = (store[f"{name}Bytes"] / 1024**2 for name in ("size", "data", "quota"))
+    if store.get("retainedBytes"):
+        return (
+            f"{data:.1f} MiB of data and {max(0, size - data):.1f} MiB of history "
+            f"({size / quota:.0%} of the quota of {quota:.0f} MiB)"
+        )
     return (
         f"{data:.1f} MiB of data ({data / quota:.0%} of the quota of {quota:.0f} MiB), "
         f"{max(0, size - data):.1f} MiB of history"

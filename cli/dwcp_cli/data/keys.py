@@ -276,7 +276,7 @@ def with_client(
         fail(EXIT_INDETERMINATE, error)
     except errors.DWCPError as error:
         is_full = "database space exceeded" in str(error)
-        advice = ". Delete keys, or raise the quota: see `dwcp status`" if is_full else ""
+        advice = ". For the cause, see `dwcp status`" if is_full else ""
         fail(EXIT_REFUSED, f"{error}{advice}")
 
 

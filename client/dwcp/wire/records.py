@@ -53,7 +53,7 @@ STATE_FORMAT: Final = 2
 """Marks clusters and backups. Data of any other format is refused (docs/design/versions.md)."""
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
-ADDED_IN: Final[dict[str, int]] = {"append_only": 1}
+ADDED_IN: Final[dict[str, int]] = {"append_only": 1, "keep_all": 1}
 """The settings that a record may leave out, each with its first cluster version."""
 SITE_MEMBERS_MIN: Final = 3
 """Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
@@ -154,6 +154,7 @@ class Settings(Struct, frozen=True):
     - `quota_bytes` limits the size of the store.
     - `keep_ms` and `keep_revisions` schedule compactions: the store compacts history that is older
       than this much agreed time, or this many revisions. 0 turns that schedule off.
+    - `keep_all` keeps the history until a client compacts it.
     - `machine` executes the commands in this epoch's entries.
     - `append_only` has the prefixes whose keys can be created, but not changed or deleted.
     """
@@ -162,10 +163,16 @@ class Settings(Struct, frozen=True):
     request_timeout_ms: Annotated[int, Meta(ge=1)] = 2000
     modes: ModePolicy = ModePolicy()
     quota_bytes: Annotated[int, Meta(ge=1, le=8 * 1024**3)] = 2 * 1024**3
-    keep_ms: Count = 3_600_000
+    keep_ms: Count = 0
     keep_revisions: Count = 0
+    keep_all: bool = False
     machine: MachineSetting | None = None
     append_only: tuple[str, ...] = ()
+
+    @property
+    def has_retention(self) -> bool:
+        """True if the user has chosen which history to keep. If not, the room decides."""
+        return self.keep_all or self.keep_ms > 0 or self.keep_revisions > 0
 
     def encoded(self, version: int = CLUSTER_VERSION) -> bytes:
         """The only valid encoding in this cluster version: a map, sorted by name.

@@ -135,6 +135,7 @@ class StoreView(Struct, frozen=True, rename="camel"):
     - `data_bytes`: the size without the history, which no compaction can reduce
     - `full`: the alarm NOSPACE is raised, so puts fail
     - `corrupt`: the alarm CORRUPT is raised, so reads and writes fail
+    - `retained_bytes`: the history that counts towards a full store, because a retention is set
     """
 
     size_bytes: Count
@@ -143,6 +144,7 @@ class StoreView(Struct, frozen=True, rename="camel"):
     full: bool
     compact_revision: Count
     corrupt: bool = False
+    retained_bytes: Count = 0
 
 
 def agreed_store(reported: Iterable[StoreView | None], f: int) -> StoreView | None:

@@ -48,18 +48,20 @@ function Fact(props: { title: string; text: string; tone?: Tone; children?: Comp
   );
 }
 
-/** Only the data counts towards a full store, because compaction makes room in the history. */
+/** The history counts towards a full store only if a retention keeps it from being compacted. */
 function Space({ store }: { store: Store | null }) {
   if (store === null) return <Fact title="Space" text="Unknown">Too few members answer.</Fact>;
-  const share = store.dataBytes / store.quotaBytes;
+  const usedBytes = store.dataBytes + store.retainedBytes;
+  const history = size(Math.max(0, store.sizeBytes - store.dataBytes));
+  const share = usedBytes / store.quotaBytes;
   const tone = store.full ? "bad" : share > NEARLY_FULL ? "warn" : undefined;
   return (
-    <Fact title="Space" text={`${size(store.dataBytes)} of ${size(store.quotaBytes)}`} tone={tone}>
+    <Fact title="Space" text={`${size(usedBytes)} of ${size(store.quotaBytes)}`} tone={tone}>
       <svg class={`gauge ${tone ?? ""}`} aria-hidden="true">
         <rect width={`${100 * Math.min(1, store.sizeBytes / store.quotaBytes)}%`} height="100%" opacity="0.35" />
         <rect width={`${100 * Math.min(1, share)}%`} height="100%" />
       </svg>
-      {Math.round(100 * share)}% of the quota, plus {size(Math.max(0, store.sizeBytes - store.dataBytes))} of history
+      {Math.round(100 * share)}% of the quota, {store.retainedBytes ? "including" : "plus"} {history} of history
     </Fact>
   );
 }

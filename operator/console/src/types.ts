@@ -39,6 +39,7 @@ export interface Link {
 export interface Store {
   sizeBytes: number;
   dataBytes: number;
+  retainedBytes: number;
   quotaBytes: number;
   full: boolean;
   corrupt: boolean;

@@ -597,7 +597,8 @@ def _without_progress(status: ClusterStatus) -> ClusterStatus:
         ("applied_index", "lag", "failing_since", "illness", "clock_skew_seconds")
     )
     members = tuple(member.model_copy(update=quiet) for member in status.members)
-    store = status.store and status.store.model_copy(update={"size_bytes": 0, "data_bytes": 0})
+    sizes = {"size_bytes": 0, "data_bytes": 0, "retained_bytes": 0}
+    store = status.store and status.store.model_copy(update=sizes)
     return status.model_copy(update={"members": members, "store": store})
 
 

@@ -30,6 +30,10 @@ def _phrase(name: str, value: Any) -> str:
     """Such as "request timeout 700 ms". The name of a setting ends with its unit."""
     if name == "machine":
         return f"machine {value.name} version {value.version}" if value else "no machine"
+    if name == "keep_all":
+        return "compaction only by clients" if value else "automatic compaction"
+    if name in ("keep_ms", "keep_revisions") and not value:
+        return f"no compaction by {'age' if name == 'keep_ms' else 'revisions'}"
     words = name.replace("keep_", "history_").replace("_", " ")
     what, _, unit = words.rpartition(" ")
     if unit == "bytes":

@@ -210,8 +210,8 @@ class ClusterSpec(Model):
     volume, which is a quarter of spec.storage.size without spec.logRetention. A higher quota
     applies once the volumes have grown."""
     compaction: Compaction | None = None
-    """How much history the store keeps. Absent: one hour. Whatever you set, the store compacts
-    earlier if it needs the space."""
+    """How much history the store keeps. If that does not fit the quota, writes are refused.
+    Absent: as much as there is room for."""
     append_only: AppendOnly | None = None
     """Prefixes whose keys can be created, but not changed, deleted or given a lease, whatever a
     client's rights. At most 16, of 1 to 50 characters each."""
@@ -266,7 +266,8 @@ class ClusterSpec(Model):
     """Gateways for programs that use etcd's API. Absent: none."""
     log_retention: Size | None = None
     """How much old log each member keeps on its volume for incremental backups, such as 256Mi.
-    Absent: none. A change restarts members one at a time."""
+    A member that is low on disk space deletes it. Absent: none. A change restarts members one at a
+    time."""
     bootstrap: Bootstrap | None = None
     """Where the data of a new cluster comes from. Absent: the cluster starts empty, unless an
     earlier one with the same name has left volumes."""
@@ -300,6 +301,7 @@ class ClusterSpec(Model):
             quota_bytes=self.quota_bytes,
             keep_ms=compaction.keep_ms,
             keep_revisions=compaction.revisions or 0,
+            keep_all=compaction.keep_all,
             machine=machine_setting(self.machine),
             append_only=tuple(sorted(set(self.append_only or ()))),
         )

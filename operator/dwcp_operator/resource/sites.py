@@ -169,8 +169,9 @@ class SharedPolicy(Model):
     """Like spec.requestTimeout. Absent: 2s."""
     keep_history: Annotated[
         str, Field(json_schema_extra={"pattern": rules.AGE_PATTERN}), checked(rules.age_problem)
-    ] = f"{DEFAULTS.keep_ms // 3_600_000}h"
-    """How long old revisions are kept. Absent: 1h."""
+    ] = "0s"
+    """How long old revisions are kept. A site that writes more than its share in this time is
+    refused. 0s keeps them for as long as there is room."""
     machine: MachineSpec | None = None
     """Like spec.machine. A site approves a new version once its own members have the code."""
     founder: Label | None = None

@@ -6,7 +6,6 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp.wire.records import DEFAULTS
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import Model, checked, refuse
 from dwcp_runtime.wire.volume import (
@@ -18,7 +17,7 @@ from dwcp_runtime.wire.volume import (
 )
 
 NEARLY_FULL_PERCENT: Final = 75
-"""The status and an alert warn when the data takes more of the quota."""
+"""The status and an alert warn when the store uses more of the quota."""
 ONE_SCHEDULE: Final = "has both age and revisions: remove one"
 VOLUME_TOO_SMALL: Final = (
     f".storage.size is too small: use at least {VOLUME_BYTES_MIN // MIB}Mi, plus spec.logRetention"
@@ -47,8 +46,7 @@ class Compaction(Model):
         ]
         | None
     ) = None
-    """Keep the history for this long, such as 30m or 24h. 0s turns the schedule off, for an
-    application that compacts by itself."""
+    """Keep the history for this long, such as 30m or 24h. 0s keeps it until a client compacts."""
     revisions: Annotated[int, Field(ge=1, le=10**12)] | None = None
     """Keep this many revisions, however old they are."""
 
@@ -60,24 +58,31 @@ class Compaction(Model):
     @property
     def keep_ms(self) -> int:
         """The age in milliseconds; 0 if the store does not compact by age."""
-        if self.age is not None:
-            return rules.age_ms(self.age)
-        return DEFAULTS.keep_ms if self.revisions is None else 0
+        return 0 if self.age is None else rules.age_ms(self.age)
+
+    @property
+    def keep_all(self) -> bool:
+        """True if only clients compact."""
+        return self.age is not None and self.keep_ms == 0
 
 
 class StoreStatus(Model):
     """The size of the store and its quota, as enough members report them."""
 
     size_bytes: int
-    """The size of data and history. Compaction keeps it below the quota."""
+    """The size of data and history."""
     data_bytes: int
-    """The size without the history. The store is full when this reaches 15/16 of the quota."""
+    """The size without the history."""
+    retained_bytes: int = 0
+    """The size of the history if spec.compaction is set. The store is full when this and the data
+    reach 15/16 of the quota."""
     quota_bytes: int
     """The quota that applies now."""
 
-    def overflows(self, quota_bytes: int) -> bool:
+    def overflows(self, quota_bytes: int, *, with_history: bool = False) -> bool:
         """True if the store would be full with this quota."""
-        return self.data_bytes * 16 > quota_bytes * 15
+        used_bytes = self.size_bytes if with_history else self.data_bytes
+        return used_bytes * 16 > quota_bytes * 15
 
 
 class DiskStatus(Model):

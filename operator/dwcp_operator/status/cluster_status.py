@@ -78,6 +78,7 @@ def _store(store: StoreView) -> StoreStatus:
     return StoreStatus(
         size_bytes=store.size_bytes,
         data_bytes=store.data_bytes,
+        retained_bytes=store.retained_bytes,
         quota_bytes=store.quota_bytes,
     )
 

@@ -603,6 +603,11 @@ def _store_full(seen: Situation) -> Verdict:
     advice = "delete keys, or raise the quota (spec.storage.size, and spec.quota if it is set)"
     if store is None:
         return "Unknown", Reason.NO_AGREEMENT, "too few members report the store's size"
+    if store.retained_bytes:
+        advice = (
+            "spec.compaction keeps the history, which counts too. Raise the quota (spec.storage."
+            "size, and spec.quota if it is set), shorten or remove spec.compaction, or compact"
+        )
     low = [
         m.name for m in seen.observed.members if m.report and m.report.disk and m.report.disk.is_low
     ]
@@ -612,8 +617,8 @@ def _store_full(seen: Situation) -> Verdict:
     if store.full:
         return "True", Reason.NO_SPACE, f"puts fail with NOSPACE: {advice}"
     share = f"{NEARLY_FULL_PERCENT}% of the quota"
-    if store.data_bytes * 100 > store.quota_bytes * NEARLY_FULL_PERCENT:
-        return "False", Reason.NEARLY_FULL, f"the data takes more than {share}: {advice}"
+    if (store.data_bytes + store.retained_bytes) * 100 > store.quota_bytes * NEARLY_FULL_PERCENT:
+        return "False", Reason.NEARLY_FULL, f"the store uses more than {share}: {advice}"
     if low:
         return "False", Reason.DISK_LOW, on_disks
     return "False", Reason.HAS_SPACE, f"the data takes less than {share}"

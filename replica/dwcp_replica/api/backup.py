@@ -159,7 +159,10 @@ class BackupHandler:
                 self._host.retained_entries, after, outline.checkpoint.header, by_epoch
             )
             if retained is None:
-                gone = f"the log after entry {after} is gone: raise spec.logRetention"
+                gone = (
+                    f"the log after entry {after} is gone: raise spec.logRetention, or "
+                    "spec.storage.size if the member was low on disk space"
+                )
                 raise RequestError(410, "log-gone", gone)
             entries = itertools.chain(retained, entries)
         packed = PackedRecords.of(by_epoch[epoch] for epoch in sorted(by_epoch))

@@ -259,6 +259,10 @@ class ReplicaMetrics:
     def _make_store(self) -> None:
         self.store_size = self._gauge("store_size_bytes", "Size of the store's data and history.")
         self.store_data = self._gauge("store_data_bytes", "Size of the store without its history.")
+        self.store_used = self._gauge(
+            "store_used_bytes",
+            "Size that can fill the store: the data, and with spec.compaction the history.",
+        )
         self.store_quota = self._gauge("store_quota_bytes", "Quota of the store.")
         self.store_full = self._gauge("store_full", "1 while the alarm NOSPACE is raised.")
         self.compacted = self._gauge("store_compact_revision", "Revision of the last compaction.")
@@ -278,6 +282,7 @@ class ReplicaMetrics:
         """Set the gauges of the store's size."""
         self.store_size.set(store.size_bytes)
         self.store_data.set(store.data_bytes)
+        self.store_used.set(store.data_bytes + store.retained_bytes)
         self.store_quota.set(store.quota_bytes)
         self.store_full.set(store.full)
         self.compacted.set(store.compact_revision)

@@ -21,6 +21,11 @@ DUPLICATE_KEY: Final = Failure(
 PERMISSION_DENIED: Final = Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 LEASE_NOT_FOUND: Final = Failure(Code.NOT_FOUND, "etcdserver: requested lease not found")
 NO_SPACE: Final = Failure(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
+HISTORY_SHARE_USED: Final = Failure(
+    Code.RESOURCE_EXHAUSTED,
+    "this site has used its share of the history that the policy keeps: try again later, or "
+    "shorten keepHistory or raise the quotas in the policy",
+)
 LEASE_EXISTS: Final = Failure(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
 COMPACTED: Final = Failure(
     Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
@@ -105,6 +110,6 @@ def limit_of(failure: Failure) -> Limit | None:
     """The limit behind a failure, if any."""
     if failure.code != Code.RESOURCE_EXHAUSTED and failure != KEY_TOO_LONG:
         return None
-    if failure == NO_SPACE or failure.message.startswith("the prefix"):
+    if failure in (NO_SPACE, HISTORY_SHARE_USED) or failure.message.startswith("the prefix"):
         return "store-quota"
     return "leases" if "leases" in failure.message else "too-large"

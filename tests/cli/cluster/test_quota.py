@@ -17,8 +17,8 @@ VALUE = bytes(100_000)
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
 
 
-def manifest(file: Path, quota: str) -> Path:
-    spec = {"replicas": 1, "trust": "Crash", "quota": quota}
+def manifest(file: Path, quota: str, **more: object) -> Path:
+    spec = {"replicas": 1, "trust": "Crash", "quota": quota, **more}
     head = {"apiVersion": "dwcp.dev/v1alpha1", "kind": "DWCPCluster", "metadata": {"name": "demo"}}
     file.write_text(yaml.safe_dump({**head, "spec": spec}))
     return file
@@ -68,3 +68,18 @@ def test_overwrites_go_on_and_a_full_store_recovers(tmp_path: Path) -> None:
         lower = str(manifest(tmp_path / "m.yaml", "1Mi"))
         assert "too much for a quota of 1 MiB" in local.ok("up", "-f", lower, "--dry-run")
         assert "NoSpace: puts fail" in local.log()
+
+
+def test_a_retention_fills_the_store_and_everybody_is_told_why(tmp_path: Path) -> None:
+    with local_cluster(tmp_path / "d") as local:
+        file = manifest(tmp_path / "m.yaml", "2Mi", compaction={"age": "0s"})
+        local.start(file)
+        with pytest.raises(errors.Refused, match=r"spec\.compaction"):
+            asyncio.run(overwrite_and_watch(local.root, 60))
+        local.wait("a full store", lambda: local.condition("StoreFull")["reason"] == "NoSpace")
+        assert "spec.compaction keeps the history" in local.condition("StoreFull")["message"]
+        assert local.here("get", "k", "--rev", "2")
+        local.here("compact", "15")
+        local.wait("room", lambda: local.condition("StoreFull")["reason"] == "HasSpace")
+        local.here("put", "small", "works")
+        assert "MiB of history (" in local.here("status")

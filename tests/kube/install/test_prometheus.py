@@ -37,7 +37,7 @@ RAISED_BY = {
     "DWCPDiskFull": {"dwcp_disk_full": "0 0 1 0"},
     "DWCPDiskLow": {"dwcp_disk_used_bytes": "10 10 81 10", "dwcp_disk_free_bytes": "90 90 19 90"},
     "DWCPStoreNearlyFull": {
-        "dwcp_store_data_bytes": "76 76 76 0",
+        "dwcp_store_used_bytes": "76 76 76 0",
         "dwcp_store_quota_bytes": "100 100 100 100",
     },
     "DWCPStoreFull": {"dwcp_store_full": "1 1 1 0"},

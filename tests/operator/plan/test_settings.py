@@ -26,9 +26,9 @@ def spec(**fields: Any) -> ClusterSpec:
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
-        ({}, (256 * MIB, 3_600_000, 0)),
-        ({"storage": {"size": "100Gi"}}, (8 * GIB, 3_600_000, 0)),
-        ({"logRetention": "512Mi"}, (128 * MIB, 3_600_000, 0)),
+        ({}, (256 * MIB, 0, 0)),
+        ({"storage": {"size": "100Gi"}}, (8 * GIB, 0, 0)),
+        ({"logRetention": "512Mi"}, (128 * MIB, 0, 0)),
         ({"quota": "100Mi", "compaction": {"age": "5m"}}, (100 * MIB, 300_000, 0)),
         ({"compaction": {"age": "0s"}}, (256 * MIB, 0, 0)),
         ({"compaction": {"revisions": 1000}}, (256 * MIB, 0, 1000)),
@@ -39,6 +39,7 @@ def test_the_spec_decides_quota_and_schedule(
 ) -> None:
     wanted = spec(**fields).settings
     assert (wanted.quota_bytes, wanted.keep_ms, wanted.keep_revisions) == expected
+    assert wanted.has_retention == ("compaction" in fields)
     assert bool(list(setting_changes(spec().settings, wanted))) == bool(fields)
 
 

@@ -135,7 +135,11 @@ def test_the_store_is_full_or_nearly_full_if_more_than_f_members_say_so() -> Non
         for data_bytes in (95, 76)
     )
     low = replace(report(), disk=DiskView(is_low=True))
+    history = StoreView(80, 1, 100, full=False, compact_revision=0)
+    retained = StoreView(80, 1, 100, full=False, compact_revision=0, retained_bytes=79)
     for reports, verdict in (
+        ((report(store=history),) * 4, ("False", "HasSpace")),
+        ((report(store=retained),) * 4, ("False", "NearlyFull")),
         ((full, report(), report(), report()), ("False", "HasSpace")),
         ((full, nearly, report(), report()), ("False", "NearlyFull")),
         ((full, full, full, report()), ("True", "NoSpace")),

@@ -25,7 +25,7 @@ async def test_neither_a_jump_of_all_clocks_nor_a_lying_leader_causes_a_compacti
 ) -> None:
     async with Tasks(tmp_path) as cluster:
         cluster.operator.protocol = protocol
-        await cluster.bootstrap(Settings(request_timeout_ms=500))
+        await cluster.bootstrap(Settings(request_timeout_ms=500, keep_ms=3_600_000))
         liar: Any = cluster.running[cluster.places[0].name].running
         honest: Any = cluster.running[cluster.places[1].name].running
         async with Client.connect(cluster.genesis.record, cluster.client) as client:

@@ -75,7 +75,7 @@ class _Dice(Random):
         return Settings(
             checkpoint_interval=self.pick(3, 7, 20),
             quota_bytes=self.pick(40_000, 200_000, 10**8),
-            keep_ms=self.pick(0, 5000, 10**7),
+            keep_ms=self.pick(0, 0, 0, 5000, 10**7),
             keep_revisions=self.pick(0, 0, 3, 30),
         )
 

@@ -19,7 +19,7 @@ from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "7d8e34aaf3e3bdf86d15c84c55bfa8871a064213dadacc65a06b6d47cefa0fd5"
+GOLDEN = "f1e7d3aab3a922b4def2e231fb65546be998223d7509311219e131e99d01a8bd"
 """The digest of the state after `scenario`."""
 
 

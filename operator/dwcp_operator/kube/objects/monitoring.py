@@ -197,13 +197,13 @@ def _alerts(subject: Subject) -> Iterator[Object]:
 def _store_alerts(subject: Subject) -> Iterator[Object]:
     """These use the median, so that one member can neither cause nor hide them."""
     labels, where = _labels(subject), f"{subject.namespace}/{subject.name}"
-    share = f"dwcp_store_data_bytes{{{labels}}} / dwcp_store_quota_bytes{{{labels}}}"
+    share = f"dwcp_store_used_bytes{{{labels}}} / dwcp_store_quota_bytes{{{labels}}}"
     yield _alert(
         "DWCPStoreNearlyFull",
         f"quantile(0.5, {share}) > {NEARLY_FULL_PERCENT / 100}",
         "1m",
         "warning",
-        f"{where}: the data takes more than {NEARLY_FULL_PERCENT}% of the quota.",
+        f"{where}: the store uses more than {NEARLY_FULL_PERCENT}% of its quota.",
     )
     yield _alert(
         "DWCPStoreFull",

@@ -1,4 +1,4 @@
-"""Automatic compaction: on a schedule, and whenever the history is too large for the quota.
+"""Automatic compaction: on a schedule, or else whenever the history is too large for the quota.
 
 No member decides on a compaction. It follows from the state, the epoch's settings and the agreed
 time, so all members compact at the same place in the log.
@@ -11,7 +11,8 @@ its next one.
 *For room.* A request that leaves too much history (quota.py) deletes at least as many bytes of the
 oldest events as it has added. Compaction thus keeps up with any rate of writes, and deletes little
 more than it must. If the history is too large for another reason, such as a smaller quota, each
-entry deletes one slice.
+entry deletes one slice. With a retention, this only speeds up the deletion of what the schedule or
+a client has compacted.
 
 Each entry also weighs a slice of a large delete (pending_deletes.py).
 """
@@ -50,7 +51,7 @@ class Compactor:
     def has_work(self) -> bool:
         """True if there is something to delete, whether or not clients send requests."""
         keys = self._keys
-        return keys.has_garbage or keys.records.has_work or self._excess_bytes > 0
+        return keys.has_garbage or keys.records.has_work or self._needs_room
 
     def is_due(self, now_ms: int) -> bool:
         """True if `advance` would change something."""
@@ -68,7 +69,7 @@ class Compactor:
             head.compact(revision)
         if self._needs_mark(now_ms):
             head.add_mark(now_ms)
-        if self._excess_bytes > 0 and not keys.has_garbage:
+        if self._needs_room and not keys.has_garbage:
             # The events of the compacted revision stay, and one deletion can have very many. A
             # full store gets no next revision from its clients, so it needs an empty one.
             if head.compacted == head.revision:
@@ -87,11 +88,20 @@ class Compactor:
             if (left_bytes := quota.history_bytes - goal_bytes) <= 0:
                 return
             if not keys.has_garbage:
+                if quota.counts_history:
+                    return
                 # No empty revision here: clients count a request's revisions by its writes.
                 if keys.head.compacted == keys.head.revision:
                     return
                 keys.head.compact(keys.revision_that_frees(left_bytes, EVENTS_PER_SLICE))
             keys.collect(EVENTS_PER_SLICE)
+
+    @property
+    def _needs_room(self) -> bool:
+        """True if the history is too large, and the store may compact more of it."""
+        head = self._keys.head
+        is_retained = self._quota.counts_history and head.compacted < head.revision
+        return not is_retained and self._excess_bytes > 0
 
     @property
     def _excess_bytes(self) -> int:

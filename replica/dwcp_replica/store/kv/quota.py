@@ -5,16 +5,19 @@ machine. It has two parts:
 
 - *History* is what a compaction can delete: events, tombstones, and the records that a large delete
   has left in place. It may take three quarters of what the data leaves free. Beyond that, the store
-  compacts itself (compaction.py). History is therefore no reason to refuse a write.
+  compacts itself (compaction.py). By default, history is thus no reason to refuse a write.
 - *Data* is the rest. If it would exceed 15/16 of the quota, the store raises NOSPACE. The last
   sixteenth leaves watches some history. The alarm ends when the data is down to 14/16.
+
+If the user has set a *retention*, the store never compacts for room. The history then counts like
+data, as in etcd, and the alarm ends after a compaction.
 
 A full store refuses only puts, new leases, and commands that enlarge a user's machine. A deletion
 needs no room, because each key's size includes its tombstone. Sessions, settings and the votes of
 members have small limits of their own.
 
 With sites, the size of the data raises no alarm, because one site's data would then stop the writes
-of all. Each prefix has a quota instead (site_quota.py).
+of all. Each prefix has a quota instead, and each site a share of the history (site_quota.py).
 """
 
 from __future__ import annotations
@@ -24,6 +27,7 @@ from typing import Final
 from msgspec import structs
 
 from dwcp.wire.operations import Failure
+from dwcp.wire.records import Settings
 from dwcp.wire.rights import MACHINE_KEY
 from dwcp.wire.sites import Sites
 from dwcp.wire.status import StoreView
@@ -47,14 +51,17 @@ class Quota:
     """The size of the store, compared with `quota_bytes`. Its lasting state is in the KeyHead."""
 
     def __init__(
-        self, keys: Mvcc, records: UndoRecords, quota_bytes: int, sites: Sites | None
+        self, keys: Mvcc, records: UndoRecords, settings: Settings, sites: Sites | None
     ) -> None:
-        self.sites = None if sites is None else SiteQuota(keys, sites)
+        self.sites = None if sites is None else SiteQuota(keys, sites, settings.keep_ms)
         self._keys = keys
         self._records = records
-        self.quota_bytes = quota_bytes
+        self.quota_bytes = settings.quota_bytes
+        self._has_retention = settings.has_retention
+        self.counts_history = settings.has_retention and sites is None
+        """True if the history can fill the store, and must not be compacted for room."""
         self._start_bytes = 0
-        self._safe_bytes = -1 if sites else self._data_bytes_max(is_full=False)
+        self._safe_bytes = -1 if sites else self._used_bytes_max(is_full=False)
 
     def begin_request(self) -> None:
         """Note the size before a request."""
@@ -91,15 +98,31 @@ class Quota:
         return self.size_bytes - self.history_bytes
 
     @property
+    def retained_bytes(self) -> int:
+        """The history that counts towards a full store."""
+        return self.history_bytes if self.counts_history else 0
+
+    @property
+    def _used_bytes(self) -> int:
+        return self.size_bytes if self.counts_history else self.data_bytes
+
+    @property
+    def _is_short_of_room(self) -> bool:
+        if self.counts_history:
+            return self.head.full or self.head.disks_low
+        # The rates of sites protect a retention only if the history may use all of its room.
+        return self.head.disks_low and not self._has_retention
+
+    @property
     def history_bytes_max(self) -> int:
-        """The history that the store keeps at most. Low disks leave as little as a full store."""
-        left_bytes = 0 if self.head.disks_low else self.quota_bytes - self.data_bytes
+        """Beyond this size, the store deletes all history that no retention protects."""
+        left_bytes = 0 if self._is_short_of_room else self.quota_bytes - self.data_bytes
         return max(left_bytes, self.quota_bytes // 16) * 3 // 4
 
     @property
     def free_bytes(self) -> int:
         """How much writes can add before `admit` may refuse one."""
-        for_data = self._data_bytes_max(is_full=False) - self.data_bytes
+        for_data = self._used_bytes_max(is_full=False) - self._used_bytes
         # After the quota was lowered, the history needs a while to shrink. Writes go on meanwhile.
         size_bytes_max = max(self.quota_bytes, self._start_bytes) + REQUEST_BYTES
         return min(for_data, size_bytes_max - self.size_bytes)
@@ -113,12 +136,12 @@ class Quota:
     @property
     def is_full(self) -> bool:
         """Whether the store's own NOSPACE alarm should be raised."""
-        return self.data_bytes > self._data_bytes_max(is_full=self.head.full)
+        return self._used_bytes > self._used_bytes_max(is_full=self.head.full)
 
     @property
     def is_nearly_full(self) -> bool:
         """True if the data is too large to end the alarm."""
-        return self.data_bytes > self._data_bytes_max(is_full=True)
+        return self.data_bytes > self._used_bytes_max(is_full=True)
 
     def update_alarm(self) -> None:
         """Raise or clear the store's own NOSPACE alarm."""
@@ -167,9 +190,10 @@ class Quota:
             full="NOSPACE" in self.alarms,
             compact_revision=max(0, self.head.compacted),
             corrupt="CORRUPT" in self.alarms,
+            retained_bytes=self.retained_bytes,
         )
 
-    def _data_bytes_max(self, *, is_full: bool) -> int:
+    def _used_bytes_max(self, *, is_full: bool) -> int:
         if self.sites is not None:
             return UNLIMITED
         return self.quota_bytes * (RECOVERED_SIXTEENTHS if is_full else FULL_SIXTEENTHS) // 16

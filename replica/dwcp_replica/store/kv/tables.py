@@ -72,7 +72,7 @@ class Tables:
     def set_settings(self, settings: Settings, sites: Sites | None = None) -> None:
         """Use an epoch's quota, compactions and append-only prefixes. This changes no state."""
         self.keys.append_only = tuple(prefix.encode() for prefix in settings.append_only)
-        self.quota = Quota(self.keys, self.records, settings.quota_bytes, sites)
+        self.quota = Quota(self.keys, self.records, settings, sites)
         self.compactor = Compactor(self.keys, self.quota, settings)
 
     def mark(self) -> None:

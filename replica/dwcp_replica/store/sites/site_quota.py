@@ -3,8 +3,11 @@
 All keys share one history, and a compaction cuts it for everybody. So a site that could write at
 any rate could cancel the others' watches. The store compacts for room only above three quarters of
 its quota (quota.py). What the prefixes and the leases leave of that is shared out among the sites.
-A site may add half of its share at once, and the other half in each WINDOW_MS. So the history of
+A site may add half of its share at once, and the other half in each window. So the history of
 one window fits. A deletion is free: it only turns data into history.
+
+The window is the policy's retention, and at least WINDOW_MS. A site that writes too much thus stops
+only its own writes. They wait if the window is short, and are refused if it is longer.
 """
 
 from __future__ import annotations
@@ -24,7 +27,8 @@ WINDOW_MS: Final = 5000
 class SiteQuota:
     """The limits of one epoch. Their lasting state is the Usage."""
 
-    def __init__(self, keys: Mvcc, sites: Sites) -> None:
+    def __init__(self, keys: Mvcc, sites: Sites, keep_ms: int) -> None:
+        self._window_ms = max(WINDOW_MS, keep_ms)
         self._keys = keys
         self._usage = keys.records.usage
         self._quotas = {one.prefix.encode(): one.quota_bytes for one in sites.policy.prefixes}
@@ -64,7 +68,7 @@ class SiteQuota:
         if added_bytes > self._burst_bytes:
             return failures.OVER_BUDGET
         if added_bytes > max(0, self._burst_bytes - self._written_bytes(client)):
-            return Deferred()
+            return Deferred() if self._window_ms == WINDOW_MS else failures.HISTORY_SHARE_USED
         if added_bytes > 0:
             size_bytes = self._written_bytes(client) + added_bytes
             self._usage.set_written(self._site_of[client], size_bytes, self._stamp_ms)
@@ -72,7 +76,8 @@ class SiteQuota:
 
     def _written_bytes(self, client: bytes) -> int:
         size_bytes, stamp_ms = self._usage.state.written[self._site_of[client]]
-        return max(0, size_bytes - (self._stamp_ms - stamp_ms) * self._burst_bytes // WINDOW_MS)
+        regained_bytes = (self._stamp_ms - stamp_ms) * self._burst_bytes // self._window_ms
+        return max(0, size_bytes - regained_bytes)
 
     def _size_bytes(self, prefix: bytes) -> int:
         machine_bytes = self._keys.head.machine_bytes if MACHINE_KEY.startswith(prefix) else 0

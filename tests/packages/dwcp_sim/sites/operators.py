@@ -140,7 +140,8 @@ class Operators:
         """Approve a policy that is withdrawn at once, that too few sites want, or that is wrong."""
         approving, genesis = self._honest(current), self.genesis
         version, expires_ms = current.version + VERSION_STEP + 1, clock_ms + VALID_MS
-        settings = replace(current.settings, keep_ms=current.settings.keep_ms + 1 + clock_ms)
+        unreached = max(current.settings.keep_revisions, 10**9) + 1 + clock_ms
+        settings = replace(current.settings, keep_revisions=unreached)
         policy = replace(current, version=version, encoded_settings=settings.encoded())
         match action:
             case "withdraw" | "approve-by-some":

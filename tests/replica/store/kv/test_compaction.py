@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
 from dwcp_replica.store.kv.compaction import (
     EVENTS_PER_SLICE,
@@ -18,8 +20,9 @@ PUT = PutRequest(b"k", b"v")
 MINUTE_MS = 60_000
 
 
-def test_by_default_the_history_of_the_last_hour_is_kept() -> None:
-    log, revisions = SmallStore(), []
+def test_the_history_of_the_last_hour_is_kept() -> None:
+    log = SmallStore(keep_ms=60 * MINUTE_MS)
+    revisions = []
     for minute in range(200):
         log.run(PUT)
         revisions.append(log.store.revision)
@@ -60,8 +63,8 @@ def test_a_number_of_revisions_is_kept() -> None:
         assert min(64, log.store.revision - 1) <= kept <= 64 + 64 // STEPS
 
 
-def test_without_a_schedule_only_a_client_compacts() -> None:
-    log = SmallStore(keep_ms=0)
+def test_by_default_old_history_stays_until_a_client_compacts() -> None:
+    log = SmallStore()
     for _ in range(10):
         log.run(PUT)
         log.stamp_ms += 50 * MINUTE_MS
@@ -72,7 +75,7 @@ def test_without_a_schedule_only_a_client_compacts() -> None:
 
 def test_overwrites_never_fill_the_store_and_most_of_the_room_holds_history() -> None:
     """Large values follow small ones, so that each must push out thousands of events."""
-    log = SmallStore(quota_bytes=MIB, keep_ms=0)
+    log = SmallStore(quota_bytes=MIB)
     small = [PutRequest(b"%d" % (i % 7)) for i in range(2000)]
     large = [PutRequest(b"%d" % i, bytes(100_000)) for i in range(3)]
     for request in [small] * 8 + [large] * 10 + [small] * 2:
@@ -134,8 +137,9 @@ def test_the_tombstones_of_one_large_deletion_go_away_without_another_write() ->
     assert log.run(PUT) == (PutResponse(),)
 
 
-def test_a_restarted_member_compacts_at_the_same_places() -> None:
-    steady, restarted = (SmallStore(quota_bytes=60_000, keep_ms=MINUTE_MS) for _ in range(2))
+@pytest.mark.parametrize("keep_ms", [0, MINUTE_MS // 4])
+def test_a_restarted_member_compacts_at_the_same_places(keep_ms: int) -> None:
+    steady, restarted = (SmallStore(quota_bytes=60_000, keep_ms=keep_ms) for _ in range(2))
     for step in range(60):
         for log in (steady, restarted):
             log.stamp_ms += 5000

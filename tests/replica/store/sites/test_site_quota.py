@@ -6,6 +6,7 @@ from random import Random
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from dwcp.wire import operations as op
 from dwcp.wire.reports import DiskReport
@@ -112,6 +113,28 @@ def test_overwrites_cannot_push_out_the_recent_history(*, copies: bool) -> None:
             assert set(results) == {op.Deferred()}, "operations stay in order"
         assert log.store.key_store.keys.head.compacted <= revisions[-5:][0]
         log.stamp_ms += WINDOW_MS // 4
+    assert log.store.key_store.keys.head.compacted > 0
+
+
+def test_with_a_retention_a_site_that_writes_too_much_stops_only_itself() -> None:
+    log = SitesStore().change()
+    record = log.store.record
+    settings = replace(record.settings, keep_ms=60_000)
+    log.store.enter(replace(record, epoch=record.epoch + 1, encoded_settings=settings.encoded()))
+    revisions = []
+    for _ in range(8):
+        revisions.append(log.store.revision)
+        for site in SITES:
+            put = op.PutRequest(f"{site}/a".encode(), bytes(500_000))
+            assert log.run(site, put) == DONE, "whatever the other sites have written"
+            copies = [op.PutRequest(put.key, ignore_value=True)] * 20
+            assert log.run(site, *copies) == failures.HISTORY_SHARE_USED
+            assert log.run(site, op.DeleteRangeRequest(put.key)).deleted == 1
+        log.store.key_store.keys.head.set_disks_low(is_low=True)
+        sizes(log)
+        log.store.key_store.keys.head.set_disks_low(is_low=False)
+        assert log.store.key_store.keys.head.compacted <= revisions[-4:][0]
+        log.stamp_ms += settings.keep_ms // 4
     assert log.store.key_store.keys.head.compacted > 0
 
 
