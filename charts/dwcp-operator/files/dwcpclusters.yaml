@@ -6505,7 +6505,7 @@ spec:
                       revision:
                         description: The first revision.
                         type: integer
-                        maximum: 9007199254740992
+                        maximum: 99999999999999
                         minimum: 1
                       hash:
                         description: The hash of the backup's state, the accepted loss and the revision.

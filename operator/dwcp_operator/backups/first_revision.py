@@ -2,7 +2,10 @@
 
 The old cluster went on after the backup, and the same backup may have been restored before. The
 backup cannot say which revisions were used since, but the clock can: a restored cluster starts at
-the number of microseconds since 1970, and no cluster makes a revision every microsecond.
+a number that grows by 50,000 each second, which is several times what a cluster can sustain.
+
+The number cannot grow much faster. Lua's JSON keeps 14 digits, so with a longer revision, every
+compare-and-put from Lua would fail.
 """
 
 from __future__ import annotations
@@ -11,19 +14,32 @@ import secrets
 import time
 from typing import Final
 
-EARLIEST_US: Final = 1_735_689_600 * 10**6
+REVISIONS_PER_S: Final = 50_000
+EARLIEST_S: Final = 1_735_689_600
 """The start of 2025. A clock before that is wrong."""
-LATEST_US: Final = 2**52
-"""The year 2112. It leaves as many revisions again below 2^53, which JSON clients need."""
-STEP_MIN: Final = 10**11
-STEP_SPREAD: Final = 10**12
+EARLIEST_REVISION: Final = 10**12
+"""Far above the revisions of a cluster that was never restored."""
+LATEST_REVISION: Final = 9 * 10**13
+"""The clock reaches this in 2081. The rest is left for writes, and for the steps below."""
+STEP_MIN: Final = 86_400 * REVISIONS_PER_S
+STEP_SPREAD: Final = 10 * STEP_MIN
 
 
-def first_revision(last: int, now_us: int | None = None) -> int:
-    """A revision that no cluster has used, for a backup whose newest revision is `last`."""
-    now_us = time.time_ns() // 1000 if now_us is None else now_us
-    if max(last, EARLIEST_US) < now_us <= LATEST_US:
-        return now_us
+def revision_at(time_s: float) -> int:
+    """The first revision of a cluster that is restored at this Unix time."""
+    return EARLIEST_REVISION + int((time_s - EARLIEST_S) * REVISIONS_PER_S)
+
+
+def first_revision(last: int, proposed: int | None = None) -> int:
+    """A revision that no cluster has used, for a backup whose newest revision is `last`.
+
+    `proposed` replaces this machine's clock, so that sites can start at the same revision.
+    """
+    if proposed is None:
+        proposed = revision_at(time.time())
+    floor = max(last, EARLIEST_REVISION)
+    if floor < proposed <= LATEST_REVISION:
+        return proposed
     # This clock is wrong, or that of an earlier restore was. A fixed step would give two restores
     # of one backup the same revisions.
-    return max(last, EARLIEST_US) + STEP_MIN + secrets.randbelow(STEP_SPREAD)
+    return floor + STEP_MIN + secrets.randbelow(STEP_SPREAD)

@@ -136,7 +136,7 @@ class PolicyPrefix(Model):
 class PolicyOrigin(Model):
     """The first state of a recovered cluster."""
 
-    revision: Annotated[int, Field(ge=1, le=2**53)]
+    revision: Annotated[int, Field(ge=1, le=10**14 - 1)]
     """The first revision."""
     hash: Hex
     """The hash of the backup's state, the accepted loss and the revision."""

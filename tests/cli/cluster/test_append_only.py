@@ -61,7 +61,7 @@ def test_the_rule_holds_until_it_is_lifted_and_returns_with_an_earlier_time(tmp_
         assert "this cluster was restored" in covered["warnings"][-1]
         assert rule["detail"] == "with append-only 'log/'"
         header, *_, attempt = audit(backups, "--data", new.root).stdout.splitlines()
-        assert attempt.index("delete") == header.index("OPERATION"), "a revision has 16 digits"
+        assert attempt.index("delete") == header.index("OPERATION"), "a revision has 13 digits"
         assert audited(backups, "--data", old.root)[-1]["operation"] == "delete"
         new.ok("up", "-f", without_rule(new.root / "manifest.yaml", tmp_path / "lifted.yaml"))
         new.here("del", "log/1")

@@ -105,7 +105,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         ) as watch:
             answers = (json.loads(line)["result"] for line in watch)
             cancelled = next(one for one in answers if one.get("canceled"))
-        assert int(cancelled["compact_revision"]) > 10**15
+        assert 10**12 < int(cancelled["compact_revision"]) < 10**14
 
         _lose_two(new)
         output = dwcp("recover", "--data", new, "--to", third, code=1)

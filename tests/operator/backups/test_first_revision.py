@@ -4,33 +4,55 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp_operator.backups.first_revision import first_revision
+from dwcp_operator.backups.first_revision import LATEST_REVISION, first_revision, revision_at
 
-NOW_US = 1_800_000_000 * 10**6
-HOUR_US = 3600 * 10**6
-WRITES = 100_000 * 3600
+NOW_S = 1_800_000_000
+HOUR_S = 3600
+WRITES = 40_000 * HOUR_S
 """More than a cluster can write in an hour."""
 
 
+def survives_lua(revision: int) -> bool:
+    return f"{revision:.14g}" == str(revision)
+
+
 def test_each_restore_starts_above_everything_before_it() -> None:
-    newer = first_revision(9_000_000, NOW_US)
-    older = first_revision(5, NOW_US + HOUR_US)
-    again = first_revision(5, NOW_US + 2 * HOUR_US)
-    of_restored = first_revision(newer + 10, NOW_US + 3 * HOUR_US)
+    newer = first_revision(9_000_000, revision_at(NOW_S))
+    older = first_revision(5, revision_at(NOW_S + HOUR_S))
+    again = first_revision(5, revision_at(NOW_S + 2 * HOUR_S))
+    of_restored = first_revision(newer + 10, revision_at(NOW_S + 3 * HOUR_S))
     assert 9_000_000 + WRITES < newer < older - WRITES
-    assert older + WRITES < again < of_restored - WRITES < 2**52
+    assert older + WRITES < again < of_restored - WRITES
 
 
-@pytest.mark.parametrize("last", [5, NOW_US + 24 * HOUR_US])
-@pytest.mark.parametrize("now_us", [0, 10**9, 2**53, 2**62])
-def test_a_wrong_clock_still_gives_a_new_revision_that_json_can_hold(
-    last: int, now_us: int
-) -> None:
-    first, second = first_revision(last, now_us), first_revision(last, now_us)
-    assert first != second
-    assert last + WRITES < min(first, second) < max(first, second) < 2**52
+def test_fifty_years_of_full_load_and_daily_restores_fit_into_14_digits() -> None:
+    last = 1
+    for day in range(50 * 365):
+        first = first_revision(last, revision_at(NOW_S + day * 24 * HOUR_S))
+        assert first > last
+        last = first + 24 * WRITES
+    assert survives_lua(last)
+    assert survives_lua(first_revision(1))
+
+
+@pytest.mark.parametrize("last", [5, revision_at(NOW_S + 24 * HOUR_S), LATEST_REVISION])
+@pytest.mark.parametrize("now_s", [0, 1000, 2**32, 2**42])
+def test_a_wrong_clock_still_gives_new_revisions_of_14_digits(last: int, now_s: int) -> None:
+    proposed = revision_at(now_s)
+    assert first_revision(last, proposed) != first_revision(last, proposed)
+    for _ in range(200):
+        first = first_revision(last, proposed)
+        assert first > last + WRITES
+        last = first
+    assert survives_lua(last)
 
 
 def test_a_restore_after_one_with_a_fast_clock_still_jumps_ahead() -> None:
-    last = NOW_US + 24 * HOUR_US
-    assert first_revision(last, NOW_US) > last + WRITES
+    last = revision_at(NOW_S + 24 * HOUR_S)
+    assert first_revision(last, revision_at(NOW_S)) > last + WRITES
+
+
+@pytest.mark.parametrize("now_s", [0, NOW_S])
+def test_other_sites_accept_the_revision_that_one_has_chosen(now_s: int) -> None:
+    chosen = first_revision(5, revision_at(now_s))
+    assert first_revision(5, chosen) == chosen

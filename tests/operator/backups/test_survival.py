@@ -227,7 +227,7 @@ async def use_up_numbers(world: World, expected: Expected) -> None:
         await client.execute(AlarmRequest("DEACTIVATE", "NOSPACE"))
         revision = (await client.put("later", "1")).header.revision
         lease = (await client.lease_grant(3600)).id
-        assert expected.revision < revision < 2**53
+        assert expected.revision < revision < 10**14
         assert lease not in expected.leases_used
         expected.revision = revision
         expected.leases_used.add(lease)

@@ -133,7 +133,7 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
 ) -> None:
     """A recovery's server may restart after the genesis has fixed the state."""
     folder, genesis = stopped
-    sources, names = Sources(None, print, revision=2**51), [str(volumes_in(folder)[1])]
+    sources, names = Sources(None, print, revision=10**13), [str(volumes_in(folder)[1])]
     first, second = (sources.assemble(names, tmp_path / name) for name in "ab")
     assert first.origin == second.origin
     assert (first.origin.genesis, first.revision) == (genesis.hash(), PUTS + 1)
