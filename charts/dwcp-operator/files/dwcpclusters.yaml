@@ -7177,7 +7177,8 @@ spec:
         - rule: '!has(oldSelf.status) || !has(oldSelf.status.genesisHash) && !has(oldSelf.status.membership)
             || (has(self.spec) && has(self.spec.bootstrap)) == (has(oldSelf.spec) && has(oldSelf.spec.bootstrap))
             && (!(has(self.spec) && has(self.spec.bootstrap)) || self.spec.bootstrap == oldSelf.spec.bootstrap)'
-          message: 'spec.bootstrap cannot be changed: it is read once, when the cluster is founded'
+          message: 'spec.bootstrap cannot be changed: it is read once, when the cluster is founded; leave
+            it as it was'
           reason: FieldValueForbidden
     subresources:
       status: {}

@@ -321,8 +321,8 @@ def restore(
 ) -> None:
     """Check SOURCE, and start a new local cluster from it, in the background.
 
-    Without -f, the cluster gets the old one's name, number of members, trust, mode, clients and
-    quota. Its other settings are the defaults. It has new keys, and the old cluster is not changed.
+    Without -f, the cluster gets the old one's name, clients and settings. A warning names the
+    settings that a backup lacks. The cluster has new keys, and the old one is not changed.
     With several clients, its gateway starts only if you use -f or --gateway.
     """
     from dwcp_operator.backups.local_restore import prepare_restore

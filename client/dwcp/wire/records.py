@@ -53,7 +53,7 @@ STATE_FORMAT: Final = 2
 """Marks clusters and backups. Data of any other format is refused (docs/design/versions.md)."""
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
-ADDED_IN: Final[dict[str, int]] = {"append_only": 1, "keep_all": 1}
+ADDED_IN: Final[dict[str, int]] = {"append_only": 1, "keep_all": 1, "log_retention_bytes": 1}
 """The settings that a record may leave out, each with its first cluster version."""
 SITE_MEMBERS_MIN: Final = 3
 """Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
@@ -157,6 +157,8 @@ class Settings(Struct, frozen=True):
     - `keep_all` keeps the history until a client compacts it.
     - `machine` executes the commands in this epoch's entries.
     - `append_only` has the prefixes whose keys can be created, but not changed or deleted.
+    - `log_retention_bytes` is recorded so that a restore can bring it back. Members take it from
+      their command line, because each site chooses its own. With sites, it is 0.
     """
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -168,6 +170,7 @@ class Settings(Struct, frozen=True):
     keep_all: bool = False
     machine: MachineSetting | None = None
     append_only: tuple[str, ...] = ()
+    log_retention_bytes: Count = 0
 
     @property
     def has_retention(self) -> bool:

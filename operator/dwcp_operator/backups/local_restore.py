@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 from collections.abc import Callable, Iterator
@@ -14,15 +15,14 @@ from msgspec.structs import asdict
 
 from dwcp import system
 from dwcp.directory import data_flag
-from dwcp.wire.quorum import SIZES
-from dwcp.wire.records import EpochRecord
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified
+from dwcp_operator.backups.restored_spec import missing_settings, spec_of
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.plan.settings import restore_problem
 from dwcp_operator.resource import applicability
 from dwcp_operator.resource.applicability import Environment
-from dwcp_operator.resource.cluster import API_VERSION, KIND, ClusterSpec, DWCPCluster
+from dwcp_operator.resource.cluster import API_VERSION, APPLIED_ANNOTATION, KIND, DWCPCluster
 from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_runtime.files import replace_file
@@ -30,7 +30,6 @@ from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
 BACKUP_FILE: Final = "restored.dwcpbackup"
 _SCRATCH: Final = f"{BACKUP_FILE}.partial"
-_MIB: Final = 1024 * 1024
 
 
 def prepare_restore(
@@ -59,7 +58,13 @@ def prepare_restore(
             cluster, namespace, spec = wanted.metadata.name, wanted.metadata.namespace, wanted.spec
         if (problem := restore_problem(verified.origin, spec)) is not None:
             raise BackupError(f"{problem}. Name such a manifest with -f")
-        tree = {"metadata": {"name": cluster, "namespace": namespace}, "spec": spec.manifest()}
+        metadata: dict[str, Any] = {"name": cluster, "namespace": namespace}
+        if wanted is None:
+            sources.warn(missing_settings(record))
+        elif spec.bootstrap is not None:
+            # `commit` replaces this field. The user's file must not look like a change of it.
+            metadata["annotations"] = {APPLIED_ANNOTATION: json.dumps(spec.manifest())}
+        tree = {"metadata": metadata, "spec": spec.manifest()}
         ignore_data_directory(new_dir)
         commit(draft, verified, tree, new_dir / "manifest.yaml")
     return verified
@@ -119,22 +124,3 @@ def claim(new_dir: Path) -> Iterator[Path]:
         stack.callback(shutil.rmtree, scratch, ignore_errors=True)
         ignore_data_directory(scratch)
         yield scratch / BACKUP_FILE
-
-
-def spec_of(record: EpochRecord) -> ClusterSpec:
-    """A spec with a record's number of members, trust, mode, clients, quota and machine."""
-    quota_mib, policy = -(-record.settings.quota_bytes // _MIB), record.settings.modes
-    fields: dict[str, Any] = {
-        "replicas": max(len(record.members), SIZES[record.trust][0]),  # sites can have three
-        "trust": record.trust,
-        # The order counts: commands and the gateway use the key of the first client.
-        "clients": [{"name": client.name, **asdict(client.rights)} for client in record.clients],
-        "machine": record.settings.machine and asdict(record.settings.machine),
-        "quota": f"{quota_mib}Mi",
-        "storage": {"size": f"{max(1024, 4 * quota_mib)}Mi"},
-    }
-    if record.has_sites:  # the clients belong to the sites
-        del fields["clients"]
-    if record.trust != "Crash" and not policy.detect:
-        fields["mode"] = policy.first
-    return ClusterSpec.model_validate(fields)

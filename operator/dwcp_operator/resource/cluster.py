@@ -304,6 +304,7 @@ class ClusterSpec(Model):
             keep_all=compaction.keep_all,
             machine=machine_setting(self.machine),
             append_only=tuple(sorted(set(self.append_only or ()))),
+            log_retention_bytes=rules.size_bytes(self.log_retention or "0") or 0,
         )
 
     @property

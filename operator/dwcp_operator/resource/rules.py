@@ -201,7 +201,7 @@ class Fixed:
 FIXED: Final = (
     Fixed(("trust",), "it is part of the cluster's genesis; create a new cluster instead"),
     Fixed(("tls", "secretName"), "running clients would refuse the members' new certificates"),
-    Fixed(("bootstrap",), "it is read once, when the cluster is founded"),
+    Fixed(("bootstrap",), "it is read once, when the cluster is founded; leave it as it was"),
 )
 
 FIRST_CLIENT: Final = (

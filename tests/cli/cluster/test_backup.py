@@ -253,3 +253,38 @@ def test_a_recovered_cluster_has_the_data(cluster: Local, tmp_path: Path) -> Non
 async def test_the_web_console_takes_a_backup_without_the_cli(shared: Local) -> None:
     assert "verified and saved" in await LocalActions(shared.root).apply(Action("backup"))
     assert len(list(shared.root.glob("backups/*.dwcpbackup"))) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["no manifest", "manifest", "manifest with bootstrap", "recover"])
+def test_a_restored_cluster_has_its_settings_and_accepts_its_manifest(
+    tmp_path: Path, way: str
+) -> None:
+    kept = {"replicas": 1, "trust": "Crash", "logRetention": "64Mi", "compaction": {"age": "2h"}}
+    spec: dict[str, Any] = dict(kept)
+    file = manifest(tmp_path / "cluster.yaml", **spec)
+    with local_cluster(tmp_path / "old") as old, local_cluster(tmp_path / "new") as new:
+        old.start(file)
+        old.here("put", "k", "v")
+        row = json.loads(
+            dwcp("backup", "create", "--data", old.root, "--to", tmp_path, "-o", "json")
+        )
+        old.here("down")
+        places = ("--data", old.root, "--to", new.root)
+        restore = ("backup", "restore", row["file"], *places, "--gateway", "off")
+        if way == "manifest with bootstrap":
+            spec["bootstrap"] = {"backup": {"file": "earlier", "genesisHash": "a" * 64}}
+        if way == "recover":
+            index = dwcp("recover", *places, code=1).split("--lose-above ")[1].strip()
+            dwcp("recover", *places, "--lose-above", index)
+            dwcp("up", "--detach", "--data", new.root, "--gateway", "off")
+        elif way == "no manifest":
+            assert "cannot bring back spec.gateway" in dwcp(*restore)
+        else:
+            dwcp(*restore, "-f", manifest(file, **spec))
+        stored = yaml.safe_load((new.root / "manifest.yaml").read_text())["spec"]
+        assert {name: stored[name] for name in kept} == kept
+        for quota in ("32Mi", "64Mi"):
+            dwcp("up", "--detach", "-f", manifest(file, **spec, quota=quota), "--data", new.root)
+        new.wait("the quota", lambda: new.status()["store"]["quotaBytes"] == 64 << 20)
+        assert new.here("get", "k").split() == ["k", "v"]

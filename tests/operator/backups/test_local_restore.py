@@ -14,7 +14,8 @@ from dwcp.wire.records import ClientIdentity, ModePolicy
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli import group
 from dwcp_operator.backups.errors import BackupError
-from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore, spec_of
+from dwcp_operator.backups.local_restore import BACKUP_FILE, prepare_restore
+from dwcp_operator.backups.restored_spec import spec_of
 from dwcp_operator.backups.sources import Sources
 from support.store.driver import GENESIS
 

@@ -9,7 +9,10 @@ from support.client_specs import with_all_rights
 CHANGES = {
     "tls": ({"secretName": "mine"}, "running clients would refuse"),
     "trust": ("Crash", "it is part of the cluster's genesis; create a new cluster"),
-    "bootstrap": ({"backup": {}}, "it is read once, when the cluster is founded"),
+    "bootstrap": (
+        {"backup": {}},
+        "it is read once, when the cluster is founded; leave it as it was",
+    ),
 }
 
 
