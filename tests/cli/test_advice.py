@@ -112,6 +112,7 @@ NOT_FOLLOWED = {
         "gateway/migrate/authentication.py: gateway",
         "gateway/migrate/authentication.py: migrate finish",
         "gateway/migrate/proxy.py: migrate cut-over",
+        "operator/backups/errors.py: migrate",
         "operator/local/control.py: down",
     },
     "tests/cli/cluster/test_lifecycle.py": {"cli/diagnostics/top.py: status"},

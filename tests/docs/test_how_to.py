@@ -249,6 +249,27 @@ def test_the_migrate_guide_works(here: Path, peer: Peer) -> None:
         assert page.sh("dwcp get --prefix ''").split() == ["a", "1", "b", "2"]
 
 
+@pytest.mark.programs
+def test_an_etcd_snapshot_is_named_and_restored(here: Path, peer: Peer) -> None:
+    programs = peer("etcd")
+    gateway_port = free_port()
+    with Page("how-to/migrate.md", here) as page:
+        page.own = {port: f":{free_port()}" for port in (":12379", ":12380")}
+        page.own["etcdutl"] = f"{programs}/etcdutl"
+        page.own["etcd --data-dir"] = f"{programs}/server --data-dir"
+        up(page)
+        page.sh(f"dwcp up --detach --gateway {gateway_port} && dwcp put a 1")
+        page.sh(f"{programs}/etcdctl --endpoints 127.0.0.1:{gateway_port} snapshot save nightly.db")
+        for command in ("backup verify", "backup export --to x", "backup restore --to x", "audit"):
+            assert "is an etcd snapshot" in page.sh(f"dwcp {command} nightly.db", code=1)
+        page.sh("dwcp down && rm -r .dwcp")
+        up(page)
+        page.run("etcdutl")
+        page.serve("etcd --data-dir", ready="serving client traffic")
+        page.run("dwcp migrate --from http:", "dwcp del")
+        assert page.sh("dwcp get --prefix ''").split() == ["a", "1"]
+
+
 def test_the_backup_guide_works(here: Path) -> None:
     with Page("how-to/backup.md", here) as page:
         up(page)

@@ -45,7 +45,7 @@ from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.backups import encryption
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.download import NotTakenError
-from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.errors import ETCD_SNAPSHOT_ADVICE, BackupError
 from dwcp_operator.backups.storage import S3_SCHEME, open_storage
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
@@ -408,7 +408,8 @@ def genesis_hash_in(data_dir: Path) -> bytes:
     if source is click.core.ParameterSource.DEFAULT and not data_dir.exists():
         raise click.UsageError(
             "name the cluster whose backup you trust: give its hash with --genesis, as it was "
-            "printed when the backup was taken, or its directory with --data"
+            "printed when the backup was taken, or its directory with --data. "
+            f"{ETCD_SNAPSHOT_ADVICE}"
         )
     with exit_on_admin_errors():
         return load_genesis(data_dir).record.hash()

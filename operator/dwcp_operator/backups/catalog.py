@@ -26,13 +26,16 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.records import EpochRecord, check_genesis
 from dwcp_operator.backups.download import SUFFIX
 from dwcp_operator.backups.encryption import decrypt, encrypt
-from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.errors import ETCD_SNAPSHOT_ADVICE, BackupError
 from dwcp_operator.backups.storage import DAY_S, DirectoryStorage, Storage, StoredFile, open_storage
 from dwcp_runtime.files import pieces_of
 from dwcp_runtime.wire.backup import BackupDamagedError, BackupHead, parts_of
 
 _NAME: Final = re.compile(rf"(.+?)(?:\.(?!0000)([0-9]{{4}}))?{re.escape(SUFFIX)}")
 _TIME: Final = "%Y%m%dT%H%M%S"
+_BOLT_MAGIC: Final = (0xED0CDAED).to_bytes(4, "little")
+"""etcd's snapshots are bbolt databases, which have this number after the first page's header."""
+_BOLT_MAGIC_OFFSET: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,6 +81,9 @@ class Catalog:
         The last value of the result is True if `source` names one backup.
         """
         path = Path(source)
+        if path.is_file() and _is_etcd_snapshot(path):
+            problem = f"{source} is an etcd snapshot, not a DWCP backup"
+            raise BackupError(f"{problem}. {ETCD_SNAPSHOT_ADVICE}")
         if match := _NAME.fullmatch(path.name):
             catalog = cls(open_storage(source.removesuffix(path.name)), key)
             last = int(match[2] or 0)
@@ -93,7 +99,10 @@ class Catalog:
             catalog = cls(open_storage(source), key)
             chains = catalog.chains()
         if not chains:
-            raise BackupError(f"there is no backup at {source}")
+            # Only the name can tell here: the source is a directory, or it is in a bucket.
+            may_be_etcds = path.suffix == ".db" or any(path.glob("*.db"))
+            advice = f". {ETCD_SNAPSHOT_ADVICE}" if may_be_etcds else ""
+            raise BackupError(f"there is no backup at {source}{advice}")
         return catalog, chains, match is not None
 
     def chains(self, cluster: str | None = None) -> list[Chain]:
@@ -150,6 +159,12 @@ class Catalog:
             oldest_s = min(oldest_s, max(before, default=0))
         old = [chain for chain in chains if chain.began_s(cluster) < oldest_s]
         return [file.name for chain in old for file in reversed(chain.files.values())]
+
+
+def _is_etcd_snapshot(path: Path) -> bool:
+    with path.open("rb") as file:
+        file.seek(_BOLT_MAGIC_OFFSET)
+        return file.read(len(_BOLT_MAGIC)) == _BOLT_MAGIC
 
 
 def _ages_s(times: list[float], now_s: float) -> list[float]:

@@ -2,6 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Final
+
+ETCD_SNAPSHOT_ADVICE: Final = (
+    "To use a file from `etcdctl snapshot save`, restore it with etcdutl, start etcd, and copy the "
+    "keys with `dwcp migrate`: see docs/how-to/migrate.md#restore-an-etcd-snapshot"
+)
+
 
 class BackupError(Exception):
     """A backup is missing or not valid, or the key is wrong. Trying again will not help."""

@@ -98,3 +98,10 @@ def test_any_change_to_encrypted_data_is_detected() -> None:
     for changed in changes:
         with pytest.raises(BackupError):
             list(decrypt([changed], KEY))
+
+
+@pytest.mark.parametrize("source", ["nightly.db", "."])
+def test_an_etcd_snapshot_is_named(tmp_path: Path, source: str) -> None:
+    (tmp_path / "nightly.db").write_bytes(bytes(16) + bytes.fromhex("edda0ced") + bytes(4076))
+    with pytest.raises(BackupError, match="restore it with etcdutl"):
+        Catalog.find(str(tmp_path / source), KEY)
