@@ -173,6 +173,16 @@ def key_range(
     return as_bytes(prefix) or b"\0", prefix_end(prefix)
 
 
+def range_to_delete(
+    key: str | bytes | None, range_end: str | bytes, prefix: str | bytes | None
+) -> tuple[bytes, bytes]:
+    """Like `key_range`, but raises Refused for an empty prefix, which is usually a mistake."""
+    if prefix is not None and not as_bytes(prefix):
+        problem = r'an empty prefix would delete every key. To do that, give the range "\0", "\0"'
+        raise Refused(Code.INVALID_ARGUMENT, problem)
+    return key_range(key, range_end, prefix)
+
+
 def with_bytes(message: _T, depth: int = 0) -> _T:
     """Encode the keys and values that are strings, in one of etcd's requests."""
     if not isinstance(message, Struct) or depth > MAX_TXN_DEPTH:  # the session refuses these

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Final, Generic, Literal, NoReturn, TypeVar
 
 from dwcp._arguments import checked
-from dwcp.keys import as_bytes, key_range, with_bytes
+from dwcp.keys import as_bytes, key_range, range_to_delete, with_bytes
 from dwcp.wire.operations import (
     Compare,
     DeleteRangeRequest,
@@ -228,7 +228,7 @@ class Delete(Op):
     Args:
         key: The key, or the first key of a range.
         range_end: The first key after the range, as in `Client.range`.
-        prefix: Instead of `key`: all keys that start with this.
+        prefix: Instead of `key`: all keys that start with this. It cannot be empty.
         prev_kv: Whether the response includes the deleted keys with their values.
     """
 
@@ -240,7 +240,7 @@ class Delete(Op):
         prefix: str | bytes | None = None,
         prev_kv: bool = False,
     ) -> None:
-        self._request = DeleteRangeRequest(*key_range(key, range_end, prefix), prev_kv)
+        self._request = DeleteRangeRequest(*range_to_delete(key, range_end, prefix), prev_kv)
 
 
 @checked

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from dwcp import errors
+from dwcp import Delete, errors
 from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
@@ -174,7 +174,7 @@ async def test_permission_denied_names_the_right_that_is_needed(
     for call, right in (
         (client.put("a", "1"), "write the key 'a'"),
         (client.get(prefix="web/"), "read the prefix 'web/'"),
-        (client.delete(prefix=""), "write all keys"),
+        (client.delete("\0", "\0"), "write all keys"),
         (
             client.txn(then=[PutRequest(b"a")], otherwise=[RangeRequest(b"b", b"d")]),
             "write the key 'a' and to read 'b' to 'd'",
@@ -189,3 +189,12 @@ async def test_permission_denied_names_the_right_that_is_needed(
             await call
         assert f"needs the right to {right}. Ask an administrator" in str(refused.value)
         assert refused.value.message == "etcdserver: permission denied"
+
+
+async def test_an_empty_prefix_deletes_nothing(client: Client) -> None:
+    await client.put("kept", "1")
+    with pytest.raises(errors.Refused, match="would delete every key"):
+        await client.delete(prefix="")
+    with pytest.raises(errors.Refused, match="would delete every key"):
+        await client.txn(then=[Delete(prefix=b"")])
+    assert (await client.delete("kept")).deleted == 1

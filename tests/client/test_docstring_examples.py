@@ -95,7 +95,7 @@ def check_with_a_sync_client(text: str, names: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("name", EXAMPLES)
 async def test_the_example_prints_what_it_shows(name: str, names: dict[str, Any]) -> None:
-    await names["client"].delete(prefix="")
+    await names["client"].delete("\0", "\0")
     if name.startswith("SyncClient"):  # it would block the cluster's event loop
         await asyncio.to_thread(check_with_a_sync_client, EXAMPLES[name], names)
     else:
@@ -115,7 +115,7 @@ def follow_the_guide() -> None:
 
 
 async def test_the_guide_prints_what_it_shows(names: dict[str, Any]) -> None:
-    await names["client"].delete(prefix="")
+    await names["client"].delete("\0", "\0")
     await asyncio.to_thread(follow_the_guide)
 
 

@@ -12,7 +12,7 @@ from dwcp._arguments import checked
 from dwcp._client.drivers import Drivers
 from dwcp._session.deadlines import countdown
 from dwcp.driver import Driver
-from dwcp.keys import as_bytes, key_range
+from dwcp.keys import as_bytes, key_range, range_to_delete
 from dwcp.lease import Lease
 from dwcp.results import (
     DeleteResult,
@@ -299,12 +299,14 @@ class Calls:
         receipt: bool = False,
         timeout_ms: int | None = None,
     ) -> DeleteResult:
-        """Delete one key, or several keys in one revision.
+        r"""Delete one key, or several keys in one revision.
+
+        To delete every key, call `delete("\0", "\0")`.
 
         Args:
             key: The key, or the first key of the range.
             range_end: The first key after the range, as in `range`. Empty means only `key`.
-            prefix: Instead of `key`: delete all keys that start with this. "" means all keys.
+            prefix: Instead of `key`: delete all keys that start with this. It cannot be empty.
             prev_kv: Whether to return the deleted keys with their values.
             receipt: Whether to return a proof that anyone can check with `verify_receipt`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`.
@@ -313,8 +315,8 @@ class Calls:
             A `DeleteResult` with the number of deleted keys, which may be 0.
 
         Raises:
-            Refused: If `key` is empty, `prev_kv` would make the result too large, or this client
-                may not write the whole range.
+            Refused: If `key` or `prefix` is empty, `prev_kv` would make the result too large, or
+                this client may not write the whole range.
             DWCPError: If there is no valid answer in time, or the client is not running.
 
         Example:
@@ -323,7 +325,7 @@ class Calls:
             >>> (await client.delete(prefix="jobs/")).deleted
             2
         """
-        request = DeleteRangeRequest(*key_range(key, range_end, prefix), prev_kv=prev_kv)
+        request = DeleteRangeRequest(*range_to_delete(key, range_end, prefix), prev_kv=prev_kv)
         header, result = await self._driver.ask(
             request, DeleteRangeResponse, timeout_ms, receipt=receipt
         )
