@@ -294,6 +294,24 @@ def check_new(path: Path, wanted: DWCPCluster) -> None:
     _check_site(Layout(path.absolute()), None, wanted.spec)
     if path.exists():
         _check_unused(path)
+        _check_prepared_restore(Layout(path.absolute()), wanted.spec)
+
+
+def _check_prepared_restore(layout: Layout, spec: ClusterSpec) -> None:
+    """Refuse a manifest that would ignore the data that a restore or recovery has prepared."""
+
+    def starts_from_it(candidate: ClusterSpec) -> bool:
+        file = candidate.restore.file if candidate.restore else None
+        return file is not None and Path(file).resolve() == layout.backup.resolve()
+
+    if not layout.backup.exists() or starts_from_it(spec):
+        return
+    for prepared in (layout.manifest, Path(f"{layout.root}.recovered.yaml")):
+        if prepared.exists() and starts_from_it(load_manifest(prepared).spec):
+            raise RefusedChangeError(
+                f"{layout.root} holds restored data, which this manifest would not use: start the "
+                f"cluster with -f {prepared} first, and then apply your own manifest"
+            )
 
 
 def _take_backup(layout: Layout, spec: ClusterSpec) -> None:

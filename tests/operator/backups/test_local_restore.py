@@ -78,3 +78,9 @@ def test_an_interrupted_restore_does_not_become_an_empty_cluster(tmp_path: Path)
     for options in (["--create", "--dry-run"], []):
         result = CliRunner().invoke(group.dwcp, ["up", *options, "--data", str(new)])
         assert "the backup is cut short" in result.output
+    own = tmp_path / "own.yaml"
+    own.write_text(
+        "{apiVersion: dwcp.dev/v1alpha1, kind: DWCPCluster, metadata: {name: a}, spec: {}}"
+    )
+    result = CliRunner().invoke(group.dwcp, ["up", "-f", str(own), "--dry-run", "--data", str(new)])
+    assert "holds restored data" in result.output
