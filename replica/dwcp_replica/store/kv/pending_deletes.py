@@ -345,12 +345,23 @@ class KeyRecords:
         if (start := _KEY_STARTS.get(record_key[:1])) is None:
             return
         if (key := record_key[start:]) in self._pending:
-            _, size_bytes = self._finish([(self._position(key), key)])
-            key_bytes = KEY_BYTE_WEIGHT * len(key)
-            with self._meter.exempt():  # the write's own price already limits this part
-                self._meter.charge(WRITE_UNITS, written_bytes=key_bytes)
-            self._meter.charge(0, written_bytes=size_bytes - key_bytes)  # as for an overwrite
+            self.finish_keys([key])
         self._cut(record_key)
+
+    def finish_keys(self, keys: Iterable[bytes]) -> None:
+        """Finish a slice of distinct keys that are about to be written, if they are pending.
+
+        That is much faster than one by one, because neighbours share a list and a block of events.
+        """
+        pending = [key for key in keys if key in self._pending]
+        if not pending:
+            return
+        listed = ((self._position(key), key) for key in pending)
+        count, size_bytes = self._finish(listed, self._limits.slice_bytes_max)
+        key_bytes = KEY_BYTE_WEIGHT * sum(map(len, pending[:count]))
+        with self._meter.exempt():  # the writes' own price already limits this part
+            self._meter.charge(count * WRITE_UNITS, written_bytes=key_bytes)
+        self._meter.charge(0, written_bytes=size_bytes - key_bytes)  # as for overwrites
 
     def _cut(self, visible: bytes) -> None:
         """Take a record key out of its gap."""

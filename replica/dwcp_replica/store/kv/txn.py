@@ -228,7 +228,10 @@ class Transactions:
     def _run(self, request: TxnRequest, choices: Iterator[bool]) -> TxnResponse | Failure:
         keys, succeeded, results = self._keys, next(choices), []
         result: TxnResult | Failure
-        for one in request.success if succeeded else request.failure:
+        branch = request.success if succeeded else request.failure
+        if len(branch) > 1 and keys.records.pending_count:
+            keys.records.finish_keys(put.key for put in branch if type(put) is PutRequest)
+        for one in branch:
             if type(one) is TxnRequest:
                 result = self._run(one, choices)
             else:
