@@ -14,6 +14,7 @@ from dwcp.wire.operations import (
     MAX_TXN_DEPTH,
     Grant,
     KeyValue,
+    LastChangesRequest,
     ListRequest,
     Operation,
     RangeRequest,
@@ -76,6 +77,9 @@ def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
             yield from intervals_used(part)
     elif type(operation) is ListRequest:
         yield *key_range(None, b"", operation.prefix), False
+    elif type(operation) is LastChangesRequest:
+        for key in operation.keys:
+            yield key, b"", False
     elif hasattr(operation, "key"):
         range_end = getattr(operation, "range_end", b"")
         yield operation.key, range_end, not reads_only(operation)

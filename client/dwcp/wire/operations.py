@@ -137,6 +137,26 @@ class HistoryRequest(Struct, frozen=True, array_like=True, tag="history"):
     limit: PageSize = 100
 
 
+class LastChangesRequest(Struct, frozen=True, array_like=True, tag="last_changes"):
+    """Read the last change of each key, even if it is a deletion."""
+
+    keys: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=MAX_TXN_OPERATIONS)]
+
+
+class ChangesRequest(Struct, frozen=True, array_like=True, tag="changes"):
+    """Read a page of the changes in [key, range_end), from `revision` up to `last_revision`.
+
+    The page begins at `position` among the events of `revision`. Unlike a watch, this reads a
+    revision of any size with little memory. The revision before `revision` must not be compacted.
+    """
+
+    key: bytes
+    range_end: bytes
+    revision: Count
+    last_revision: Count
+    position: Annotated[int, Meta(ge=0, lt=2**32)] = 0
+
+
 class DeleteRangeRequest(Struct, frozen=True, array_like=True, tag="delete_range"):
     """Delete the keys in [key, range_end), like etcd's DeleteRangeRequest."""
 
@@ -303,6 +323,8 @@ _Read = (
     | PageRequest
     | ListRequest
     | HistoryRequest
+    | LastChangesRequest
+    | ChangesRequest
     | LeaseTimeToLiveRequest
     | LeaseLeasesRequest
     | StatusRequest
@@ -422,6 +444,43 @@ class HistoryResponse(Struct, frozen=True, array_like=True, tag="history"):
     changes: tuple[Preview, ...] = ()
     more: bool = False
     compact_revision: Int64 = 0
+
+
+class LastChange(Struct, frozen=True, array_like=True):
+    """A key's last change. `value_hash` is the value's SHA-256, or empty if the key does not exist.
+
+    `revision` is 0 if the key never existed, or its deletion is compacted.
+    """
+
+    revision: Int64 = 0
+    value_hash: bytes = b""
+    lease: Int64 = 0
+
+
+class LastChangesResponse(Struct, frozen=True, array_like=True, tag="last_changes"):
+    """A change for each key. If the values are large, only for the first keys, and at least one."""
+
+    changes: tuple[LastChange, ...] = ()
+
+
+class KeyChange(Struct, frozen=True, array_like=True):
+    """A key's value and lease before a change, and its `mod_revision` afterwards.
+
+    `old_value` is None if the change created the key. `mod_revision` is 0 if it deleted the key.
+    """
+
+    key: bytes
+    old_value: bytes | None = None
+    old_lease: Int64 = 0
+    mod_revision: Int64 = 0
+
+
+class ChangesResponse(Struct, frozen=True, array_like=True, tag="changes"):
+    """Changes, oldest first. Any page may be empty. The last one has the `next_revision` 0."""
+
+    changes: tuple[KeyChange, ...] = ()
+    next_revision: Count = 0
+    next_position: Count = 0
 
 
 class DeleteRangeResponse(Struct, frozen=True, array_like=True, tag="delete_range"):
@@ -585,6 +644,8 @@ Result = (
     | PageHash
     | ListResponse
     | HistoryResponse
+    | LastChangesResponse
+    | ChangesResponse
     | DeleteRangeResponse
     | TxnResponse
     | CompactionResponse

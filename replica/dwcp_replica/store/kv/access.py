@@ -21,7 +21,13 @@ from typing import Any, Final
 from dwcp.keys import KeyRights, grants_of, intervals_used
 from dwcp.wire import operations as wire
 from dwcp.wire.documents.frontiers import FrontierGetRequest
-from dwcp.wire.operations import KeyOperation, PutRequest, RangeRequest, TxnRequest
+from dwcp.wire.operations import (
+    KeyOperation,
+    LastChangesRequest,
+    PutRequest,
+    RangeRequest,
+    TxnRequest,
+)
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.rights import (
     ALL_RIGHTS,
@@ -147,6 +153,11 @@ class AccessTable:
         used = list(intervals_used(operation))
         assert used, "an operation without keys needs another rule"
         return all(caller.covers(key, end, write=write) for key, end, write in used)
+
+    def may_read_each(self, caller: Caller, request: LastChangesRequest) -> bool:
+        """Like `may_use_keys`, and each key pays for its check."""
+        self._meter.charge(caller.check_units * len(request.keys))
+        return self.may_use_keys(caller, request)
 
     def may_transact(self, caller: Caller, txn: TxnRequest) -> bool:
         """As in etcd, both branches are checked before the comparisons choose one."""

@@ -1,6 +1,6 @@
-"""Reads for people who look through the keys: a folder's content, and a key's history.
+"""Reads for people who look through the keys: folders, a key's history, a revision's changes.
 
-Their work depends on the size of the answer, and not on the number of keys or revisions. With
+The work for one answer is limited, and does not grow with the number of keys or revisions. With
 etcd's operations, a folder would need one round trip for each subfolder, and a history would need a
 watch that reads the events of all keys.
 """
@@ -8,27 +8,38 @@ watch that reads the events of all keys.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import sha256
 from typing import Final
 
 from msgspec.structs import replace
 
 from dwcp.keys import prefix_end
 from dwcp.wire.operations import (
+    PAGE_BYTES,
     PREVIEW_BYTES,
+    ChangesRequest,
+    ChangesResponse,
+    Failure,
     Folder,
     HistoryRequest,
     HistoryResponse,
+    KeyChange,
     KeyValue,
+    LastChange,
+    LastChangesRequest,
+    LastChangesResponse,
     ListRequest,
     ListResponse,
     Preview,
 )
+from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.ranges import Ranges
-from dwcp_replica.store.layout import VERSION_OVERHEAD_BYTES, stored_bytes
+from dwcp_replica.store.layout import LIVE, VERSION_OVERHEAD_BYTES, Event, bounds, stored_bytes
 
 _KEY_WEIGHT: Final = 8
 """In a history, keys count more, because the answer contains them whole."""
+LAST_CHANGE_BYTES: Final = 64
 LIST_UNITS_MAX: Final = 40_000
 """A list ends early after this much work (meter.py), which also limits the size of its keys."""
 
@@ -77,6 +88,63 @@ def history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
         read_bytes += _KEY_WEIGHT * len(kv.key) + len(kv.value)
         changes.append(_preview(kv))
     return HistoryResponse(current, tuple(changes), compact_revision=compacted)
+
+
+def last_changes(keys: Mvcc, request: LastChangesRequest) -> LastChangesResponse:
+    """Read the last change of each key."""
+    changes: list[LastChange] = []
+    read_bytes = 0
+    for key in request.keys:
+        keys.meter.charge(2)
+        kv = next(keys.changes(key), None)
+        if kv is None:
+            changes.append(LastChange())
+        elif kv.version == 0:
+            changes.append(LastChange(kv.mod_revision))
+        else:
+            keys.meter.charge(0, written_bytes=len(kv.value))  # the price of hashing
+            changes.append(LastChange(kv.mod_revision, sha256(kv.value).digest(), kv.lease))
+            read_bytes += len(kv.value)
+        if read_bytes >= keys.limits.browse_bytes_max:
+            break
+    return LastChangesResponse(tuple(changes))
+
+
+def list_changes(keys: Mvcc, request: ChangesRequest) -> ChangesResponse | Failure:
+    """List a page of changes. Later writes don't affect it, so the members' answers agree."""
+    if max(request.revision, request.last_revision) > keys.revision:
+        return failures.FUTURE_REVISION
+    if request.revision <= keys.head.compacted:
+        return failures.COMPACTED
+    low, high = bounds(LIVE, request.key, request.range_end)
+    changes: list[KeyChange] = []
+    page_bytes = 0
+    read_bytes = 0
+    keys.seek()
+    events = keys.events((request.revision, request.position), request.last_revision + 1)
+    for count, ((revision, position), event) in enumerate(events):
+        is_large = page_bytes >= PAGE_BYTES or read_bytes >= keys.limits.browse_bytes_max
+        if is_large or count == keys.limits.page_keys_max:
+            return ChangesResponse(tuple(changes), revision, position)
+        change = _change_of(event, revision)
+        size_bytes = change_bytes(change)
+        read_bytes += size_bytes
+        if low <= LIVE + event.key < high:
+            changes.append(change)
+            page_bytes += size_bytes
+    return ChangesResponse(tuple(changes))
+
+
+def _change_of(event: Event, revision: int) -> KeyChange:
+    mod_revision = 0 if event.deleted else revision
+    if event.previous is None:
+        return KeyChange(event.key, mod_revision=mod_revision)
+    return KeyChange(event.key, event.previous.value, event.previous.lease, mod_revision)
+
+
+def change_bytes(change: KeyChange) -> int:
+    """The size of a change, as it counts towards the envelope's answer."""
+    return len(change.key) + len(change.old_value or b"") + VERSION_OVERHEAD_BYTES
 
 
 def history_bytes(response: HistoryResponse) -> int:

@@ -212,6 +212,16 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         _by_keys,
         answer_bytes=lambda _, result: browse.history_bytes(result),
     ),
+    wire.LastChangesRequest: OperationRules(
+        lambda store, request, *_: browse.last_changes(store.keys, request),
+        AccessTable.may_read_each,
+        answer_bytes=lambda _, result: len(result.changes) * browse.LAST_CHANGE_BYTES,
+    ),
+    wire.ChangesRequest: OperationRules(
+        lambda store, request, *_: browse.list_changes(store.keys, request),
+        _by_keys,
+        answer_bytes=lambda _, page: sum(map(browse.change_bytes, page.changes)),
+    ),
     # leases
     wire.LeaseGrantRequest: OperationRules(
         lambda s, one, _, client: s.leases.grant(one, s.access.of(client).owner),

@@ -3,24 +3,31 @@
 from __future__ import annotations
 
 from collections import Counter
+from hashlib import sha256
 from typing import Any
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from dwcp.wire.operations import (
+    PAGE_BYTES,
     PREVIEW_BYTES,
+    ChangesRequest,
     CompactionRequest,
     DeleteRangeRequest,
     Failure,
     Folder,
     HistoryRequest,
+    KeyChange,
+    LastChange,
+    LastChangesRequest,
     LeaseGrantRequest,
     LeaseTimeToLiveRequest,
     ListRequest,
     PutRequest,
     RangeRequest,
 )
+from dwcp_replica.store import failures
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits
 from support.store.key_store import START_MS, make, run
@@ -107,3 +114,49 @@ def test_large_values_are_cut_and_end_a_page_early() -> None:
     for previews in (page.entries, history.changes):
         assert [(len(p.kv.value), p.value_bytes) for p in previews] == [(PREVIEW_BYTES, 10_000)] * 2
     assert isinstance(store.execute(HistoryRequest(b"a"), 10_000)[0], Failure)
+
+
+def test_pages_of_changes_cover_a_large_delete_once() -> None:
+    store, _ = make(KeyLimits(page_keys_max=7, at_once_keys_max=4, list_keys_max=5))
+    keys = [b"b/%02d" % number for number in range(30)]
+    for key in (b"a", *keys, b"c"):
+        run(store, PutRequest(key, key))
+    run(store, DeleteRangeRequest(b"a", b"d"))
+    deletion = store.revision
+    run(store, PutRequest(b"b/20", b"again"))
+    run(store, PutRequest(b"b/21", b"after the last revision"))
+
+    changes = []
+    request = ChangesRequest(b"b/", b"b0", deletion, deletion + 1)
+    while request.revision:
+        page = run(store, request)
+        assert len(page.changes) <= 7
+        changes += page.changes
+        request = ChangesRequest(b"b/", b"b0", page.next_revision, deletion + 1, page.next_position)
+    deleted = [KeyChange(key, old_value=key) for key in keys]
+    assert changes == [*deleted, KeyChange(b"b/20", mod_revision=deletion + 1)]
+
+
+def test_changes_need_the_revision_before_them() -> None:
+    store, _ = make()
+    for value in (b"2", b"3", b"4"):
+        run(store, PutRequest(b"k", value))
+    run(store, CompactionRequest(3))
+    assert run(store, ChangesRequest(b"k", b"", 3, 4)) == failures.COMPACTED
+    assert run(store, ChangesRequest(b"k", b"", 4, 5)) == failures.FUTURE_REVISION
+    assert run(store, ChangesRequest(b"k", b"", 4, 4)).changes == (KeyChange(b"k", b"3", 0, 4),)
+
+
+def test_large_values_end_a_page_of_changes() -> None:
+    store, _ = make()
+    for _ in range(3):
+        run(store, PutRequest(b"k", bytes(PAGE_BYTES)))
+    assert run(store, ChangesRequest(b"k", b"", 3, 4)).next_revision == 4
+
+
+def test_last_changes_include_deletions_and_end_after_large_values() -> None:
+    store, _ = make(KeyLimits(browse_bytes_max=5))
+    for operation in (PutRequest(b"gone"), DeleteRangeRequest(b"gone"), PutRequest(b"k", b"large")):
+        run(store, operation)
+    found = run(store, LastChangesRequest((b"never", b"gone", b"k", b"left out")))
+    assert found.changes == (LastChange(), LastChange(3), LastChange(4, sha256(b"large").digest()))

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.operations import (
+    ChangesRequest,
     CompactionRequest,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -78,6 +79,7 @@ def seen(store: KeyStore, rng: Random) -> Iterator[object]:
         yield run(store, PageRequest(low, high, limit=limit, revision=revision, count=True))
     yield [run(store, LeaseTimeToLiveRequest(lease, keys=True)).keys for lease in LEASES]
     yield run(store, HistoryRequest(rng.choice(KEYS)))
+    yield run(store, ChangesRequest(*ALL, store.revision, store.revision))
     start = (max(compacted, store.revision - rng.randrange(3)), rng.choice((0, 0, 3, 33)))
     for place, event in store.keys.events(start, store.revision + 1):
         yield place, event.key, event.deleted, place[0] > compacted and event.previous
