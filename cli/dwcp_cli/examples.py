@@ -72,6 +72,11 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "admin rotate-key": ["quickstart-1"],
     "admin verify-chain": ["--anchor anchor.json"],
     "audit": ["--prefix ledger/", "s3://backups/demo --genesis $GENESIS_HASH -o json"],
+    "undo": [
+        "1042",
+        "1042.. --prefix config/  # back to how it was at revision 1041",
+        "--prefix config/ --from s3://backups/demo --at 2026-01-01T14:30:00Z",
+    ],
     "backup": ["create --to ./backups"],
     "backup create": [
         "--to ./backups --keep 7",

@@ -64,6 +64,7 @@ SECTIONS: Final[Sections] = {
         "report": Lazy("diagnostics.report:report", "Collect logs and status for a bug report."),
     },
     "Back up and recover": {
+        "undo": Lazy("data.undo:undo", "Put back keys that were deleted or changed by mistake."),
         "backup": Lazy("cluster.backup:backup", "Create, verify and restore backups."),
         "recover": Lazy(
             "cluster.recover:recover", "Recover a cluster that has permanently lost its quorum."

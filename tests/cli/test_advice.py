@@ -59,7 +59,6 @@ NOT_FOLLOWED = {
     MENTION: {
         "cli/cluster/admin.py: admin client export",
         "cli/cluster/admin.py: admin verify-chain",
-        "cli/common/advice.py: status",
         "cli/data/txn_syntax.py: txn",
         "cli/diagnostics/top.py: top",
         "client/wire/records.py: migrate",
@@ -98,6 +97,7 @@ NOT_FOLLOWED = {
         "operator/local/changes.py: status",
         "operator/local/control.py: status",
         "operator/local/upgrade.py: up",
+        "operator/undo/apply.py: status",
     },
     KUBERNETES: {
         "cli/plugin/changes.py: kubectl status",
@@ -120,6 +120,7 @@ NOT_FOLLOWED = {
         "cli/data/doc.py: doc list",
         "replica/api/documents.py: doc token",
     },
+    "tests/cli/data/test_undo.py": {"operator/undo/apply.py: compact"},
     "tests/cli/cluster/test_audit.py": {"cli/cluster/audit.py: audit"},
     "tests/cli/diagnostics/test_evidence.py": {"console/src/evidence.tsx: evidence"},
     "tests/gateway/auth/test_accounts.py": {"gateway/auth/account_store.py: gateway disable-auth"},

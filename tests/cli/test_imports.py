@@ -38,6 +38,7 @@ MAY_LOAD: Final[dict[str, set[str]]] = {
     "doc": {"sqlite3"},
     "admin": {"aiohttp", "dwcp_operator"},
     "backup": {"aiohttp", "dwcp_operator"},
+    "undo": {"aiohttp", "dwcp_operator", "sqlite3"},
     "audit": {"aiohttp", "dwcp_operator", "dwcp_replica", "lmdb"},  # it always replays a backup
     "top": {"aiohttp", "dwcp_operator", "psutil", "rich"},
 }

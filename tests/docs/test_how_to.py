@@ -135,6 +135,18 @@ def test_the_audit_guide_works(here: Path) -> None:
         assert "default.ohio" in page.run("mkdir", "dwcp backup create", "dwcp audit")
 
 
+def test_the_undo_guide_works(here: Path) -> None:
+    with Page("how-to/undo.md", here, {"XDG_STATE_HOME": str(here)}) as page:
+        page.callback(page.sh, "dwcp down")
+        page.inline("dwcp up")
+        page.run("dwcp put", "dwcp put", "dwcp del", "dwcp audit")
+        page.run("dwcp undo", "dwcp get", typed="y\n")
+        page.run("dwcp put", "dwcp put", "dwcp undo")
+        page.sh("mkdir backups && dwcp backup create --to backups && dwcp del --all")
+        page.own["demo-20260101T020000Z"] = "*"
+        page.run("dwcp undo")
+
+
 def test_the_state_machine_guide_works(here: Path) -> None:
     with Page("how-to/state-machine.md", here) as page:
         page.save("tickets.py", "class Tickets")

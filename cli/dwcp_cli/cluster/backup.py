@@ -68,9 +68,10 @@ GENESIS_HASH: Final = click.option(
 )
 _sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
 KEY_FILE: Final = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
+TIME: Final = click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"])
 _at = click.option(
     "--at",
-    type=click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"]),
+    type=TIME,
     metavar="TIME",
     help="The point in time to restore, such as 2026-01-01T14:30:00Z.",
 )

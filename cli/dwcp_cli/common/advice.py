@@ -13,8 +13,8 @@ import click
 
 from dwcp_runtime.addresses import join_address
 
-STATUS_COMMAND: Final = f"{__name__}.status"
-"""The key in click's `meta` for a command that replaces `dwcp status`, with its backticks."""
+PLUGIN_COMMAND: Final = f"{__name__}.plugin"
+"""The key in click's `meta` for a function that turns a command into that of the kubectl plugin."""
 _LOCATIONS: Final = ("--data", "--control")
 
 
@@ -23,8 +23,9 @@ def completed(message: str) -> str:
     context = click.get_current_context(silent=True)
     if context is None:
         return message
-    if STATUS_COMMAND in context.meta:
-        return message.replace("`dwcp status`", context.meta[STATUS_COMMAND])
+    if plugin_command := context.meta.get(PLUGIN_COMMAND):
+        pattern = r"`dwcp (status|compact \d+)`"
+        return re.sub(pattern, lambda match: plugin_command(*match[1].split()), message)
     given = {
         option.opts[0]: context.params[option.name]
         for option in context.command.params

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from dwcp_cli.common.advice import STATUS_COMMAND
+from dwcp_cli.common.advice import PLUGIN_COMMAND
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_NO_CLUSTER, EXIT_REFUSED
 from dwcp_cli.common.options import stacked
 from dwcp_cli.common.output import cell_text, warn
@@ -71,7 +71,7 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
             raise KubeError(EXIT_NO_CLUSTER, f"no DWCPCluster {name} in this namespace: {advice}")
         check_format(raw)
         with closing(KubeCluster(kubectl, raw, client)) as cluster:
-            context.meta[STATUS_COMMAND] = cluster.command_line(f"dwcp status {name}")
+            context.meta[PLUGIN_COMMAND] = cluster.plugin_command
             command(cluster, **arguments)
 
     return KUBECTL_OPTIONS(run)
@@ -124,6 +124,10 @@ class KubeCluster:
         """`kubectl WORDS` to suggest. Without the user's flags, it could reach another cluster."""
         flags = (flag for flag in self.kubectl.command[1:] if not flag.startswith("--namespace="))
         return f"`kubectl {words} {shlex.join(['-n', self.namespace, *flags])}`"
+
+    def plugin_command(self, command: str, *arguments: str) -> str:
+        """One of the plugin's commands for this cluster, to suggest."""
+        return self.command_line(shlex.join(["dwcp", command, self.name, *arguments]))
 
     def require_awake(self) -> None:
         """Fail if the members are stopped on purpose."""

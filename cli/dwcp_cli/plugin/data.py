@@ -10,8 +10,10 @@ from dwcp_cli.data import watch as watching
 from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
 
 
-def _on_kubernetes(local: click.Command) -> click.Command:
-    @click.command(local.name, help=local.help, epilog=keys.EXIT_HELP.replace(" in DIR", ""))
+def on_kubernetes(local: click.Command, exit_help: str = keys.EXIT_HELP) -> click.Command:
+    """The plugin's form of a command that acts as a client."""
+
+    @click.command(local.name, help=local.help, epilog=exit_help.replace(" in DIR", ""))
     @on_cluster
     @CLIENT_OPTION
     def command(cluster: KubeCluster, **arguments: object) -> None:
@@ -22,9 +24,9 @@ def _on_kubernetes(local: click.Command) -> click.Command:
     return command
 
 
-put = _on_kubernetes(keys.put)
-get = _on_kubernetes(keys.get)
-delete = _on_kubernetes(keys.delete)
-compact = _on_kubernetes(keys.compact)
-txn = _on_kubernetes(transactions.txn)
-watch = _on_kubernetes(watching.watch)
+put = on_kubernetes(keys.put)
+get = on_kubernetes(keys.get)
+delete = on_kubernetes(keys.delete)
+compact = on_kubernetes(keys.compact)
+txn = on_kubernetes(transactions.txn)
+watch = on_kubernetes(watching.watch)

@@ -21,6 +21,7 @@ SECTIONS: Final[Sections] = {
         "del": Lazy("data:delete", "Delete a key, or all keys with a prefix."),
         "txn": Lazy("data:txn", "Check conditions and change keys in one atomic step."),
         "watch": Lazy("data:watch", "Print changes of keys as they happen."),
+        "undo": Lazy("undo:undo", "Put back keys that were deleted or changed by mistake."),
         "compact": Lazy("data:compact", "Discard the history before a revision."),
     },
     "Monitor and troubleshoot": {
@@ -52,6 +53,7 @@ EXAMPLES: Final = {
     "get": ["demo greeting", "demo web/ --prefix --client web"],
     "del": ["demo cache/ --prefix"],
     "txn": ["demo"],
+    "undo": ["demo 1042", "demo --prefix config/ --from demo.dwcpbackup"],
     "compact": ["demo 1042"],
     "watch": ["demo config/ --prefix"],
     "console": ["demo"],

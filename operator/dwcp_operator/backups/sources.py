@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from dwcp.keys import key_range
+from dwcp.wire.operations import KeyValue
 from dwcp_operator.admin.directory import Warn, load_genesis
 from dwcp_operator.backups import documents
 from dwcp_operator.backups.catalog import Catalog, time_text
@@ -70,9 +72,16 @@ class Sources:
                 )
             return joined
 
+    def read_keys(self, name: str, prefixes: Sequence[bytes]) -> Iterator[KeyValue]:
+        """Verify a stored backup, then yield the keys of prefixes. Raises BackupError, OSError."""
+        replay, _ = self._read_stored(name, None)  # its state lasts as long as `replay` does
+        keys = replay.importer.flush().key_store.keys
+        for prefix in prefixes:
+            yield from keys.current(*key_range(None, b"", prefix))
+
     @contextmanager
-    def _replay(self, path: Path, at_ms: int | None = None) -> Iterator[Replay]:
-        with replacing(path) as out:
+    def _replay(self, path: Path | None, at_ms: int | None = None) -> Iterator[Replay]:
+        with nullcontext() if path is None else replacing(path) as out:
             yield Replay(self.genesis, at_ms, out, starts_cluster=True, revision=self.revision)
 
     def _read(self, name: str, path: Path) -> Verified:
@@ -81,7 +90,8 @@ class Sources:
         elif self.at is None and Path(name, MEMBER).is_file():
             pieces = self._backup_of(Path(name))
         else:
-            return self._read_stored(name, path)
+            _, verified = self._read_stored(name, path)
+            return verified
         with self._replay(path) as replay:
             replay.take_stored(name, pieces)
             return replay.finish()
@@ -92,7 +102,7 @@ class Sources:
             Volumes(volume, None, ENTRY_S_MAX, "--until", self.warn).take(genesis, file)
             yield from pieces_of(file)
 
-    def _read_stored(self, name: str, path: Path) -> Verified:
+    def _read_stored(self, name: str, path: Path | None) -> tuple[Replay, Verified]:
         catalog, chains, is_named = Catalog.find(name, self.key)
         if (at := self.at) is None and not is_named:
             newest = shlex.quote(catalog.storage.url(chains[-1].last.name))
@@ -102,7 +112,7 @@ class Sources:
         for chain in reversed(chains):
             try:
                 with self._replay(path, at_ms) as replay:
-                    return replay.read(catalog, chain).finish()
+                    return replay, replay.read(catalog, chain).finish()
             except BackupError as error:
                 problems.append(str(error))
         raise BackupError("; ".join(problems))

@@ -124,6 +124,15 @@ def test_the_commands_of_the_plugin_guide_work(
         page.run("kubectl dwcp replace", "kubectl dwcp hibernate on", "kubectl dwcp hibernate off")
 
 
+def test_the_commands_of_the_undo_guide_work(
+    make: Make, tools: dict[str, str], tmp_path: Path
+) -> None:
+    make("demo").wait_available(120)
+    with Page("how-to/undo.md", tmp_path, tools | {"XDG_STATE_HOME": str(tmp_path)}) as page:
+        page.run("kubectl dwcp put", "kubectl dwcp del", "kubectl dwcp audit")
+        page.run("kubectl dwcp undo", "kubectl dwcp get")
+
+
 def test_the_commands_of_the_sites_guide_work(sandbox: Sandbox, tmp_path: Path) -> None:
     with kube_sites(sandbox, *NAMES) as (paris, *others):
         tools = shell_environment(sandbox, paris.namespace, tmp_path)

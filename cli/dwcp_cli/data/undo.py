@@ -1,0 +1,173 @@
+"""`dwcp undo`: put back keys that were deleted or changed by mistake."""
+
+from __future__ import annotations
+
+import base64
+import os
+import re
+import sys
+from datetime import datetime
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final
+
+import click
+
+from dwcp_cli.cluster.backup import KEY_FILE, TIME
+from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, fail
+from dwcp_cli.common.options import SOURCE, timeout_option
+from dwcp_cli.common.output import RESULT, cell_text, output_format, say, show, warn
+from dwcp_cli.common.progress import progress
+from dwcp_cli.data.keys import Source, with_client
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.undo.apply import Undo
+from dwcp_operator.undo.errors import UndoError
+from dwcp_operator.undo.plan import LEFT_ALONE, TO_WRITE, Plan, State, open_plan
+from dwcp_operator.undo.sources import Backup, Revisions, WithClient, find_target
+
+EXIT_KEYS_LEFT: Final = 6
+EXIT_HELP: Final = (
+    "Exit codes: 0 done; 1 refused or not confirmed; 2 wrong usage; 3 no cluster in DIR; 4 or 5 no "
+    "answer, so run it again; 6 done, except for the keys that it reports."
+)
+KEYS_SHOWN_MAX: Final = 10
+_HEADINGS: Final = {
+    State.PUT: "To put back",
+    State.DELETE: "To delete",
+    State.OVERWRITE: "Changed since, to overwrite or delete",
+    State.UNDONE: "Undone",
+    State.SAME: "Already as before",
+    State.CHANGED: "Changed since, left alone (see --overwrite)",
+    State.LEASE_ENDED: "Lease has ended, left alone (see --without-lease)",
+    State.REFUSED: "Refused",
+}
+
+
+def _revisions(text: str) -> Revisions:
+    if match := re.fullmatch(r"([1-9][0-9]{0,17})(\.\.([0-9]{1,18})?)?", text):
+        first, dots, last = match.groups()
+        if last is None:
+            return Revisions(int(first), None if dots else int(first))
+        if int(first) <= int(last):
+            return Revisions(int(first), int(last))
+    raise click.BadParameter(f"{text!r} is not a revision or a range, such as 7, 7..9 or 7..")
+
+
+@click.command(epilog=EXIT_HELP)
+@click.argument("revisions", metavar="[REVISION]", type=_revisions, required=False)
+@click.option("--prefix", type=os.fsencode, metavar="PREFIX", help="Only keys with this prefix.")
+@click.option("--from", "backup", metavar="BACKUP", help="Instead of REVISION: use this backup.")
+@click.option(
+    "--at", type=TIME, metavar="TIME", help="With --from: a point in time in the backups."
+)
+@KEY_FILE
+@click.option("--overwrite", is_flag=True, help="Also undo keys that have changed since.")
+@click.option("--without-lease", is_flag=True, help="Also put back keys whose lease has ended.")
+@click.option("--yes", is_flag=True, help="Do not ask before writing.")
+@SOURCE
+@RESULT
+@timeout_option(60.0, "How long to wait for each answer.")
+@exit_on(EXIT_REFUSED, UndoError, BackupError)
+def undo(
+    revisions: Revisions | None,
+    *,
+    prefix: bytes | None,
+    backup: str | None,
+    at: datetime | None,
+    key_file: Path | None,
+    overwrite: bool,
+    without_lease: bool,
+    yes: bool,
+    source: Source,
+    timeout_s: float,
+) -> None:
+    """Put back what REVISION changed, or the keys of a backup.
+
+    REVISION can be a range: 7..9, or 7.. for all from 7 on. The command saves the old values on
+    this machine, shows what it would do, and asks. If it is interrupted, run it again.
+    """
+    if prefix == b"":  # most likely, a variable of the shell is not set
+        raise click.UsageError("--prefix cannot be empty. For all keys, leave it out")
+    old_values = _choose_source(revisions, backup, at, key_file)
+    connected: WithClient = partial(with_client, source, timeout_s)
+    prefix = prefix or b""
+    target = connected(partial(find_target, prefix=prefix))
+    if target.prefixes != (prefix,):
+        warn(f"this undo covers only what this client may read: {target}")
+    with open_plan(target.plan_name(old_values)) as plan:
+        if plan.is_complete:
+            say("Continuing with the old values that an earlier run has saved.")
+        else:
+            with progress(lambda: f"saving the old values, {plan.added_rows:,} keys"):
+                old_values.save(plan, target, connected)
+        try:
+            run = Undo(plan, overwrite=overwrite, without_lease=without_lease)
+            _carry_out(run, plan, connected, is_confirmed=yes)
+        finally:
+            if plan.is_needed:
+                click.echo(
+                    f"The old values stay in {plan.path}. To continue, run the command again. "
+                    "Otherwise, delete that file.",
+                    err=True,
+                )
+
+
+def _choose_source(
+    revisions: Revisions | None, backup: str | None, at: datetime | None, key_file: Path | None
+) -> Revisions | Backup:
+    if backup and not revisions:
+        return Backup(backup, at, key_file, warn)
+    if backup is None and (at or key_file):
+        raise click.UsageError(
+            "--at and --key-file need --from. Without a backup, give a revision: the audit shows "
+            "the time of each"
+        )
+    if revisions and backup is None:
+        return revisions
+    raise click.UsageError("give either a REVISION or --from")
+
+
+def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bool) -> None:
+    with progress(lambda: f"comparing, {run.progress()}"):
+        connected(run.compare)
+    _print_summary(plan)
+    if plan.count(*TO_WRITE):
+        if not (is_confirmed or _ask()):
+            _print_data(plan, None)
+            fail(EXIT_REFUSED, "nothing was changed. To make these changes, add --yes")
+        with progress(lambda: f"writing, {run.progress()}"), exit_on(EXIT_REFUSED, UndoError):
+            connected(run.write)
+        say(f"\nWrote {run.written or 'nothing'}.")
+        _print_summary(plan)
+    _print_data(plan, run.written)
+    if plan.count(*LEFT_ALONE):
+        sys.exit(EXIT_KEYS_LEFT)
+
+
+def _ask() -> bool:
+    return sys.stdin.isatty() and click.confirm("Make these changes?", err=True)
+
+
+def _print_summary(plan: Plan) -> None:
+    for state, count in plan.counts().items():
+        if count == 0:
+            continue
+        say(f"{_HEADINGS[state]}: {count:,} {'key' if count == 1 else 'keys'}")
+        if state in (State.UNDONE, State.SAME):
+            continue
+        for row in islice(plan.rows(state), KEYS_SHOWN_MAX):
+            key = row.key.decode(errors="backslashreplace")
+            say(cell_text(f"  {key}: {row.reason}" if row.reason else f"  {key}"))
+        if count > KEYS_SHOWN_MAX:
+            say(f"  and {count - KEYS_SHOWN_MAX:,} more, which -o json lists")
+
+
+def _print_data(plan: Plan, written: Revisions | None) -> None:
+    """For JSON and YAML: print the counts, and then each key that is not as before."""
+    if output_format() == "table":
+        return
+    revisions = {"first": written.first, "last": written.last} if written else None
+    show({"counts": plan.counts(), "revisions": revisions})
+    for row in plan.rows(*TO_WRITE, *LEFT_ALONE):
+        show({"key": base64.b64encode(row.key).decode(), "state": row.state, "reason": row.reason})

@@ -1,0 +1,256 @@
+"""Compares a plan with the cluster, and writes its keys.
+
+`compare` reads each key's newest change. That also finds a key that was created and deleted again,
+unless the deletion is compacted. A transaction's conditions cannot check this.
+
+`write` sends a transaction for each batch of keys. If some have changed meanwhile, it sends the
+others again. A refusal does not name its key, so the keys of a refused batch are sent one by one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from hashlib import sha256
+from typing import Final
+
+from dwcp import errors
+from dwcp.client import Client
+from dwcp.rights import refusal
+from dwcp.wire.codes import Code
+from dwcp.wire.operations import (
+    Compare,
+    DeleteRangeRequest,
+    Failure,
+    LastChange,
+    LastChangesRequest,
+    LastChangesResponse,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+)
+from dwcp_operator.undo.errors import UndoError
+from dwcp_operator.undo.plan import NO_REVISION, TO_WRITE, Plan, Row, State
+from dwcp_operator.undo.sources import Revisions
+
+IN_FLIGHT_MAX: Final = 16
+FREEING_POLL_S: Final = 0.25
+FREEING_POLLS_MAX: Final = 1200
+_ABOUT_ONE_KEY: Final = (Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION, Code.NOT_FOUND)
+"""A missing right, an append-only prefix, and a lease that has just ended."""
+
+
+class Undo:
+    """One run of a complete plan. Methods raise DWCPError and UndoError.
+
+    With `overwrite`, it also undoes keys that have changed since. With `without_lease`, it also
+    puts back keys whose lease has ended.
+    """
+
+    def __init__(self, plan: Plan, *, overwrite: bool, without_lease: bool) -> None:
+        self._plan = plan
+        self._overwrite = overwrite
+        self._without_lease = without_lease
+        self._leases: frozenset[int] = frozenset()
+        self._done_rows = 0
+        self._all_rows = 0
+        self.written: Revisions | None = None
+        """The first and the last revision that this run has created."""
+
+    def progress(self) -> str:
+        """How far `compare` or `write` is. Another thread may ask."""
+        return f"{self._done_rows:,} of {self._all_rows:,} keys"
+
+    # --- comparing -------------------------------------------------------------------------------
+
+    async def compare(self, client: Client) -> None:
+        """Decide what to do with each key. This changes nothing in the cluster."""
+        leases = await client.leases()
+        self._leases = frozenset(leases.ids)
+        batches = self._begin(*State)
+        await _in_parallel(batches, lambda rows: self._compare_batch(client, rows))
+
+    async def _compare_batch(self, client: Client, rows: list[Row]) -> None:
+        changes: list[LastChange] = []
+        while remaining := rows[len(changes) :]:
+            request = LastChangesRequest(tuple(row.key for row in remaining))
+            answer = await client.execute(request)
+            (result,) = answer.results
+            if isinstance(result, Failure):
+                raise refusal(result.code, result.message, request, client.record)
+            assert isinstance(result, LastChangesResponse), "a read has no other result"
+            changes += result.changes
+        for row, change in zip(rows, changes, strict=True):
+            self._compare_row(row, change)
+        self._record(rows)
+
+    def _compare_row(self, row: Row, last: LastChange) -> None:
+        row.seen_revision = last.revision if last.value_hash else 0
+        if last.revision > self._plan.revision:
+            row.mod_revision = NO_REVISION  # remember the change, in case it is compacted later
+        has_changed = row.seen_revision != row.mod_revision
+        row.reason = ""
+        if self._is_as_before(row, last):
+            row.state = State.SAME
+            row.mod_revision = NO_REVISION
+        elif has_changed and not self._overwrite:
+            row.state = State.CHANGED
+        elif self._lease_of(row) != row.lease and not self._without_lease:
+            row.state = State.LEASE_ENDED  # without its lease, a lock would be held forever
+        elif has_changed:
+            row.state = State.OVERWRITE
+        else:
+            row.state = State.DELETE if row.value is None else State.PUT
+
+    def _is_as_before(self, row: Row, last: LastChange) -> bool:
+        if row.value is None:
+            return row.seen_revision == 0
+        return last.value_hash == sha256(row.value).digest() and last.lease == self._lease_of(row)
+
+    def _lease_of(self, row: Row) -> int:
+        return row.lease if row.lease in self._leases else 0
+
+    # --- writing ---------------------------------------------------------------------------------
+
+    async def write(self, client: Client) -> None:
+        """Write the keys that `compare` has chosen."""
+        before = await client.store_status()
+        compacted = before.status.compact_revision
+        is_freeing = compacted > 0 and before.status.freed_revision < compacted
+        try:
+            await self._write_all(client)
+        except UndoError:
+            if not is_freeing:
+                raise
+            # The user has just compacted, as we advised, but the room appears only gradually.
+            await _wait_until_freed(client, compacted)
+            await self._write_all(client)
+
+    async def _write_all(self, client: Client) -> None:
+        batches = self._begin(*TO_WRITE)
+        try:
+            await _in_parallel(batches, lambda rows: self._write_batch(client, rows))
+        except errors.Refused as refused:
+            if "database space exceeded" not in refused.message:
+                raise
+            raise UndoError(await _no_room_text(client)) from None
+
+    async def _write_batch(self, client: Client, rows: list[Row]) -> None:
+        try:
+            while rows:
+                rows = await self._send(client, rows)
+        except errors.Refused as refused:
+            if refused.code not in _ABOUT_ONE_KEY:
+                raise
+            if len(rows) == 1:
+                self._finish(rows, State.REFUSED, str(refused))
+            else:
+                singles = ([row] for row in rows)
+                await _in_parallel(singles, lambda single: self._write_batch(client, single))
+
+    async def _send(self, client: Client, rows: list[Row]) -> list[Row]:
+        """Send one transaction, and return the rows to send again."""
+        conditions = [Compare(row.key, "MOD", mod_revision=row.seen_revision) for row in rows]
+        operations = [self._operation_for(row) for row in rows]
+        reads = [RangeRequest(row.key, keys_only=True) for row in rows]
+        try:
+            result = await client.txn(conditions, operations, otherwise=reads)
+        except errors.TooLarge:
+            (row,) = rows
+            await self._send_largest(client, row)
+            return []
+        if result.succeeded:
+            self._note_revision(result.revision)
+            self._finish(rows, State.UNDONE)
+            return []
+        unchanged = []
+        for row, found in zip(rows, result.responses, strict=True):
+            assert isinstance(found, RangeResponse), "this branch only reads"
+            mod_revision = found.kvs[0].mod_revision if found.kvs else 0
+            if mod_revision == row.seen_revision:
+                unchanged.append(row)
+            else:
+                self._finish([row], State.CHANGED)
+        assert len(unchanged) < len(rows), "a condition has failed"
+        return unchanged
+
+    async def _send_largest(self, client: Client, row: Row) -> None:
+        """Handle a value that fills a request, and leaves no room for a condition."""
+        if not self._overwrite:
+            reason = "too large for a transaction: --overwrite writes it without a condition"
+            self._finish([row], State.REFUSED, reason)
+            return
+        assert row.value is not None, "a deletion is small"
+        result = await client.put(row.key, row.value, lease=self._lease_of(row))
+        self._note_revision(result.revision)
+        self._finish([row], State.UNDONE)
+
+    def _finish(self, rows: list[Row], state: State, reason: str = "") -> None:
+        for row in rows:
+            row.state = state
+            row.reason = reason
+            if state is not State.REFUSED:
+                row.mod_revision = NO_REVISION  # if it is deleted again, that is a new change
+        self._record(rows)
+
+    def _operation_for(self, row: Row) -> PutRequest | DeleteRangeRequest:
+        if row.value is None:
+            return DeleteRangeRequest(row.key)
+        return PutRequest(row.key, row.value, self._lease_of(row))
+
+    def _note_revision(self, revision: int) -> None:
+        known = self.written or Revisions(revision, revision)
+        self.written = Revisions(min(known.first, revision), max(known.last or 0, revision))
+
+    # --- progress --------------------------------------------------------------------------------
+
+    def _begin(self, *states: State) -> Iterator[list[Row]]:
+        self._done_rows = 0
+        self._all_rows = self._plan.count(*states)
+        return self._plan.batches(*states)
+
+    def _record(self, rows: list[Row]) -> None:
+        self._plan.update(rows)
+        self._done_rows += len(rows)
+
+
+async def _in_parallel(
+    batches: Iterator[list[Row]], handle: Callable[[list[Row]], Awaitable[None]]
+) -> None:
+    """Handle several batches at a time. After an error, finish only those that have begun.
+
+    Cancelling them would lose the answers to writes that are executed anyway.
+    """
+    failures: list[Exception] = []
+
+    async def work() -> None:
+        try:
+            while not failures and (batch := next(batches, None)):
+                await handle(batch)
+        except Exception as error:  # noqa: BLE001 - it is raised below
+            failures.append(error)
+
+    await asyncio.gather(*(work() for _ in range(IN_FLIGHT_MAX)))
+    if failures:
+        raise failures[0]
+
+
+async def _wait_until_freed(client: Client, revision: int) -> None:
+    for _ in range(FREEING_POLLS_MAX):
+        store = await client.store_status()
+        if store.status.freed_revision >= revision:
+            return
+        await asyncio.sleep(FREEING_POLL_S)
+
+
+async def _no_room_text(client: Client) -> str:
+    store = await client.store_status()
+    revision = store.header.revision
+    problem = "the store has no room for the remaining keys"
+    # With sites, no client may compact.
+    if client.record.has_sites or store.status.compact_revision == revision:
+        return f"{problem}. Delete other keys, or raise the quota: see `dwcp status`"
+    return (
+        f"{problem}. This undo no longer needs the history, so an administrator can discard it "
+        f"with `dwcp compact {revision}`. To keep the history, raise the quota instead"
+    )

@@ -1,0 +1,140 @@
+"""Saves old values in a plan: from the running cluster's history, or from a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from dwcp.client import Client
+from dwcp.keys import key_range
+from dwcp.rights import denied, keys_text, refusal
+from dwcp.wire.operations import ChangesRequest, ChangesResponse, Failure, KeyChange
+from dwcp.wire.signing import digest
+from dwcp_operator.admin.directory import Warn
+from dwcp_operator.backups.encryption import read_key
+from dwcp_operator.backups.storage import S3_SCHEME
+from dwcp_operator.undo.errors import UndoError
+from dwcp_operator.undo.plan import Plan
+
+WithClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
+"""Connects a client, calls a function with it, and returns the result."""
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """The cluster and the prefixes that an undo may change. `revision` was current at its start."""
+
+    genesis: bytes
+    prefixes: tuple[bytes, ...]
+    revision: int
+
+    def __str__(self) -> str:
+        return " and ".join(keys_text(*key_range(None, b"", prefix)) for prefix in self.prefixes)
+
+    def plan_name(self, source: Revisions | Backup) -> str:
+        """A name that only the same request to the same cluster gets."""
+        request = msgspec.msgpack.encode((self.genesis, self.prefixes, str(source)))
+        return digest("undo", request)[:16].hex()
+
+
+async def find_target(client: Client, prefix: bytes) -> Target:
+    """The part of a prefix that the client may read. Raises Refused if there is none."""
+    rights = await client.rights()
+    readable = tuple(sorted(text.encode() for text in rights.read))
+    prefixes = tuple(narrower for narrower in readable if narrower.startswith(prefix))
+    if prefix.startswith(readable):
+        prefixes = (prefix,)
+    if not prefixes:
+        raise denied(f"to read {keys_text(*key_range(None, b'', prefix))}", client.record)
+    store = await client.store_status()
+    return Target(client.genesis.hash(), prefixes, store.header.revision)
+
+
+@dataclass(frozen=True, slots=True)
+class Revisions:
+    """The revisions from `first` to `last`. None stands for the newest one."""
+
+    first: int
+    last: int | None
+
+    def __str__(self) -> str:
+        if self.first == self.last:
+            return f"revision {self.first}"
+        return f"revisions {self.first}..{self.last or ''}"
+
+    def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
+        """Complete the plan with the values that these revisions replaced. Raises UndoError."""
+        last = self.last or target.revision
+        if (highest := max(self.first, last)) > target.revision:
+            raise UndoError(f"there is no revision {highest}: the newest is {target.revision}")
+
+        async def add_changes(client: Client) -> None:
+            for prefix in target.prefixes:
+                request = ChangesRequest(*key_range(None, b"", prefix), self.first, last)
+                while request.revision:
+                    page = await self._read_page(client, request)
+                    plan.add(page.changes)
+                    request = replace(
+                        request, revision=page.next_revision, position=page.next_position
+                    )
+
+        with_client(add_changes)
+        if not plan.added_rows:
+            raise UndoError(f"{self} changed nothing in {target}: check the revision in the audit")
+        plan.complete(last)
+
+    async def _read_page(self, client: Client, request: ChangesRequest) -> ChangesResponse:
+        answer = await client.execute(request)
+        (page,) = answer.results
+        if isinstance(page, ChangesResponse):
+            return page
+        assert isinstance(page, Failure), "a read has no other result"
+        store = await client.store_status()
+        if self.first <= store.status.compact_revision:
+            raise UndoError(
+                f"the values before revision {self.first} have been compacted. To get them from a "
+                "backup, leave out the revision, and use --prefix PREFIX --from BACKUP"
+            )
+        raise refusal(page.code, page.message, request, client.record)
+
+
+@dataclass(frozen=True, slots=True)
+class Backup:
+    """One stored backup, or a location with backups and the point in time `at`."""
+
+    name: str
+    at: datetime | None
+    key_file: Path | None
+    warn: Warn
+
+    def __str__(self) -> str:
+        name = self.name if self.name.startswith(S3_SCHEME) else str(Path(self.name).resolve())
+        return name if self.at is None else f"{name} at {self.at.isoformat()}"
+
+    def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
+        """Complete the plan with the backup's keys. Raises BackupError, OSError, UndoError.
+
+        Nothing says which of the later changes was the mistake. So the plan expects every key to be
+        missing, and a key that exists and differs from the backup counts as changed since.
+        """
+        from dwcp_operator.backups.sources import Sources  # it imports most of a replica
+
+        sources = Sources(target.genesis, self.warn, read_key(self.key_file), self.at)
+        stored = sources.read_keys(self.name, target.prefixes)
+        plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
+        if not plan.added_rows:  # probably the wrong backup, and we would offer to delete all keys
+            raise UndoError(f"{self} has nothing in {target}: use a backup from before the mistake")
+
+        async def add_newer_keys(client: Client) -> None:
+            for prefix in target.prefixes:
+                async for kv in client.scan(prefix=prefix, keys_only=True):
+                    plan.add([KeyChange(kv.key)])
+
+        with_client(add_newer_keys)
+        plan.complete(target.revision)
