@@ -30,6 +30,8 @@ class StoredGenesis:
     record: bytes
     epochs: bytes | None = None
     published: bytes | None = None
+    history: bytes | None = None
+    """The encoded VerifiedHistory."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,6 +187,9 @@ class Platform(SecretStore, Protocol):
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
         """Store the genesis. Raises ActionError if there is one already."""
+
+    async def store_history(self, history: bytes) -> None:
+        """Store the encoded VerifiedHistory durably. It is kept with the genesis."""
 
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
         """Give these clients their key and `files`. Returns True if anything changed."""

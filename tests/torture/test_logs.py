@@ -35,6 +35,12 @@ def test_only_unplanned_exits_are_reported(tmp_path: Path) -> None:
     assert logs.unplanned() == [second], "only one kill was ours"
 
 
+def test_a_cluster_that_is_called_inconsistent_is_reported(tmp_path: Path) -> None:
+    alarm = "now HistoryWentBack: the operator has verified epoch 1 and entry 7"
+    add(Layout(tmp_path).supervisor_log, alarm)
+    assert Logs(Layout(tmp_path)).unplanned() == [f"a false alarm: {alarm}"]
+
+
 def test_a_member_that_is_stopped_while_it_starts_has_not_crashed(tmp_path: Path) -> None:
     crash = "now m-1 stopped (signal 11)"
     add(Layout(tmp_path).supervisor_log, "now m-0 stopped (signal 15)", crash)

@@ -584,6 +584,8 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     notable = filter(is_notable, tree["conditions"])
     rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in notable]
     rows = [row for row in rows if row[:2] != ("Ready", "True")]  # it only sums up the others
+    # The others would repeat its long message, or give advice that no longer holds.
+    rows = [row for row in rows if row[:2] == ("Consistent", "False")] or rows
     click.echo(table(None, rows), nl=bool(rows))
     if tree.get("seenByClient"):
         click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")

@@ -34,7 +34,7 @@ from dwcp.wire.records import (
     decode_genesis,
     scope_of,
 )
-from dwcp.wire.status import EvidenceView, StatusView, plain
+from dwcp.wire.status import EvidenceView, HistoryQuery, StatusView, plain
 
 ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 BRIEF_BYTES_MAX: Final = 64 * 1024
@@ -92,12 +92,17 @@ class MemberClient:
         """The client for the address in a member's record."""
         return cls(http, member.name, member.client, trust(member) if trust else None)
 
-    async def status(self, genesis: EpochRecord, key: bytes) -> StatusView:
+    async def status(
+        self, genesis: EpochRecord, key: bytes, query: HistoryQuery | None = None
+    ) -> StatusView:
         """The member's status, if it is signed with this key."""
         # Without a nonce, a replayed status could make a stopped member look ready, and a rolling
         # restart would then take away the quorum.
         nonce = secrets.token_bytes(32)
-        headers, body = await self.request("GET", f"/dwcp/v1/status?nonce={nonce.hex()}")
+        path = f"/dwcp/v1/status?nonce={nonce.hex()}"
+        if query is not None:
+            path += f"&epoch={query.epoch}&index={query.index}"
+        headers, body = await self.request("GET", path)
         if "DWCP-Signature" not in headers:
             raise StartingError(f"{self.name} is starting")
         signed = scope_of(genesis, genesis).signing_bytes("status", nonce + body)

@@ -192,6 +192,13 @@ class Divergence(Struct, frozen=True, rename="camel"):
         return f"{entries} had different effects (a bug in DWCP, or faulty hardware)"
 
 
+class HistoryQuery(Struct, frozen=True):
+    """Asks for a status with the hashes of this epoch's record and of this entry."""
+
+    epoch: Count
+    index: Count
+
+
 class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     """A replica's status. Fields that need a genesis are null until there is one.
 
@@ -211,6 +218,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `refusing`: the limits that keep refusing an owner, as in "leases (client/web)"
     - `clock_ms`: its reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
+    - `entry_hashes`, `record_hashes`: the answer to a HistoryQuery, by index and by epoch, as far
+      as the replica still has them. It adds a few recent entries. All of them are executed.
     - `started_at`: UTC, in the format of RFC 3339
     """
 
@@ -240,6 +249,8 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     prepared_index: int = 0
     final_index: Count = 0
     applied_index: Count = 0
+    entry_hashes: dict[int, str] = {}
+    record_hashes: dict[int, str] = {}
     checkpoint_seq: int = 0
     stable_checkpoint: int = 0
     stable_state: str | None = None

@@ -12,6 +12,8 @@ export interface Banner {
   command?: string;
 }
 
+const isInconsistent = (condition: Condition) => condition.type === "Consistent" && condition.status === "False";
+
 /** The cluster's health in a few words. */
 export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "next"> {
   const having = (state: State) => seen.members.filter((member) => member.state === state);
@@ -24,6 +26,9 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
   const reason = conditions.find((one) => one.type === "Available" && one.status === "False")?.reason;
   if (conditions.some((one) => one.reason === "SiteEvicted")) {
     return { tone: "bad", title: "No access", message: "The other sites run the cluster without this one." };
+  }
+  if (conditions.some(isInconsistent)) {
+    return { tone: "bad", title: "Not consistent", message: "The members’ data cannot be trusted." };
   }
   if (having("down").length === total) {
     if (reason === "Hibernated") return { tone: "calm", title: "Hibernated", message: "The members are stopped on purpose." };
@@ -89,6 +94,11 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     title: "Nobody repairs this cluster",
     next: "Members that fail are not restarted, and actions wait. See what to do:",
     command: "dwcp status",
+  },
+  "Consistent False": {
+    tone: "bad",
+    title: "Repairs have stopped",
+    next: "Don’t delete any volume: it may have the only good copy.",
   },
   "LimitReached True": {
     tone: "warn",
@@ -212,7 +222,9 @@ export function banners(conditions: Condition[], cluster: string | null): Banner
   const order: Tone[] = ["bad", "warn", "info"];
   // Progressing repeats the cause of a member that cannot start, or waits for it. "Nothing to do" would be wrong then.
   const problem = conditions.find((one) => one.type === "Degraded" && one.status === "True");
-  return conditions
+  // The advice for other conditions assumes that the majority is right.
+  const inconsistent = conditions.filter(isInconsistent);
+  return (inconsistent.length > 0 ? inconsistent : conditions)
     .filter((one) => one.type !== "Progressing" || !problem || (one.reason !== problem.reason && !one.message.startsWith("waiting")))
     .filter((one) => one.type !== "Available" || one.reason !== "StoreFull") // the condition StoreFull says more
     .filter((one) => one.reason !== "WaitingForSites") // the panel of the sites says more

@@ -83,6 +83,11 @@ class Executor:
         await self._try("sites", site.act())
         return not had_genesis and self._genesis.signed is not None
 
+    async def store_history(self, every_s: float) -> None:
+        """Store the verified position, if that is due."""
+        self.failures.pop("verified position", None)
+        await self._try("verified position", self._observer.history.store(every_s))
+
     async def _serve_clients(self, *, votes: bool) -> None:
         self.files_changed = await self.clients.round(votes=votes)
 
@@ -111,7 +116,8 @@ class Executor:
                 await self._start(member, seen, target)
             case steps.StopMember(member):
                 if await platform.stop_member(member):
-                    await report(EventReason.MEMBER_STOPPED, f"{member} is stopped: spec.hibernate")
+                    why = "spec.hibernate" if seen.hibernates else "it may have the only good copy"
+                    await report(EventReason.MEMBER_STOPPED, f"{member} is stopped: {why}")
             case steps.RollMember(member):
                 await self._restart(member, seen, target)
             case steps.ServeBackup():

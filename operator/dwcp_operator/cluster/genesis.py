@@ -84,6 +84,12 @@ class Genesis:
             with suppress(StoreError):  # the members have the signatures too, and it is overwritten
                 self.collect(self._checked(stored.published, stored.place))
 
+    def forget_unpublished_records(self) -> None:
+        """Go back to the stored epoch records. Later ones are fetched from the members again."""
+        stored = self._platform.state.genesis
+        if self.signed is not None and stored is not None:
+            self.chain = _chain(self.signed, stored.epochs)
+
     @property
     def standing(self) -> Standing | None:
         """Where this site stands by the newest record. None without spec.site."""

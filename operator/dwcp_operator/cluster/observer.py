@@ -18,6 +18,7 @@ from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
 from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.cluster.history import HistoryKeeper
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
@@ -59,6 +60,7 @@ class Observer:
         self._keyring = Keyring(platform)
         self._genesis = genesis
         self._http = http
+        self.history = HistoryKeeper(platform, genesis)
         self.identities: dict[str, Identity] = {}
         """The verified identities of members that waited when they were last seen."""
         self._silent: dict[str, float] = {}
@@ -103,6 +105,7 @@ class Observer:
     async def observe(self) -> Observed:
         """Observe the cluster. The genesis is read last, since members may add signatures."""
         self.problems.clear()  # lasting problems are found again; former members are skipped
+        self.history.load()
         status = self._platform.state.status
         known = status.membership if status is not None else None
         await self._follow(known.epoch if known is not None else 0)
@@ -136,7 +139,7 @@ class Observer:
         )
         trust = self._platform.state.cluster.spec.trust
         self.clock_ms = cluster_clock_ms(verified_reports(observed), len(members), trust)
-        return observed
+        return self.history.checked(observed)
 
     async def _observe_members(self) -> list[MemberObserved]:
         members = [
@@ -185,7 +188,7 @@ class Observer:
     async def _ask_remote(self, member: Member, chain: RecordChain) -> _Remote:
         probe, report = remote_probe(self._http, member), None
         with suppress(MemberError):
-            report = await probe.report(chain.genesis, utc_now(), chain.current)
+            report = await probe.report(chain.genesis, utc_now(), chain.current, self.history.query)
             if report is not None and report.epoch > chain.current.epoch:
                 return report, await probe.records(chain.current.epoch)
         return report, ()
@@ -309,7 +312,7 @@ class Observer:
         if signed is not None and chain is not None:
             number = chain.current.member_named(name)
             known_key = None if number is None else chain.current.members[number].identity
-            report = await probe.report(signed.record, utc_now(), chain.current)
+            report = await probe.report(signed.record, utc_now(), chain.current, self.history.query)
             if report is not None:
                 await self._collect(probe)
                 return known_key, GenesisSeen(signed.record.hash(), complete=True), report

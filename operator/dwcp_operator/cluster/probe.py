@@ -35,7 +35,7 @@ from dwcp.wire.records import (
     scope_of,
 )
 from dwcp.wire.signing import Signer
-from dwcp.wire.status import StatusView, plain
+from dwcp.wire.status import HistoryQuery, StatusView, plain
 from dwcp_operator.plan.observation import EvidenceSeen, Report
 from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PATH, put_signing_bytes
 from dwcp_runtime.wire.rekey import NextKey, next_key_fault, request_key
@@ -53,7 +53,11 @@ class Probe(MemberClient):
     """One replica's client API, as the operator uses it."""
 
     async def report(
-        self, genesis: EpochRecord, now: str, record: EpochRecord | None = None
+        self,
+        genesis: EpochRecord,
+        now: str,
+        record: EpochRecord | None = None,
+        query: HistoryQuery | None = None,
     ) -> Report | None:
         """The member's verified status, or None while it waits or replays its log.
 
@@ -65,12 +69,12 @@ class Probe(MemberClient):
         try:
             # No signature is valid for a replica that is no member, but it may still be waiting.
             key = NO_ADMIN if number is None else record.members[number].identity
-            status = await self.status(genesis, key)
+            status = await self.status(genesis, key, query)
         except StartingError:
             return None
         if status.epoch == record.epoch and status.id != number:
             raise MemberError(f"{self.name} signed the status of member {status.id}")
-        return _report(status, now)
+        return _report(status, now, query)
 
     async def identity(self, token: bytes | None, known_key: bytes | None) -> Identity:
         """The identity of a waiting replica, authenticated by the token's MAC or a known key.
@@ -159,7 +163,7 @@ def _is_mac_valid(token: bytes | None, shown: Identity) -> bool:
     return hmac.compare_digest(mac, shown.mac)
 
 
-def _report(status: StatusView, now: str) -> Report | None:
+def _report(status: StatusView, now: str, query: HistoryQuery | None) -> Report | None:
     if status.epoch is None or status.view is None or status.primary is None:
         return None  # it holds the genesis, and has not replayed its log yet
     is_stuck = status.pending_requests > 0 and (status.commit_age_ms or 0) > 1000
@@ -173,6 +177,10 @@ def _report(status: StatusView, now: str) -> Report | None:
         mode=status.mode,
         final_index=status.final_index,
         applied_index=status.applied_index,
+        last_index=status.last_index,
+        query=query,
+        entry_hashes=status.entry_hashes,
+        record_hashes=status.record_hashes,
         stable_checkpoint=status.stable_checkpoint,
         stable_state=status.stable_state or "",
         ready=status.ready,

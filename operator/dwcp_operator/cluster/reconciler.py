@@ -72,6 +72,7 @@ from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.readiness import Readiness, held_conditions
 from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
 from dwcp_runtime.expiry import Validity
+from dwcp_runtime.waiting import wait_at_most
 
 RESYNC_S: Final = 10.0
 RESYNC_SETTLED_S: Final = 120.0
@@ -95,6 +96,7 @@ TROUBLE_ROUNDS_SHOWN: Final = 5
 """An error that lasts this many rounds is not transient, and appears in the status."""
 STARTING_S: Final = 10.0
 """A member that is starting may give odd answers for this long."""
+LAST_LOOK_S_MAX: Final = 0.5
 USED_NAMES_MAX: Final = 64
 
 _log = logging.getLogger(__name__)
@@ -194,6 +196,13 @@ class Reconciler:
             kind = "full" if full else "members"
             self._metrics.rounds.labels(kind).observe(time.monotonic() - began)
 
+    async def store_last_position(self) -> None:
+        """Ask the members how far they are, and store that. Call it before all are stopped."""
+        if self._observer.history.query is not None:
+            with suppress(StoreError):
+                await wait_at_most(LAST_LOOK_S_MAX, self._observer.observe())
+            await self._executor.store_history(0)
+
     async def report_failure(self, problem: str) -> None:
         """Show in the status that rounds fail."""
         await self._platform.report_unusable(EventReason.ACTION_FAILED, problem)
@@ -234,6 +243,8 @@ class Reconciler:
             again = acts or bool(failures) or self._executor.files_changed
             again = again or (self._quorum_since is not None and bool(self._admin_key.pending()))
             self._stale = self._stale or again
+        if not paused:
+            await self._executor.store_history(0 if seen.hibernates else self._progress_s)
         may_change = not paused and seen.inconsistency is None
         if may_change and await self._executor.act_for(self._site):
             return await self._round(full=True)

@@ -554,11 +554,19 @@ class KubePlatform:
             record=record,
             epochs=epochs,
             published=self._published_files().get(secrets.GENESIS),
+            history=genesis.history_in(kept),
         )
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
         """Create the ConfigMap: the API server lets exactly one creation succeed."""
         await self._writer.create(genesis.genesis_map(self._subject, record, epochs))
+
+    async def store_history(self, history: bytes) -> None:
+        """Put it into the genesis ConfigMap, which outlives the resource as the volumes do."""
+        kept = self._current.find(CONFIG_MAP, self._subject.genesis_map)
+        if kept is None:
+            raise ActionError(f"the ConfigMap {self._subject.genesis_map} is missing")
+        await self._patch(kept, genesis.history_patch(kept, history))
 
     async def _keep_records(self, signed: bytes, epochs: bytes | None) -> bool:
         """Bring the ConfigMap up to date. Returns whether it has changed."""

@@ -33,6 +33,7 @@ from dwcp_operator.kube.objects.names import (
 )
 from dwcp_operator.kube.objects.storage import copy_patch, is_original, is_unused
 from dwcp_operator.plan.adoption import TAG_LENGTH, Doubt, NewResource, Retained, decide
+from dwcp_operator.plan.history import VerifiedHistory
 from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
@@ -164,9 +165,17 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         # The other sites have the quorum that replaces a site's lost members.
         quorum=0 if last.has_sites else quorum(len(last.members), last.trust),
         obstacle=obstacle,
+        has_lost_history=_has_lost_history(kept),
         has_other_backup=genesis.backup_of(old)
         not in (b"", secrets.data_of(kept).get(genesis.BACKUP)),
     )
+
+
+def _has_lost_history(kept: Object) -> bool:
+    try:
+        return msgspec.json.decode(genesis.history_in(kept) or b"", type=VerifiedHistory).went_back
+    except msgspec.DecodeError:
+        return False  # after the adoption, the status reports a damaged file
 
 
 def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:

@@ -47,6 +47,7 @@ from dwcp_operator.local.status_file import forget_health, read_status, status_t
 from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.plan.backoff import EXIT_MACHINE, machine_cause
 from dwcp_operator.plan.desired_state import machine_problem, rollout
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import CauseReason
 from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.access import rotation_annotation
@@ -62,6 +63,8 @@ GATEWAY_S_MAX: Final = 20.0
 POLL_S: Final = 0.05
 STRAGGLERS_S: Final = 10.0
 """How long a start waits for the last members, once the others serve."""
+DISPROVE_S: Final = 5.0
+"""How long a start waits for HistoryWentBack to end, once most members answer."""
 
 
 # --- status ----------------------------------------------------------------------------------
@@ -114,7 +117,7 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
     }
     updates = {"Progressing": idle, "Ready": idle}
     # The advice for lost members would alarm after `dwcp down`.
-    if status.replicas == 0 and status.policy is None:
+    if status.replicas == 0 and status.policy is None and inconsistency_in(status) is None:
         updates["Available"] = {"message": f"no member runs: run `dwcp up {layout.flag}`"}
     shown = (c for c in status.conditions if c.type != "Stalled")
     conditions = tuple(c.model_copy(update=updates.get(c.type, {})) for c in shown)
@@ -241,13 +244,15 @@ class _Start:
         self.deadline = time.monotonic() + timeout_s
         self._timeout_s = timeout_s
         self._stragglers_until: float | None = None
+        self._inconsistent_until: float | None = None
         self._status: ClusterStatus | None = None
 
     def is_complete(self, status: ClusterStatus | None) -> bool:
         """True if the cluster serves, and all members are ready or have had their time."""
         self._status = status
-        if inconsistency_in(status) is not None:
-            return True  # waiting does not help
+        if status is not None and (cause := inconsistency_in(status)) is not None:
+            may_be_over = cause.reason == InconsistencyReason.HISTORY_WENT_BACK
+            return not may_be_over or self._has_heard_the_members(status)
         if status is not None and (waits_for_sites(status) or status.summary == "Evicted"):
             return True
         if status is None or available_reason(status) not in _SERVING:
@@ -262,6 +267,14 @@ class _Start:
             condition.reason == WaitReason.SETTINGS for condition in status.conditions
         )
         return not (_not_ready(status) or is_changing) or now >= self._stragglers_until
+
+    def _has_heard_the_members(self, status: ClusterStatus) -> bool:
+        """The finding may be from the last run. Members on the right volumes soon disprove it."""
+        now = time.monotonic()
+        answering = sum(member.role in ("leader", "follower") for member in status.members)
+        if self._inconsistent_until is None or 2 * answering <= len(status.members):
+            self._inconsistent_until = min(now + DISPROVE_S, self.deadline - 1.0)
+        return now >= self._inconsistent_until
 
     def progress(self) -> str:
         """Describe which members the start is waiting for, and how much time is left."""
@@ -384,10 +397,10 @@ def wait_available(
     start, report_at = _Start(timeout_s), time.monotonic() + PROGRESS_S
     while time.monotonic() < start.deadline:
         status = read_status(layout)
-        if (cause := inconsistency_in(status)) is not None and not is_temporary:
-            advice = f"The cluster keeps running: stop it with `dwcp down {layout.flag}`"
-            raise StartFailedError(f"{cause.reason}: {cause.message}\n{advice}")
         if start.is_complete(status) and status is not None:
+            if (cause := inconsistency_in(status)) is not None and not is_temporary:
+                advice = f"The cluster keeps running: stop it with `dwcp down {layout.flag}`"
+                raise StartFailedError(f"{cause.reason}: {cause.message}\n{advice}")
             return status
         if time.monotonic() >= report_at:
             report_at = time.monotonic() + PROGRESS_S

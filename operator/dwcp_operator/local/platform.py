@@ -29,6 +29,7 @@ from dwcp_operator.local.member_processes import MemberProcesses
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.local.status_file import read_status, write_status
 from dwcp_operator.plan.change import never_joined
+from dwcp_operator.plan.history import HISTORY_FILE
 from dwcp_operator.plan.observation import MemberObserved, Source, Volume
 from dwcp_operator.plan.steps import WaitFor
 from dwcp_operator.platform import (
@@ -410,7 +411,9 @@ class LocalPlatform:
         for path in (self._layout.genesis, self._layout.record):
             if (content := _read(path)) is not None:
                 published = content if path == self._layout.genesis else None
-                return StoredGenesis(str(path), content, _read(self._layout.epochs), published)
+                epochs = _read(self._layout.epochs)
+                history = _read(self._layout.root / HISTORY_FILE)
+                return StoredGenesis(str(path), content, epochs, published, history)
         return None
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
@@ -419,6 +422,10 @@ class LocalPlatform:
             raise ActionError(f"{self._layout.record} exists: a genesis is created only once")
         if epochs is not None:
             replace_file(self._layout.epochs, epochs, mode=PUBLIC)
+
+    async def store_history(self, history: bytes) -> None:
+        """Replace the file in the data directory."""
+        replace_file(self._layout.root / HISTORY_FILE, history, mode=PUBLIC)
 
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
         """Write what clients read into the data directory; their keys are there already."""

@@ -132,6 +132,7 @@ class Supervisor:
                 # A round costs each member a signed status. These checks cost them nothing.
                 if not (busy or self._platform.has_changed() or self._processes.has_stopped()):
                     await self._pause(IDLE_S - IDLE_POLL_S)
+            await reconciler.store_last_position()
         finally:
             await reconciler.close()
 

@@ -35,6 +35,7 @@ class Retained:
     - `has_other_backup`: the resource names a backup from which this cluster did not start
     - `lacks_backup`: the resource is a site, and names no backup that all sites recover from
     - `has_other_format`: this version of DWCP cannot read its volumes
+    - `has_lost_history`: its history went back, so the user may want to recover it instead
     """
 
     cluster_id: str
@@ -47,6 +48,7 @@ class Retained:
     has_other_backup: bool = False
     lacks_backup: bool = False
     has_other_format: bool = False
+    has_lost_history: bool = False
 
     @property
     def tag(self) -> str:
@@ -130,6 +132,8 @@ def decide(resource: NewResource, retained: Sequence[Retained]) -> Start | Doubt
 
 
 def _is_beyond_doubt(one: Retained) -> bool:
+    if one.has_lost_history:
+        return False
     return one.is_adoptable and one.originals >= {*(one.members or ())} and not one.has_other_backup
 
 
@@ -154,6 +158,8 @@ def _options(resource: NewResource, one: Retained) -> Iterator[str]:
     missing = "" if one.members is None else len(one.members) - len(originals) - len(copies)
     counts = f"{len(originals)} original, {len(copies)} copied"
     yield f"Volumes of cluster {one.tag}: {counts}{f', {missing} missing' if missing else ''}."
+    if one.has_lost_history:
+        yield "Its history went back, so adopt it only if the right volumes are in place again."
     if one.is_adoptable:
         yield f"To adopt it: {resource.command(f'adopt:{one.tag}')}."
     elif one.obstacle:

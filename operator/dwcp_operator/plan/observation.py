@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from dwcp.wire.records import ModePolicy
-from dwcp.wire.status import DiskView, Divergence, StoreView
+from dwcp.wire.status import DiskView, Divergence, HistoryQuery, StoreView
 
 _AUTO = ModePolicy(detect=True)
 
@@ -196,7 +196,8 @@ class Report:
     reason. `round_trip_us` is its measured round trip to a quorum. `clock_skew_ms` is how far its
     wall clock is ahead of those of most members. `clock_ms` is its reading of the cluster's clock.
     `age_ms` is the time since another site's member was asked. `activity` is its revision, and
-    whether requests wait although nothing was committed for a second.
+    whether requests wait although nothing was committed for a second. `entry_hashes` and
+    `record_hashes` are its answer to `query`.
     """
 
     epoch: int
@@ -228,6 +229,10 @@ class Report:
     clock_ms: int | None = None
     age_ms: int = 0
     activity: tuple[int, bool] = (0, False)
+    last_index: int = 0
+    query: HistoryQuery | None = None
+    entry_hashes: Mapping[int, str] = field(default_factory=dict)
+    record_hashes: Mapping[int, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -336,6 +341,7 @@ class Observed:
     `request` is None until the operator's first request since the quorum formed has a result.
     `nodes` are those that may have room for a new member.
     `lost_history` says how the members contradict what the operator has verified, and what to do.
+    `protected` are the members that must not run then, because they may have the only good copy.
     """
 
     keys: bool = False
@@ -349,6 +355,7 @@ class Observed:
     request: RequestResult | None = None
     nodes: tuple[Node, ...] = ()
     lost_history: str | None = None
+    protected: tuple[str, ...] = ()
 
     @property
     def begun(self) -> bool:

@@ -55,7 +55,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
         planned.extend(steps.ReportLostVolume(m.name) for m in members if m.volume is Volume.ABSENT)
         return (*planned, *grow(desired, members))
     for member in members:
-        planned.extend(_run(desired, observed.genesis, member))
+        planned.extend(_run(desired, observed, member))
     planned.extend(_serve(desired, observed, members))
     if observed.genesis is not None:
         planned.extend(_distribute_genesis(observed.genesis, members))
@@ -91,12 +91,14 @@ def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[
             yield steps.RollMember(member.name)
 
 
-def _run(
-    desired: Desired, genesis: GenesisHeld | None, member: MemberObserved
-) -> Iterator[PlanStep]:
+def _run(desired: Desired, observed: Observed, member: MemberObserved) -> Iterator[PlanStep]:
     """Create the member's volume, and start its process."""
+    if member.name in observed.protected:
+        if member.running:
+            yield steps.StopMember(member.name)
+        return
     if member.volume is Volume.ABSENT:
-        if genesis is not None:
+        if observed.genesis is not None:
             # On an empty volume, the member would have forgotten its votes and could vote twice.
             yield steps.ReportLostVolume(member.name)  # change.py replaces it, under another name
         elif desired.adopt:

@@ -49,8 +49,8 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         return
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
     has_quorum = len(agreed.good) >= quorum(len(desired.members), desired.trust)
-    if not has_quorum and find_inconsistency(desired, observed) is not None:
-        # There is no quorum to protect, and none may form until all run the new revision.
+    if (observed.protected or not has_quorum) and find_inconsistency(desired, observed):
+        # No quorum is worth keeping, and the members that are missing may never come back.
         yield from (RollMember(m.name) for m in outdated)
         return
     others = tuple(m for m in members if m not in outdated)

@@ -105,7 +105,7 @@ class RollMember(MemberAction):
 
 
 class StopMember(MemberAction):
-    """Stop the member for hibernation, and keep its volume."""
+    """Stop the member for hibernation, or to protect its data. Its volume stays."""
 
 
 class InviteMember(MemberAction):

@@ -399,6 +399,8 @@ def _progressing(seen: Situation) -> Verdict:
         return "False", Reason.PAUSED, message
     acts = [step for step in seen.steps if isinstance(step, steps.PlanAction)]
     waits = [s for s in seen.steps if isinstance(s, WaitFor)]
+    if not seen.hibernates:  # a member that is stopped to protect its data
+        acts = [step for step in acts if not isinstance(step, steps.StopMember)]
     if acts:
         return "True", _ACTION_REASONS[type(acts[0])], activities(acts)
     if seen.hibernates:

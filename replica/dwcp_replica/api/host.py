@@ -15,7 +15,7 @@ from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis
 from dwcp.wire.signing import Verifier
 from dwcp.wire.sites import SitesOrder
-from dwcp.wire.status import EvidenceView, StatusView
+from dwcp.wire.status import EvidenceView, HistoryQuery, StatusView
 from dwcp.wire.watch import Pull
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
 from dwcp_replica.consensus.log.shares import KeyOwners
@@ -251,7 +251,7 @@ class Host(Protocol):
         """
         ...
 
-    def status(self) -> StatusView:
+    def status(self, query: HistoryQuery | None = None) -> StatusView:
         """The replica's status."""
         ...
 

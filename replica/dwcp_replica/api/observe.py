@@ -8,6 +8,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from dwcp.wire.status import HistoryQuery
 from dwcp_replica.api.host import STOPPING, Host
 from dwcp_replica.api.metrics import CONTENT_TYPE, ReplicaMetrics
 from dwcp_replica.api.problems import RequestError
@@ -55,7 +56,7 @@ class ObserveHandler:
         if len(nonce) > NONCE_BYTES_MAX:
             message = f"nonce has at most {NONCE_BYTES_MAX} bytes"
             raise RequestError(400, "nonce", message)
-        body = msgspec.json.encode(self._host.status())
+        body = msgspec.json.encode(self._host.status(_history_query(request)))
         signature = self._host.sign_status(nonce + body)
         headers = {}
         if signature is not None:
@@ -66,3 +67,12 @@ class ObserveHandler:
         """Proofs against members, as a JSON list."""
         body = msgspec.json.encode(self._host.evidence())
         return web.Response(body=body, content_type="application/json")
+
+
+def _history_query(request: web.Request) -> HistoryQuery | None:
+    if "index" not in request.query:
+        return None
+    try:
+        return msgspec.convert(dict(request.query), HistoryQuery, strict=False)
+    except msgspec.ValidationError:
+        raise RequestError(400, "query", "epoch and index are whole numbers from 0") from None

@@ -313,6 +313,14 @@ class Replica:
         """How far this replica's wall clock is ahead of most members' (`ClusterClock.skew_ms`)."""
         return self._core.clock.skew_ms(self._core.n, self._core.now_ms)
 
+    def final_hash(self, index: int) -> bytes | None:
+        """The hash of a final entry. None if it is not final here, or no longer in the log."""
+        core = self._core
+        past = self._manager.past
+        if index < core.record.start_index:
+            return past.history.hash_at(index) if index <= past.final else None
+        return core.log.hash_at(index) if index <= core.certificates.final else None
+
     def status(self) -> EngineStatus:
         """The status of this replica."""
         core = self._core

@@ -22,7 +22,7 @@ from dwcp.wire.chain import EntryHeader
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.records import EpochRecord, Identity, SignedGenesis, scope_of
 from dwcp.wire.sites import SitesOrder
-from dwcp.wire.status import EvidenceView, Phase, StatusView
+from dwcp.wire.status import EvidenceView, HistoryQuery, Phase, StatusView
 from dwcp_replica.api.host import STOPPING
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import RequestError
@@ -437,11 +437,14 @@ class ReplicaProcess:
             self.stop()
             return "disk", str(fault)
 
-    def status(self) -> StatusView:
+    def status(self, query: HistoryQuery | None = None) -> StatusView:
         """The replica's status."""
-        return process_status.status(
+        status = process_status.status(
             self.config, self.started_at, self.phase, self.readiness(), self.record, self.running
         )
+        if query is None or self.running is None:
+            return status
+        return process_status.with_hashes(status, self.running, query)
 
     def sign_status(self, payload: bytes) -> bytes | None:
         """The signature over a status, or None while there is no genesis."""

@@ -11,10 +11,13 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, Literal
 
+from msgspec.structs import replace
+
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import (
     EvidenceSummary,
+    HistoryQuery,
     ModesView,
     NetworkView,
     PeerView,
@@ -34,6 +37,8 @@ VERSION: Final = version("dwcp")
 MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
 """The role names of a follower and of a leader."""
+INDEX_STEPS: Final = (1, 4, 16, 64, 256)
+"""Busy members are rarely at the same entry. Rounded down to these steps, their indexes meet."""
 
 
 def _disk_free_bytes(directory: Path) -> int | None:
@@ -72,6 +77,20 @@ def status(
         started_at=started_at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         **known,
     )
+
+
+def with_hashes(view: StatusView, running: RunningReplica, query: HistoryQuery) -> StatusView:
+    """Add the hashes by which the operator notices that the history went back."""
+    core = running.engine.core
+    # Unlike an entry that has just become final, an executed one is on disk.
+    executed = view.applied_index
+    entry_hashes = {}
+    for index in (query.index, *(executed - executed % step for step in INDEX_STEPS)):
+        if 0 < index <= executed and (entry_hash := core.final_hash(index)) is not None:
+            entry_hashes[index] = entry_hash.hex()
+    record = core.chain.record(query.epoch)
+    record_hashes = {} if record is None else {record.epoch: record.hash().hex()}
+    return replace(view, entry_hashes=entry_hashes, record_hashes=record_hashes)
 
 
 def _lacks_documents(running: RunningReplica) -> bool:

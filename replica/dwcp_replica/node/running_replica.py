@@ -572,8 +572,9 @@ class RunningReplica:
             case Halted(reason):
                 metrics.halted.set(1)
                 raise HaltedError(
-                    f"{reason}: more than f members must have lied, or this one's disk is wrong; "
-                    f"keep {self._directory.path} as evidence, and replace this member"
+                    f"{reason}: more than f members have lied or lost data, or this one's disk is "
+                    f"wrong; keep {self._directory.path}, which may be the only good copy, and "
+                    "check the cluster's status before you replace this member"
                 )
             case StateDiverged(index, mine, stable):
                 metrics.state_diverged.set(1)

@@ -214,7 +214,7 @@ def test_a_partly_signed_genesis_is_completed_and_not_created_again(cluster: Loc
     cluster.start()
     cluster.here("down")
     complete = (cluster.root / "genesis.msgpack").read_bytes()
-    for path in ("genesis.msgpack", "genesis-record.msgpack"):
+    for path in ("genesis.msgpack", "genesis-record.msgpack", "verified.json"):
         (cluster.root / path).unlink()
     signed = msgspec.msgpack.decode(complete, type=SignedGenesis)
     alone = msgspec.structs.replace(signed, member_sigs=(b"", signed.member_sigs[1], b"", b""))

@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,8 @@ from support.backups import velero
 from support.kube import product
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
+from support.sandbox.components import storage
+from support.sandbox.shell import run
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
@@ -167,4 +170,58 @@ def test_original_volumes_are_adopted_with_their_data(
     assert cluster.status()["genesisHash"] == before["genesisHash"]
     assert "VolumesAdopted" in cluster.events()
     assert "RetainedVolumes" not in cluster.events()
+    delete(cluster)
+
+
+def hibernate(cluster: Cluster) -> None:
+    cluster.patch(hibernate=True)
+    cluster.sandbox.wait_until(lambda: ", ".join(cluster.pods()), 60)
+
+
+def folder_of(cluster: Cluster, claim: str) -> Path:
+    volume = cluster.sandbox.get("pvc", claim, cluster.where)["spec"]["volumeName"]
+    node, number = storage.parse_volume_name(cluster.sandbox.layout, volume)
+    return node.volume(number)
+
+
+def put_back(cluster: Cluster, claim: str, copy: Path) -> None:
+    folder = folder_of(cluster, claim)
+    run(["find", str(folder), "-mindepth", "1", "-delete"])
+    run(["cp", "--archive", f"{copy}/.", str(folder)])
+
+
+def test_volumes_that_went_back_in_place_are_noticed_and_an_intact_one_is_recovered(
+    make: Make, sandbox: Sandbox, image: str, tmp_path: Path
+) -> None:
+    cluster = make("back", mode="Internet")
+    cluster.wait_ready()
+    cluster.start_client(image)
+    claims = [f"back-{number}-{cluster.status()['clusterId'][:8]}" for number in range(4)]
+    for value in ("old", "new"):
+        cluster.patch(hibernate=False)
+        cluster.wait_available(120)
+        cluster.wait_all_ready()
+        cluster.put("key", value)
+        hibernate(cluster)
+        for claim in claims:
+            run(["cp", "--archive", str(folder_of(cluster, claim)), f"{tmp_path}/{value}-{claim}"])
+    for claim in claims:
+        put_back(cluster, claim, tmp_path / f"old-{claim}")
+
+    delete(cluster)  # neither the status nor the operator's memory is needed
+    make("back", mode="Internet").wait_condition("Consistent", "HistoryWentBack", 120)
+    assert cluster.condition("Stalled")["reason"] == "HistoryWentBack"
+    hibernate(cluster)
+    assert cluster.status()["summary"] == "History went back"
+    assert "Inconsistent" in cluster.events()
+
+    intact, *restored = claims
+    put_back(cluster, intact, tmp_path / f"new-{intact}")
+    delete(cluster)
+    make("back", mode="Internet").wait_condition("Degraded", "RetainedVolumes")
+    sandbox.kubectl("label", "pvc", *restored, cluster.where, "dwcp.dev/cluster-")
+    answer(cluster, "To recover")
+    cluster.wait_available(120)
+    cluster.start_client(image)
+    assert cluster.get("key") == "new"
     delete(cluster)

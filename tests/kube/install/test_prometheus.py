@@ -16,6 +16,7 @@ import pytest
 import yaml
 
 from dwcp_operator.kube.objects import monitoring
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_runtime.expiry import Validity
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.kube.subjects import subject
@@ -312,6 +313,22 @@ def test_only_a_spread_that_was_lost_raises_an_alert(
     check = {"expr": query, "eval_time": "50m", "exp_samples": [{"labels": "{}", "value": firing}]}
     series = [{"series": metric, "values": values}]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
+    whole = {"rule_files": ["rules.yaml"], "tests": [test]}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
+@pytest.mark.parametrize("reason", InconsistencyReason)
+def test_each_inconsistency_raises_its_alert(reason: InconsistencyReason, tmp_path: Path) -> None:
+    labels = f'cluster_namespace="shop",cluster_name="demo",reason="{reason}"'
+    series = [{"series": f"dwcp_operator_inconsistent{{{labels}}}", "values": "0x4 1x4"}]
+    query = f'count(ALERTS{{alertname="DWCP{reason}",alertstate="firing"}}) or vector(0)'
+    checks = [
+        {"expr": query, "eval_time": when, "exp_samples": [{"labels": "{}", "value": firing}]}
+        for when, firing in (("3m", 0), ("6m", 1))
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
     whole = {"rule_files": ["rules.yaml"], "tests": [test]}
     (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))

@@ -117,6 +117,10 @@ class KubeCluster:
         """The names of the current members."""
         return [member["name"] for member in (await self._status())["members"]]
 
+    def last_faults(self) -> Sequence[Fault]:
+        """None: kubectl cannot reach the volumes of stopped members."""
+        return ()
+
     async def waiting_for(self) -> str:
         """Describe the members that do not vote. Empty if all vote."""
         status = await self._status()
@@ -137,7 +141,10 @@ class KubeCluster:
 
     async def unplanned(self) -> list[str]:
         """The members' crashes since the last call, as far as Kubernetes still remembers them."""
-        crashes = []
+        # Unlike the condition Consistent, its event stays if the alarm ends.
+        alarms = ("events", "--field-selector=reason=Inconsistent", "--output=json")
+        events = json.loads(await self._kubectl("get", *alarms))["items"]
+        crashes = [f"a false alarm: {event['message']}" for event in events]
         for pod in await self._pods():
             for container in pod["status"].get("containerStatuses", ()):
                 ended = container.get("lastState", {}).get("terminated")

@@ -30,7 +30,7 @@ from dwcp_operator.local.processes import find_members
 from dwcp_operator.local.status_file import read_status
 from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.status.cluster_status import is_available
-from dwcp_torture import data_faults
+from dwcp_torture import data_faults, last_act
 from dwcp_torture.links import CUT, Links
 from dwcp_torture.logs import Logs
 from dwcp_torture.processes import Processes
@@ -99,6 +99,15 @@ class LocalCluster:
                 "lying, then replaced", 1, Scope.MEMBER, self._lie, ends_process=True, corrupts=True
             ),
             Fault("protocol switched", 4, Scope.NOBODY, self._switch),
+        ]
+
+    def last_faults(self) -> Sequence[Fault]:
+        """The faults beyond what the cluster tolerates."""
+        roll_back = partial(last_act.roll_back_volumes, self._layout)
+        store_the_clock = partial(last_act.store_the_clock, self._layout)
+        return [
+            Fault("volumes rolled back", 1, Scope.ALL, roll_back),
+            Fault("machine stored the clock", 1, Scope.ALL, store_the_clock),
         ]
 
     # --- lifecycle ---------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from signal import SIGKILL, SIGTERM
 from typing import Final
 
 from dwcp_operator.local.layout import Layout
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 
 STOPPED: Final = re.compile(r"^\S+ (\S+) stopped \((?:exit code (\d+)|signal (\d+))\)")
 """The supervisor's log message for a member's exit, after the timestamp."""
@@ -52,6 +53,8 @@ class Logs:
             ended = STOPPED.match(line)
             if ended is not None and not self._is_planned(ended):
                 problems.append(line)
+            if any(f" {reason}: " in line for reason in InconsistencyReason):
+                problems.append(f"a false alarm: {line}")
         for path in sorted((self._layout.root / "logs").glob("*.log")):
             if path.stem not in self._excused:
                 expected = "log-damaged" if path.stem in self._damaged else ""

@@ -79,6 +79,8 @@ class Run:
         except* TortureError as group:
             self.result.problems += map(str, leaves(group))
         await self._record_exits()
+        if not self.result.problems:
+            await self._last_act()
         self.result.problems = list(dict.fromkeys(self.result.problems))
         self.result.lasted_s = time.monotonic() - began_s
 
@@ -106,6 +108,20 @@ class Run:
         finally:
             watching.cancel()
             reading.cancel()
+
+    async def _last_act(self) -> None:
+        """Inject one fault that the cluster need not survive. It checks its own rule."""
+        faults = self._cluster.last_faults()
+        if not faults:
+            return
+        dice = Random(self._seed)
+        fault = dice.choice(faults)
+        self._log(f"last act: {fault.name}")
+        self.result.tally.begin(fault.name, "")
+        try:
+            await fault.inject("", dice)
+        except TortureError as error:
+            self.result.problems.append(f"{fault.name}: {error}")
 
     async def _unless_clients_exit(
         self, reading: asyncio.Task[None], work: Coroutine[Any, Any, object]

@@ -64,6 +64,10 @@ class TargetCluster(Protocol):
         """The kinds of faults that can be injected here."""
         ...
 
+    def last_faults(self) -> Sequence[Fault]:
+        """The faults beyond what the cluster tolerates (last_act.py). One of them ends the run."""
+        ...
+
     async def start(self) -> None:
         """Start the cluster, and wait until all members vote. Raises TortureError."""
         ...

@@ -41,6 +41,23 @@ async def test_a_status_is_signed_with_the_callers_nonce(shared_cluster: Tasks) 
         assert (code, msgspec.json.decode(body)["error"]) == (400, "nonce")
 
 
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        ("index=1", 400),
+        ("index=-1&epoch=0", 400),
+        ("index=x&epoch=0", 400),
+        ("index=9999&epoch=99", 200),
+    ],
+)
+async def test_a_query_for_hashes_is_checked(
+    shared_cluster: Tasks, query: str, expected: int
+) -> None:
+    url = f"{shared_cluster.places[0].url}/dwcp/v1/status?{query}"
+    code, _, _ = await shared_cluster.http.call("GET", url)
+    assert code == expected
+
+
 async def test_the_status_reports_role_indexes_and_peers(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as cluster:
         client = await cluster.bootstrap(PATIENT)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dwcp_operator.kube.objects.names import Object, Subject, manifest
 from dwcp_operator.kube.objects.secrets import data_of, encoded
+from dwcp_operator.plan.history import HISTORY_FILE
 
 RECORD = "record.msgpack"
 RECORDS = "epochs.msgpack"
@@ -29,6 +30,19 @@ def genesis_patch(
     if files.items() <= data_of(kept).items():
         return None
     return {"metadata": {"uid": kept["metadata"]["uid"]}, "binaryData": encoded(files)}
+
+
+def history_patch(kept: Object, history: bytes) -> Object:
+    """The merge patch that stores the highest position that the operator has verified."""
+    return {
+        "metadata": {"uid": kept["metadata"]["uid"]},
+        "binaryData": encoded({HISTORY_FILE: history}),
+    }
+
+
+def history_in(kept: Object | None) -> bytes | None:
+    """What `history_patch` has stored, or None."""
+    return None if kept is None else data_of(kept).get(HISTORY_FILE)
 
 
 def backup_of(subject: Subject) -> bytes:

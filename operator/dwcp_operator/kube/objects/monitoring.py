@@ -10,6 +10,7 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject, manifest
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 
 API_VERSION: Final = "monitoring.coreos.com/v1"
@@ -144,11 +145,30 @@ def _quorum_alerts(subject: Subject) -> Iterator[Object]:
         )
 
 
+def _consistency_alerts(subject: Subject) -> Iterator[Object]:
+    cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
+    summaries = {
+        InconsistencyReason.HISTORY_WENT_BACK: (
+            "the members have lost entries that were final. Stop the cluster. Then put the right "
+            "volumes back, or recover it."
+        ),
+    }
+    for reason, summary in summaries.items():
+        yield _alert(
+            f"DWCP{reason}",
+            f'max(dwcp_operator_inconsistent{{{cluster},reason="{reason}"}}) > 0',
+            "0m",
+            "critical",
+            f"{subject.namespace}/{subject.name}: {summary}",
+        )
+
+
 def _alerts(subject: Subject) -> Iterator[Object]:
     """Every alert has a section in docs/how-to/alerts.md that says what to do."""
     labels, where = _labels(subject), f"{subject.namespace}/{subject.name}"
     pod = "{{ $labels.pod }}"
     yield from _quorum_alerts(subject)
+    yield from _consistency_alerts(subject)
     yield _alert(
         "DWCPByzantineEvidence",
         f"sum(dwcp_byzantine_evidence_total{{{labels}}}) > 0",

@@ -11,6 +11,7 @@ from dwcp_operator.kube.objects.disruption import TURNS_ANNOTATION
 from dwcp_operator.kube.objects.gateway import GATEWAY_LABEL
 from dwcp_operator.kube.objects.names import CLUSTER_LABEL
 from dwcp_operator.kube.process.loops import Name
+from dwcp_operator.plan.history import HISTORY_FILE
 
 _RESOURCES: Final = (CLUSTER.kind, BACKUP.kind)
 _OWNER_LABELS: Final = {
@@ -40,6 +41,10 @@ def version_of(body: Mapping[str, Any]) -> str:
     metadata = body["metadata"]
     if TURNS_ANNOTATION in (metadata.get("annotations") or {}):
         return str(metadata["uid"])  # we change it in every turn, which also repairs it
+    if HISTORY_FILE in (files := dict(body.get("binaryData") or {})):
+        del files[HISTORY_FILE]  # it changes as often as the status
+        kept = ("uid", "labels", "annotations", "ownerReferences", "deletionTimestamp")
+        return str(hash(repr([files, *map(metadata.get, kept)])))
     if body["kind"] not in _RESOURCES:
         return f"{body['kind']} {metadata['resourceVersion']}"
     parts = ("uid", "generation", "labels", "annotations", "deletionTimestamp")

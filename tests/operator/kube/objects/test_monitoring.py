@@ -51,7 +51,8 @@ def test_every_metric_in_a_query_exists() -> None:
 def test_every_query_is_about_this_cluster() -> None:
     rules = alerts()
     assert 'backup_namespace="shop",backup_cluster="demo"' in rules.pop("DWCPBackupTooOld")["expr"]
-    assert 'cluster_namespace="shop",cluster_name="demo"' in rules.pop("DWCPSpreadLost")["expr"]
+    for name in ("DWCPSpreadLost", "DWCPHistoryWentBack"):
+        assert 'cluster_namespace="shop",cluster_name="demo"' in rules.pop(name)["expr"]
     for name in [name for name in rules if "Certificate" in name]:
         assert 'namespace="shop",pod=~"demo-([0-9]+|gateway-' in rules.pop(name)["expr"]
     for text in [rule["expr"] for rule in rules.values()] + queries():

@@ -153,7 +153,9 @@ class Members:
     def _answer(self, pod: Object, what: str, query: str, data: bytes) -> Answer:
         if what == "GET origin":
             return 200, msgspec.msgpack.encode(ORIGIN), {}
-        disk, value = self._running[pod["metadata"]["name"]], query.partition("=")[2]
+        disk = self._running[pod["metadata"]["name"]]
+        first_parameter = query.partition("&")[0]
+        value = first_parameter.partition("=")[2]
         chain = self.chain if disk.genesis and is_complete(disk.genesis) else None
         answer: object = None
         match what:

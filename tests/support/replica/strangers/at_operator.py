@@ -34,7 +34,7 @@ class Canned(Probe):
     async def request(self, _method: str, path: str, *_data: Any, **_ignored: Any) -> HttpResponse:
         headers = {}
         if self._sign is not None:
-            nonce = bytes.fromhex(path.partition("nonce=")[2])
+            nonce = bytes.fromhex(path.partition("nonce=")[2].partition("&")[0])
             headers["DWCP-Signature"] = self._sign(nonce + self._body)
         return HttpResponse(headers, self._body)
 

@@ -1,0 +1,96 @@
+"""Keeps the position that plan/history.py verifies, beside the genesis and off the volumes.
+
+A stored position that is behind causes no false alarm. It only lets a restarted operator miss a
+short step back. So progress is stored now and then, and a finding at once.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from dataclasses import replace
+from typing import Final
+
+import msgspec
+
+from dwcp.wire.quorum import agreed_highest, faults
+from dwcp.wire.status import HistoryQuery
+from dwcp_operator.cluster.genesis import Genesis
+from dwcp_operator.errors import StoreError
+from dwcp_operator.plan.agreement import verified_reports
+from dwcp_operator.plan.history import HISTORY_FILE, VerifiedHistory, loss_message, next_history
+from dwcp_operator.plan.observation import Observed
+from dwcp_operator.platform import Platform
+
+IDLE_FACTOR: Final = 30
+"""The operator's own requests add entries. If no key changes, it stores this much less often."""
+
+
+class HistoryKeeper:
+    """The verified history of one cluster."""
+
+    def __init__(self, platform: Platform, genesis: Genesis) -> None:
+        self._platform = platform
+        self._genesis = genesis
+        self._known: VerifiedHistory | None = None
+        self._stored: VerifiedHistory | None = None
+        self._stored_s = -math.inf
+        self._revision = 0
+        self._stored_revision = 0
+
+    @property
+    def query(self) -> HistoryQuery | None:
+        """What to ask the members. None before the cluster has begun."""
+        return None if self._known is None else self._known.query
+
+    def load(self) -> None:
+        """Read the stored position, unless this has been done. Raises StoreError."""
+        stored = self._platform.state.genesis
+        chain = self._genesis.chain
+        if self._known is not None or stored is None or chain is None:
+            return
+        if stored.history is None:
+            record = chain.current
+            self._known = VerifiedHistory(epoch=record.epoch, record_hash=record.hash().hex())
+        else:
+            try:
+                self._known = msgspec.json.decode(stored.history, type=VerifiedHistory)
+            except msgspec.DecodeError as error:
+                raise StoreError(
+                    f"{HISTORY_FILE}, which is stored with {stored.place}, is damaged ({error}): "
+                    "delete it if no volume was restored from a snapshot"
+                ) from None
+        self._stored = self._known
+
+    def checked(self, observed: Observed) -> Observed:
+        """Compare the reports with the position, and add any finding to the observation."""
+        before = self._known
+        if before is None or self._genesis.chain is None:
+            return observed
+        reports = verified_reports(observed)
+        known = next_history(before, self._genesis.chain, reports)
+        self._known = known
+        revisions = (report.activity[0] for report in reports.values())
+        self._revision = agreed_highest(revisions, faults(len(observed.members)), self._revision)
+        if known.went_back:
+            message = loss_message(known, [member.name for member in observed.members])
+            return replace(observed, lost_history=message, protected=known.protected)
+        if before.went_back:  # the wrong history may have had epochs of its own
+            self._genesis.forget_unpublished_records()
+            return replace(observed, membership=self._genesis.membership())
+        return observed
+
+    async def store(self, every_s: float) -> None:
+        """Store what has changed, but progress at most this often. Raises ActionError, OSError."""
+        known = self._known
+        stored = self._stored
+        if known is None or stored is None or known == stored:
+            return
+        is_urgent = known.went_back or stored.went_back or known.epoch != stored.epoch
+        is_idle = self._revision == self._stored_revision
+        pause_s = every_s * IDLE_FACTOR if is_idle else every_s
+        if is_urgent or time.monotonic() - self._stored_s >= pause_s:
+            await self._platform.store_history(msgspec.json.encode(known))
+            self._stored = known
+            self._stored_s = time.monotonic()
+            self._stored_revision = self._revision

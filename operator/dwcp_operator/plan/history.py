@@ -1,0 +1,172 @@
+"""Notices that the members' history went back, as when their volumes are restored from snapshots.
+
+Such members cannot notice it themselves. So the operator remembers a position: the newest certified
+epoch record, and an entry that a quorum has executed. Each round, it asks the members about both.
+
+The history went back if one of these holds. With at most f liars, none can:
+
+1. A quorum has a log that ends before the entry. It shares an honest member with the quorum that
+   executed the entry. Fewer are not enough: d members may lag, and f more may lie. The end of the
+   log counts, because after a power failure members forget which entries were final.
+2. A quorum votes in an epoch before the record. A quorum has sealed that epoch on disk.
+3. More than f members have another entry at that index, or another record for that epoch.
+4. A later certified record starts before the entry.
+
+The members soon write new entries, and delete those that show the difference. So a finding lasts,
+and the position stays, until a quorum shows the remembered entry and record again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import agreed_highest, agreed_values, liars, quorum
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.status import HistoryQuery
+from dwcp_operator.plan.observation import Report
+
+HISTORY_FILE: Final = "verified.json"
+HOW_TO: Final = "docs/how-to/alerts.md#dwcphistorywentback"
+
+
+class VerifiedHistory(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The highest position that the operator has verified. Hashes are hexadecimal.
+
+    - `epoch`, `record_hash`: the newest certified record
+    - `index`, `entry_hash`: an entry that a quorum of the epoch `witness_epoch` has executed
+    - `went_back`: the members contradict this position
+    - `lacking`: the members that have been seen without it since then
+    - `protected`: the others, once they must not run
+    """
+
+    epoch: int
+    record_hash: str
+    index: int = 0
+    entry_hash: str | None = None
+    witness_epoch: int = 0
+    went_back: bool = False
+    lacking: tuple[str, ...] = ()
+    protected: tuple[str, ...] = ()
+
+    @property
+    def query(self) -> HistoryQuery:
+        """What to ask the members."""
+        return HistoryQuery(self.epoch, self.index)
+
+
+def next_history(
+    known: VerifiedHistory, chain: RecordChain, reports: Mapping[str, Report]
+) -> VerifiedHistory:
+    """What to remember after these verified reports of the current members."""
+    # A late answer to an earlier query may be older than the position.
+    reports = {name: report for name, report in reports.items() if report.query == known.query}
+    shorter = {name for name, report in reports.items() if _is_shorter(known, report)}
+    outdated = {name for name, report in reports.items() if _is_in_ended_epoch(known, report)}
+    different = {name for name, report in reports.items() if _differs(known, report)}
+    confirming = {name for name, report in reports.items() if _confirms(known, report)}
+    if known.went_back and _is_quorum(confirming, chain.current):
+        return replace(known, went_back=False, lacking=(), protected=())
+    is_contradicted = (
+        _is_quorum(shorter, chain.at(known.witness_epoch))
+        or _is_quorum(outdated, chain.at(known.epoch - 1))
+        or len(different) > _liars(chain.current)
+        or any(_starts_too_early(known, record) for record in chain.records)
+    )
+    if not (known.went_back or is_contradicted):
+        return _advanced(known, chain.current, reports)
+    lacking = {*known.lacking, *shorter, *outdated, *different}
+    if len(confirming & lacking) > _liars(chain.current):  # a liar must not end the protection
+        lacking -= confirming
+    known = replace(known, went_back=True, lacking=tuple(sorted(lacking)))
+    return replace(known, protected=_protected(known, chain.current, reports))
+
+
+def loss_message(known: VerifiedHistory, members: Collection[str]) -> str:
+    """Say what is lost, who may still have it, and what to do."""
+    loss = (
+        f"the operator has verified epoch {known.epoch} and entry {known.index}, but the history "
+        f"of {', '.join(known.lacking) or 'the members'} went back, as after a restore of volume "
+        "snapshots. Acknowledged writes may be lost, and revoked keys may work again"
+    )
+    sentences = [loss]
+    if others := [name for name in members if name not in known.lacking]:
+        stopped = " (kept stopped)" if known.protected else ""
+        sentences.append(f"The only good copy may be on {', '.join(others)}{stopped}")
+    sentences.append(
+        "Stop the cluster. Then put the right volumes back, recover from an intact volume, or "
+        f"accept the loss and recover from the present ones: see {HOW_TO}"
+    )
+    return ". ".join(sentences)
+
+
+def _advanced(
+    known: VerifiedHistory, record: EpochRecord, reports: Mapping[str, Report]
+) -> VerifiedHistory:
+    """Move on to this record, and to the highest entry that a quorum of it has executed."""
+    if record.epoch > known.epoch:
+        known = replace(known, epoch=record.epoch, record_hash=record.hash().hex())
+    witnesses = [report for report in reports.values() if report.epoch == record.epoch]
+    needed = quorum(len(record.members), record.trust)
+    executed = agreed_highest((report.applied_index for report in witnesses), needed - 1, 0)
+    claims = (claim for report in witnesses for claim in report.entry_hashes.items())
+    hashes = dict(agreed_values(claims, _liars(record)))
+    index = max((index for index in hashes if index <= executed), default=0)
+    if index <= known.index:
+        return known
+    return replace(known, index=index, entry_hash=hashes[index], witness_epoch=record.epoch)
+
+
+def _protected(
+    known: VerifiedHistory, record: EpochRecord, reports: Mapping[str, Report]
+) -> tuple[str, ...]:
+    """The members that must not run, because they might copy the wrong state over their own.
+
+    That is possible once the wrong history is the longer one. Until then, the others may still
+    catch up from them.
+    """
+    if not _is_quorum(known.lacking, record):
+        return ()
+    lengths = (report.applied_index for name, report in reports.items() if name in known.lacking)
+    has_overtaken = agreed_highest(lengths, _liars(record), -1) >= known.index
+    if not (known.protected or has_overtaken):
+        return ()
+    return tuple(member.name for member in record.members if member.name not in known.lacking)
+
+
+def _is_shorter(known: VerifiedHistory, report: Report) -> bool:
+    # A member that knows of its own loss is not ready: it is mute, or copies the state.
+    return report.ready and max(report.last_index, report.applied_index) < known.index
+
+
+def _is_in_ended_epoch(known: VerifiedHistory, report: Report) -> bool:
+    return report.ready and report.active and report.epoch < known.epoch
+
+
+def _differs(known: VerifiedHistory, report: Report) -> bool:
+    has_other_entry = report.entry_hashes.get(known.index) not in (None, known.entry_hash)
+    return has_other_entry or report.record_hashes.get(known.epoch) not in (None, known.record_hash)
+
+
+def _confirms(known: VerifiedHistory, report: Report) -> bool:
+    has_entry = report.entry_hashes.get(known.index) == known.entry_hash
+    return has_entry and report.record_hashes.get(known.epoch) == known.record_hash
+
+
+def _starts_too_early(known: VerifiedHistory, record: EpochRecord) -> bool:
+    return record.epoch > known.witness_epoch and record.start_index < known.index
+
+
+def _is_quorum(names: Collection[str], record: EpochRecord | None) -> bool:
+    if record is None:
+        return False
+    count = sum(member.name in names for member in record.members)
+    return count >= quorum(len(record.members), record.trust)
+
+
+def _liars(record: EpochRecord) -> int:
+    return liars(len(record.members), record.trust)
