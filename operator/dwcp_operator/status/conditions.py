@@ -317,6 +317,8 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
 def _consistent(seen: Situation) -> Verdict:
     if seen.inconsistency is not None:
         return "False", seen.inconsistency.reason, seen.inconsistency.message
+    if (refusal := _machine_refusal(seen)) is not None:
+        return "Unknown", CauseReason.MACHINE, refusal
     return "True", Reason.NO_CONTRADICTION, "nothing shows that the members' data is wrong"
 
 

@@ -26,7 +26,6 @@ from dwcp_operator.local.errors import LocalError
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.local.processes import find_members, find_supervisor
 from dwcp_operator.local.status_file import read_status
-from dwcp_operator.status.readiness import inconsistency_in
 from dwcp_torture.load import LEDGER_PREFIX
 from dwcp_torture.schedule import TortureError
 
@@ -63,7 +62,8 @@ async def store_the_clock(layout: Layout, _name: str, _dice: Random) -> None:
     acknowledged |= await _write_for_a_while(layout)
     await _check_rule(layout, acknowledged, "StatesDiffer")
     _kill(layout, changes.read(layout).members)
-    await _check_rule(layout, acknowledged, "StatesDiffer")
+    # The members now stop at the command, because they cannot repeat their own results.
+    await _check_rule(layout, acknowledged, "MachineRefused")
 
 
 def copy_volumes(layout: Layout, folder: Path) -> None:
@@ -147,8 +147,9 @@ async def _check_rule(layout: Layout, acknowledged: dict[bytes, bytes], reason: 
     while time.monotonic() < until_s:
         status = read_status(layout)
         summary = status.summary if status else "missing"
-        cause = inconsistency_in(status)
-        if cause is not None and cause.reason == reason and summary != "Healthy":
+        conditions = status.conditions if status else ()
+        reasons = {condition.type: condition.reason for condition in conditions}
+        if reasons.get("Consistent") == reason and summary != "Healthy":
             return
         try:
             missing = acknowledged.items() - (await _read(layout, CALL_MS_MAX)).items()
