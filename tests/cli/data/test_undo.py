@@ -246,3 +246,17 @@ def test_without_room_it_says_what_to_run_and_continues(cluster: Local) -> None:
         client.execute(AlarmRequest("DEACTIVATE", "NOSPACE"))
         undo(cluster, revision, "--yes")
         assert values(client) == {b"u/a": b"old"}
+
+
+@pytest.mark.slow
+def test_with_a_retention_it_continues_right_after_a_compaction(cluster: Local) -> None:
+    with start(cluster, "  quota: 32Mi\n  compaction: {age: 0s}\n") as client:
+        for first in range(0, 9000, 200):
+            client.execute(*(Put(f"u/{first + number}", bytes(2000)) for number in range(200)))
+        before = values(client)
+        revision = client.delete(prefix="u/").revision
+        refusal = cluster.refused("undo", str(revision), "--yes")
+        (newest,) = re.findall(r"`dwcp compact (\d+) --data", refusal)
+        cluster.here("compact", newest)
+        undo(cluster, revision, "--yes")
+        assert values(client) == before
