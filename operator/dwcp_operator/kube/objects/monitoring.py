@@ -152,6 +152,8 @@ def _consistency_alerts(subject: Subject) -> Iterator[Object]:
             "the members have lost entries that were final. Stop the cluster. Then put the right "
             "volumes back, or recover it."
         ),
+        InconsistencyReason.STATES_DIFFER: "the members' states differ, so they refuse requests.",
+        InconsistencyReason.EXECUTION_STUCK: "a request does not end, and has stopped the members.",
     }
     for reason, summary in summaries.items():
         yield _alert(

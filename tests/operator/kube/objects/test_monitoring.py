@@ -12,6 +12,7 @@ import pytest
 from dwcp.wire.quorum import quorum
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.objects import monitoring
+from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_replica.api.metrics import ReplicaMetrics
 from support.kube.subjects import subject
 
@@ -51,7 +52,7 @@ def test_every_metric_in_a_query_exists() -> None:
 def test_every_query_is_about_this_cluster() -> None:
     rules = alerts()
     assert 'backup_namespace="shop",backup_cluster="demo"' in rules.pop("DWCPBackupTooOld")["expr"]
-    for name in ("DWCPSpreadLost", "DWCPHistoryWentBack"):
+    for name in ("DWCPSpreadLost", *(f"DWCP{reason}" for reason in InconsistencyReason)):
         assert 'cluster_namespace="shop",cluster_name="demo"' in rules.pop(name)["expr"]
     for name in [name for name in rules if "Certificate" in name]:
         assert 'namespace="shop",pod=~"demo-([0-9]+|gateway-' in rules.pop(name)["expr"]
