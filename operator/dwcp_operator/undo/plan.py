@@ -203,7 +203,9 @@ def _create_file(name: str) -> Path:
     folder = Path(state_home, "dwcp", "undo")
     path = folder / f"{name}.plan"
     try:
-        make_directory(folder, 0o700)
+        missing_parents = [parent for parent in folder.parents if not parent.is_dir()]
+        for directory in (*reversed(missing_parents), folder):
+            make_directory(directory, 0o700)
         ignore_data_directory(folder)
         write_once(path, b"")  # SQLite would create a file that everybody can read
     except OSError as error:

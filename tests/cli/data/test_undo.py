@@ -31,8 +31,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
 @pytest.fixture(autouse=True)
 def plans(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
-    return tmp_path / "dwcp" / "undo"
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "not" / "created"))
+    return tmp_path / "not" / "created" / "dwcp" / "undo"
 
 
 @pytest.fixture
