@@ -150,13 +150,18 @@ class ModeTable:
             self.state = msgspec.structs.replace(self.state, mode=self.mode, asked=None)
 
     def save(self) -> None:
-        """Write the record. Nothing is stored as long as nobody has reported or chosen anything."""
-        if self.state == self._first and self._saved is None:
+        """Write the record. The first state has none, even if another one was saved in between.
+
+        Members save at different entries (comparison.py), and that must leave no trace.
+        """
+        data = None if self.state == self._first else encode(self.state)
+        if data == self._saved:
             return
-        data = encode(self.state)
-        if data != self._saved:
+        if data is None:
+            self._records.remove(MODES)
+        else:
             self._records.set(MODES, data)
-            self._saved = data
+        self._saved = data
 
     def network(self, now_ms: int) -> Reach:
         """The median of the current reports."""

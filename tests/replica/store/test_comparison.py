@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dwcp.wire.operations import Command, PutRequest
-from dwcp.wire.records import MachineSetting
+from dwcp.wire.records import MachineSetting, ModePolicy
 from dwcp.wire.status import Divergence
 from dwcp_replica.store.comparison import REPEAT_EVERY_POLLS, SAMPLE_EVERY_MS, StateComparison
 from dwcp_runtime.wire.log import Batch
@@ -11,6 +11,7 @@ from dwcp_runtime.wire.state_samples import StateSample, StateSamples
 from support.store import unsteady
 from support.store.driver import GENESIS
 from support.store.failing import Log
+from support.store.small_store import SmallStore
 
 KEYS = [member.identity for member in GENESIS.members]
 PUT = PutRequest(b"a", b"b")
@@ -102,3 +103,14 @@ def test_members_that_write_different_things_give_different_answers() -> None:
     logs = Members().logs
     assert len({log.run(Command(b"steady")) for log in logs}) == 1
     assert len({log.run(Command(b"random")) for log in logs}) == 4
+
+
+def test_a_sample_between_two_changes_of_the_mode_leaves_no_trace() -> None:
+    sampled = SmallStore(modes=ModePolicy(first="Internet"))
+    other = SmallStore(modes=ModePolicy(first="Internet"))
+    for policy in (ModePolicy(first="Datacenter"), ModePolicy(first="Internet")):
+        for log in (sampled, other):
+            log.change(modes=policy)
+            log.run(PUT)
+        sampled.store.digest()
+    assert sampled.store.digest() == other.store.digest()
