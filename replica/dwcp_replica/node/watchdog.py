@@ -41,6 +41,7 @@ class Watchdog:
         self._note = volume / "stuck"
         self._current_store = current_store
         self._rings = 0
+        self._ringing_index = 0
         self._excused_upto = 0
 
     async def run(self) -> None:
@@ -61,11 +62,15 @@ class Watchdog:
         store = self._current_store()
         if store is None or not store.in_entry:
             return
+        index = store.applied_index
+        # The loop needs several turns to postpone the alarm, and each may execute a slow entry.
+        if index != self._ringing_index:
+            self._ringing_index = index
+            self._rings = 0
         # Rings are counted, and not seconds: a process that was suspended hears only one.
         self._rings += 1
         if self._rings != STUCK_S:
             return
-        index = store.applied_index
         # Two lines, because Kubernetes keeps only the last 2 kB of a log for the Pod's status.
         stack = "".join(traceback.format_stack(frame, STACK_FRAMES_MAX))
         _log.critical("stuck-stack", extra={"index": index, "stack": stack})
