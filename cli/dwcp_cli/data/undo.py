@@ -24,7 +24,7 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import LEFT_ALONE, TO_WRITE, Plan, State, open_plan
-from dwcp_operator.undo.sources import Backup, Revisions, WithClient, find_target
+from dwcp_operator.undo.sources import Backup, Revisions, Target, WithClient, find_target
 
 EXIT_KEYS_LEFT: Final = 6
 EXIT_HELP: Final = (
@@ -97,7 +97,7 @@ def undo(
         warn(f"this undo covers only what this client may read: {target}")
     with open_plan(target.plan_name(old_values)) as plan:
         if plan.is_complete:
-            say("Continuing with the old values that an earlier run has saved.")
+            _resume(old_values, plan, target, connected)
         else:
             with progress(lambda: f"saving the old values, {plan.added_rows:,} keys"):
                 old_values.save(plan, target, connected)
@@ -126,6 +126,21 @@ def _choose_source(
     if revisions and backup is None:
         return revisions
     raise click.UsageError("give either a REVISION or --from")
+
+
+def _resume(
+    old_values: Revisions | Backup, plan: Plan, target: Target, connected: WithClient
+) -> None:
+    if isinstance(old_values, Backup):
+        with progress("looking for newer keys"):
+            old_values.resume(plan, target, connected)
+    elif old_values.last is None and target.revision > plan.revision:
+        # The plan does not grow, or a rerun after a crash would undo the work of other writers.
+        warn(
+            f"this undo ends at revision {plan.revision}, which was the newest in its first run. "
+            f"To undo later writes too, give the range {old_values.first}..{target.revision}"
+        )
+    say("Continuing with the old values that an earlier run has saved.")
 
 
 def _carry_out(run: Undo, plan: Plan, connected: WithClient, *, is_confirmed: bool) -> None:

@@ -31,7 +31,7 @@ CREATE TABLE IF NOT EXISTS old (key BLOB PRIMARY KEY, value BLOB, lease INTEGER)
 CREATE TABLE IF NOT EXISTS states (
     key BLOB PRIMARY KEY, mod_revision INTEGER, seen_revision INTEGER, state TEXT, reason TEXT
 ) WITHOUT ROWID;
-CREATE TABLE IF NOT EXISTS complete (revision INTEGER);
+CREATE TABLE IF NOT EXISTS complete (revision INTEGER, source_version TEXT);
 COMMIT;
 """
 _ROWS_AFTER: Final = """
@@ -87,9 +87,11 @@ class Plan:
         self._database = database
         self._unsaved_rows = 0
         self.added_rows = 0
-        saved = database.execute("SELECT revision FROM complete").fetchone()
+        saved = database.execute("SELECT revision, source_version FROM complete").fetchone()
         self.revision: int = saved[0] if saved else 0
         """A key has *changed since* if it has changed after this revision."""
+        self.source_version: str = saved[1] if saved else ""
+        """Tells the file with the old values from a later one of the same name."""
 
     @property
     def is_complete(self) -> bool:
@@ -110,11 +112,12 @@ class Plan:
             state = (change.key, change.mod_revision, State.CHANGED.value)  # until it is compared
             self._database.execute("REPLACE INTO states VALUES (?, ?, 0, ?, '')", state)
 
-    def complete(self, revision: int) -> None:
+    def complete(self, revision: int, source_version: str = "") -> None:
         """Make all added rows durable, in one transaction."""
-        self._database.execute("INSERT INTO complete VALUES (?)", (revision,))
+        self._database.execute("INSERT INTO complete VALUES (?, ?)", (revision, source_version))
         self._database.commit()
         self.revision = revision
+        self.source_version = source_version
 
     def update(self, rows: list[Row]) -> None:
         """Record the states of rows. A crash may lose the newest ones."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -126,15 +127,33 @@ class Backup:
         from dwcp_operator.backups.sources import Sources  # it imports most of a replica
 
         sources = Sources(target.genesis, self.warn, read_key(self.key_file), self.at)
+        file_version = self._file_version()
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
         if not plan.added_rows:  # probably the wrong backup, and we would offer to delete all keys
             raise UndoError(f"{self} has nothing in {target}: use a backup from before the mistake")
+        with_client(partial(_add_newer_keys, plan, target))
+        plan.complete(target.revision, file_version)
 
-        async def add_newer_keys(client: Client) -> None:
-            for prefix in target.prefixes:
-                async for kv in client.scan(prefix=prefix, keys_only=True):
-                    plan.add([KeyChange(kv.key)])
+    def resume(self, plan: Plan, target: Target, with_client: WithClient) -> None:
+        """Add the keys that were created since an earlier run saved the plan. Raises UndoError."""
+        if self._file_version() not in ("", plan.source_version):
+            raise UndoError(
+                f"{self.name} has changed since an earlier run saved its values. To use the "
+                f"present file, delete {plan.path}. To use the saved values, move the backup away"
+            )
+        with_client(partial(_add_newer_keys, plan, target))
 
-        with_client(add_newer_keys)
-        plan.complete(target.revision)
+    def _file_version(self) -> str:
+        """Empty unless it is a file. Other backups have their time in their names."""
+        path = Path(self.name)
+        if not path.is_file():
+            return ""
+        found = path.stat()
+        return f"{found.st_size}:{found.st_mtime_ns}"
+
+
+async def _add_newer_keys(plan: Plan, target: Target, client: Client) -> None:
+    for prefix in target.prefixes:
+        async for kv in client.scan(prefix=prefix, keys_only=True):
+            plan.add([KeyChange(kv.key)])

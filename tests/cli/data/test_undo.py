@@ -260,3 +260,37 @@ def test_with_a_retention_it_continues_right_after_a_compaction(cluster: Local) 
         cluster.here("compact", newest)
         undo(cluster, revision, "--yes")
         assert values(client) == before
+
+
+def test_an_open_range_says_where_its_saved_plan_ends(shared: Local, client: SyncClient) -> None:
+    first = client.put("u/a", "wrong").revision
+    undo(shared, f"{first}..", "--prefix=u/", code=1)
+    last = client.put("u/b", "wrong").revision
+    assert f"{first}..{last}" in shared.refused("undo", f"{first}..", "--prefix=u/")
+
+
+@pytest.mark.slow
+def test_a_saved_plan_notices_new_keys_and_another_backup(
+    shared: Local, client: SyncClient, tmp_path: Path
+) -> None:
+    latest = tmp_path / "latest"
+
+    def back_up(value: str) -> None:
+        client.put("u/a", value)
+        shared.here("backup create", f"--to={tmp_path}")
+        (file,) = tmp_path.glob("*.dwcpbackup")
+        file.replace(latest)
+        client.delete("u/a")
+
+    back_up("monday")
+    words = ("--prefix=u/", f"--from={latest}", "--overwrite")
+    undo(shared, *words, code=1)
+    client.put("u/later", "x")
+    left = undo(shared, *words, code=1)["left"]
+
+    back_up("tuesday")
+    assert "has changed" in shared.refused("undo", *words, "--yes")
+    assert left == {b"u/a": "put", b"u/later": "overwrite"}
+    latest.unlink()
+    undo(shared, *words, "--yes")
+    assert values(client) == {b"u/a": b"monday"}
