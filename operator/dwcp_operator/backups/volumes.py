@@ -86,6 +86,12 @@ class Volumes:
             )
         if stuck is not None:  # only a warning, or a liar's volume could block the others
             self.warn(f"a volume is not used, because its {stuck}")
+            checkpoint = best.importer.checkpoint
+            if stuck.has_machine and (checkpoint is None or checkpoint.header.index < stuck.index):
+                self.warn(
+                    "the new members must execute that entry too, and will not start if the "
+                    f"machine is not deterministic. {self._way_around(stuck)}"
+                )
         return best
 
     def _way_around(self, stuck: _StuckError) -> str:

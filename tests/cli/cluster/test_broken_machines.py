@@ -100,6 +100,13 @@ def test_states_that_differ_are_named_and_the_keys_are_recovered(tmp_path: Path,
         assert named[0] <= recover(local, acknowledged) <= named[-1]
 
 
+def test_two_halves_are_recovered_although_one_can_be_repeated(tmp_path: Path) -> None:
+    with running(tmp_path, "mode: Internet") as local:
+        acknowledged = break_while_writing(local, b"halves")
+        wait_for_reason(local, "StatesDiffer")
+        recover(local, acknowledged)
+
+
 def test_a_quiet_cluster_notices_and_does_not_acknowledge_the_command(tmp_path: Path) -> None:
     with running(tmp_path, "mode: Datacenter") as local:
         with pytest.raises(DWCPError, match="states differ"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import secrets
+import sys
 import time
 from collections.abc import Callable
 from datetime import UTC, date, datetime
@@ -24,6 +25,7 @@ _VALUES: dict[bytes, Callable[[], object]] = {
     b"remember": lambda: _remembered.append(b""),
     b"recall": lambda: len(_remembered),
     b"variable": lambda: os.environ.get("PATH"),
+    b"halves": lambda: bool(re.search("demo-[01]", " ".join(sys.argv))),
     b"zone": lambda: time.localtime(0).tm_min,
     b"sleep": lambda: time.sleep(float(os.environ["UNSTEADY_SLEEP_S"])),
     b"backtrack": lambda: re.fullmatch("(a+)+", "a" * 99 + "b"),
