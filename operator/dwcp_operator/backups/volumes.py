@@ -106,6 +106,7 @@ class Volumes:
         )
 
     def _read_all(self, genesis: EpochRecord, draft: Path) -> Iterator[tuple[str, Verified]]:
+        revisions: dict[int, int] = {}
         for volume in volumes_in(self.path):
             if not has_key(volume):
                 self.warn(f"{volume} is not used: it has no key, as is usual for a former member")
@@ -113,6 +114,13 @@ class Volumes:
             try:
                 with replacing(draft) as out:
                     verified = self._read(volume, genesis, out)
+                # With skipped commands, each volume's own marks say when the store was full.
+                revision = revisions.setdefault(verified.origin.index, verified.revision)
+                if revision != verified.revision:
+                    self.warn(
+                        f"{volume} ends at revision {verified.revision}, and the same log on "
+                        f"another volume at {revision}: leave out the one that you distrust"
+                    )
                 yield str(volume), verified
             except _StuckError as error:
                 if self._stuck is None or error.index > self._stuck.index:

@@ -14,11 +14,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import astuple
+
 from dwcp_replica.store.machine import ResultMarks
 from dwcp_runtime.files import PRIVATE
 from dwcp_runtime.wire.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, ResultMark
 
-_MARK: Final = struct.Struct(f">QL{RESULTS_HASH_BYTES}sQ")
+_MARK: Final = struct.Struct(f">QL{RESULTS_HASH_BYTES}sQQ?")
 _SLOT: Final = struct.Struct(f">{_MARK.size}sL")
 """A mark and its checksum, so that a damaged slot is not taken for another result."""
 
@@ -39,7 +41,7 @@ class ResultsFile(ResultMarks):
 
     def keep(self, mark: ResultMark) -> None:
         """See ResultMarks."""
-        data = _MARK.pack(mark.index, mark.place, mark.hash, mark.revision)
+        data = _MARK.pack(*astuple(mark))
         flags = os.O_WRONLY | os.O_CREAT
         with suppress(OSError), os.fdopen(os.open(self._path, flags, PRIVATE), "wb", 0) as file:
             file.seek(mark.index % RESULT_MARKS_MAX * _SLOT.size)

@@ -98,7 +98,9 @@ def backup_of(
         skipped = None
         if skip_commands_from is not None:
             signer, _ = recovered.keys.of(recovered.core.record)
-            sig = signer.sign(SkippedCommands.signing_bytes(genesis.hash(), skip_commands_from))
+            sig = signer.sign(
+                SkippedCommands.signing_bytes(genesis.hash(), skip_commands_from, results)
+            )
             skipped = SkippedCommands(skip_commands_from, signer.public_key, sig)
         head = BackupHead(
             FORMAT, signed, records, outline.checkpoint, outline.body, results, skipped

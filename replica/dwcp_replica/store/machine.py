@@ -6,8 +6,10 @@ this hash for recent entries, outside the state, which is saved only at checkpoi
 gets another hash stops before it answers, signs a checkpoint or saves anything.
 
 If no code can repeat the results, a recovery skips the commands from some entry on, and executes
-everything else. A machine cannot touch keys, but it shares their quota and a request's budget. So
-the marks also have the keys' revision, and the recovery says if it gets another one.
+everything else. A machine cannot touch keys, but it shares their quota. So a skipped command takes
+or frees the room that its entry's mark has recorded. That is not exact if an entry has several
+commands, or a huge answer that deferred a write. The marks therefore also have the keys' revision,
+and the recovery says if it gets another one.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from dwcp.wire.records import MachineSetting
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_replica.store.kv.keystore import KeyStore
+from dwcp_replica.store.kv.quota import Quota
 from dwcp_replica.store.layout import after, decoder, encode
 from dwcp_replica.store.records import BulkRecords, WritableRecords, check_record
 from dwcp_replica.store.undo import UndoRecords
@@ -73,10 +76,27 @@ class ResultMarks:
         """In a recovery: the first entry whose commands are not executed."""
         self.keys_differ_from: int | None = None
         """The first entry in which skipping commands has changed what happens to keys."""
+        self._kept_bytes: int | None = None
+        """The true size of the machine's records, while the quota counts skipped commands."""
 
     def skips_commands(self, index: int) -> bool:
         """True if the commands of this entry are not executed."""
         return self.skipped_from is not None and index >= self.skipped_from
+
+    def skip_command(self, quota: Quota) -> None:
+        """Give the quota the values that it had after the current entry's commands."""
+        if self.expected is None:
+            return  # the member has answered nothing in this entry
+        if self._kept_bytes is None:
+            self._kept_bytes = quota.head.machine_bytes
+        quota.head.set_machine_size(self.expected.machine_bytes)
+        quota.head.set_full(full=self.expected.is_full)
+
+    def end_skipping(self, quota: Quota) -> None:
+        """Let the quota count only the records that exist."""
+        if self._kept_bytes is not None:
+            quota.head.set_machine_size(self._kept_bytes)
+            quota.update_alarm()
 
     def expect(self, marks: Iterable[ResultMark]) -> None:
         """Add marks for entries that are executed later."""

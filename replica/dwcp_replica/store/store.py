@@ -427,7 +427,15 @@ class Store:
         execute = partial(self._execute, envelope)
         outcome = self._audited(envelope.client, execute) or self._fail(envelope)
         if self._machine_setting and (latest := self.guarded(self.machine.latest)):
-            mark = ResultMark(self.applied_index, self._place, latest[1], self.revision)
+            head = self._keys.quota.head
+            mark = ResultMark(
+                self.applied_index,
+                self._place,
+                latest[1],
+                self.revision,
+                head.machine_bytes,
+                head.full,
+            )
             self._results.reached(mark, is_certain=self.failed.is_certain(self.applied_index))
         return outcome
 
@@ -644,6 +652,7 @@ class Store:
         if not self._keys.access.may_command(client):
             return failures.PERMISSION_DENIED, 0
         if self._results.skips_commands(self.applied_index):
+            self._results.skip_command(self._keys.quota)
             return CommandResult(b"", b""), 0  # no client sees the answers in a recovery
         moment = Moment(self.applied_index, self.stamp_ms, self._keys.access.of(client).name)
         answer = self.machine.apply(

@@ -60,14 +60,17 @@ _LENGTH_BYTES: Final = 4
 class ResultMark(Struct, frozen=True, array_like=True):
     """The hash of all results of a user's machine, up to step `place` of entry `index`.
 
-    `revision` is that of the keys at this point. Nobody signs a mark. A false one can only make a
-    backup fail or warn, as any other damage can.
+    It also has the keys' revision, the machine's size and the quota's alarm at that point. Marks
+    are signed only where commands are skipped. Otherwise a false one can only make a backup fail,
+    as any other damage can.
     """
 
     index: Count
     place: Count
     hash: bytes
     revision: Count
+    machine_bytes: Count
+    is_full: bool
 
 
 ResultMarks = Annotated[tuple[ResultMark, ...], Meta(max_length=RESULT_MARKS_MAX)]
@@ -85,9 +88,9 @@ class SkippedCommands(Struct, frozen=True, array_like=True):
     sig: Signature
 
     @staticmethod
-    def signing_bytes(genesis: bytes, first_index: int) -> bytes:
+    def signing_bytes(genesis: bytes, first_index: int, marks: ResultMarks) -> bytes:
         """The bytes that the member's key signs. `genesis` is the hash of the genesis record."""
-        payload = first_index.to_bytes(8, "big")
+        payload = _encoder.encode((first_index, marks))
         return Scope(genesis, ZERO_HASH).signing_bytes("skipped-commands", payload)
 
 

@@ -194,7 +194,8 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
         volumes.take(genesis, tmp_path / "backup")
     (others[0].data / "results").unlink()
     volumes.take(genesis, tmp_path / "backup")
-    assert "other results" in warnings[-1]
+    assert "other results" in warnings[-2]
+    assert "--skip-commands-from" in warnings[-1]
 
 
 async def test_only_a_members_key_can_leave_commands_out_and_never_silently(tmp_path: Path) -> None:

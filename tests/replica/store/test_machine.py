@@ -10,6 +10,7 @@ from typing import Any
 from unittest.mock import ANY
 
 import pytest
+from msgspec.structs import replace
 
 from dwcp.machine import CommandRefusedError, Machine, Moment
 from dwcp.wire.codes import Code
@@ -195,6 +196,24 @@ def test_skipped_commands_leave_the_keys_as_they_were(tmp_path: Path) -> None:
     store = log.replayed(marks)
     assert (store.machine.latest(), store.revision) == (before, log.store.revision)
     assert marks.keys_differ_from is None
+
+
+def test_in_a_full_store_skipped_commands_still_take_and_free_room(tmp_path: Path) -> None:
+    log = Log(TALLY, ResultsFile(tmp_path))
+    settings = Settings(machine=TALLY, quota_bytes=2**20)
+    log.store.enter(replace(GENESIS, encoded_settings=settings.encoded()))
+    for number in range(40):
+        log.run(Command((b"%d" % number).ljust(15_000)))
+    assert log.run(PutRequest(b"refused", b"")) == (failures.NO_SPACE,)
+    full_bytes = log.store.key_store.quota.head.machine_bytes
+    assert log.run(Command(b""), PutRequest(b"acknowledged", b""))[1] == PutResponse()
+    for first_index, kept_bytes in ((1, 0), (log.store.applied_index, full_bytes)):
+        marks = reopened(tmp_path)
+        marks.skipped_from = first_index
+        store = log.replayed(marks)
+        assert (store.revision, marks.keys_differ_from) == (log.store.revision, None)
+        marks.end_skipping(store.key_store.quota)
+        assert store.key_store.quota.head.machine_bytes == kept_bytes
 
 
 def test_a_write_that_has_another_outcome_without_the_commands_is_noticed(

@@ -58,6 +58,7 @@ from dwcp_runtime.wire.backup import (
     BackupRecords,
     BackupWitnesses,
     DocumentPart,
+    ResultMark,
     SkippedCommands,
 )
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
@@ -213,7 +214,7 @@ class Importer:
         if (index := self._results.keys_differ_from) is not None:
             losses.append(
                 f"check the keys written from entry {index} on: without those commands, a write "
-                "has another outcome, for example because the store was full"
+                "has another outcome"
             )
         if self.documents.warning:
             losses.append(self.documents.warning)
@@ -293,12 +294,14 @@ class Importer:
         if head.checkpoint is not None:
             self._check_checkpoint(head)
         if head.skipped is not None:
-            self._skip_commands(head.skipped, self._chain)
+            self._skip_commands(head.skipped, head.results, self._chain)
         state = ZERO_HASH if head.checkpoint is None else head.checkpoint.state
         self._records.set_target((self._index, state))
 
-    def _skip_commands(self, skipped: SkippedCommands, chain: RecordChain) -> None:
-        signed = SkippedCommands.signing_bytes(chain.genesis.hash(), skipped.first_index)
+    def _skip_commands(
+        self, skipped: SkippedCommands, marks: tuple[ResultMark, ...], chain: RecordChain
+    ) -> None:
+        signed = SkippedCommands.signing_bytes(chain.genesis.hash(), skipped.first_index, marks)
         is_member = chain.current.member_with(skipped.key) is not None
         if not (is_member and self._verifier.verify(skipped.key, signed, skipped.sig)):
             raise BackupFaultError("it leaves out commands, and no member's key has signed that")
@@ -336,6 +339,8 @@ class Importer:
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise BackupFaultError("this is an incremental backup: use `dwcp backup export` first")
+        if self._results.skipped_from is not None:  # its marks would not be signed
+            raise BackupFaultError("nothing can follow a backup that leaves out commands")
         if (problem := self._chain.extend(head.records.unpacked())) is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
         if problem := version_problem(self._chain.current.version):
@@ -502,6 +507,7 @@ class Importer:
         keys = store.key_store
         keys.frontiers.restart(self._restart_documents())
         store.enter(record)  # the newest settings, even if their epoch has no entry yet
+        self._results.end_skipping(keys.quota)
         keys.disks.clear(keys.keys.head)
         keys.keys.head.jump(max(self._jump(self.revision), self.revision + 1))
         store.digest()  # this also writes everything to the records that was still in memory
