@@ -554,8 +554,6 @@ def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:
 
 
 def _print_status(tree: Mapping[str, Any]) -> None:
-    from dwcp_operator.resource.problems import is_notable
-
     shown = {k: tree.get(k) for k in ("mode", "epoch", "term", "leader")}
     shown["cluster version"] = tree.get("clusterVersion")
     where = "  ".join(f"{k} {'-' if v is None else v}" for k, v in shown.items())
@@ -581,14 +579,25 @@ def _print_status(tree: Mapping[str, Any]) -> None:
     ):
         if text:
             click.echo(f"{label}: {cell_text(text)}")
-    notable = filter(is_notable, tree["conditions"])
-    rows = [(c["type"], c["status"], f"{c['reason']}: {c['message']}") for c in notable]
-    rows = [row for row in rows if row[:2] != ("Ready", "True")]  # it only sums up the others
-    # The others would repeat its long message, or give advice that no longer holds.
-    rows = [row for row in rows if row[:2] == ("Consistent", "False")] or rows
+    rows = _condition_rows(tree["conditions"])
     click.echo(table(None, rows), nl=bool(rows))
     if tree.get("seenByClient"):
         click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")
+
+
+def _condition_rows(conditions: Sequence[Mapping[str, str]]) -> list[tuple[str, str, str]]:
+    """One cause often sets several conditions. Only the first of them shows its message."""
+    from dwcp_operator.resource.problems import is_notable
+
+    rows: list[tuple[str, str, str]] = []
+    for condition in filter(is_notable, conditions):
+        if (condition["type"], condition["status"]) == ("Ready", "True"):
+            continue  # it only sums up the others
+        text = condition["reason"]
+        if not any(shown.endswith(f" {condition['message']}") for _, _, shown in rows):
+            text += f": {condition['message']}"
+        rows.append((condition["type"], condition["status"], text))
+    return rows
 
 
 def sites_table(sites: Sequence[Mapping[str, Any]]) -> str:

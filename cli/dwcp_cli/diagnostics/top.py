@@ -222,6 +222,7 @@ class Top(App[None]):
     def _show_status(self, status: dict[str, Any]) -> None:
         conditions = ((c["type"], c["status"], c["message"]) for c in status.get("conditions", []))
         problems = [text for kind, value, text in conditions if (kind, value) in PROBLEMS]
+        problems = list(dict.fromkeys(problems))  # one cause often sets several conditions
         problems += filter(None, [status.get("policy", {}).get("pending")])
         # Members choose some of these texts, and invalid markup would end the program.
         summary = Text.assemble(

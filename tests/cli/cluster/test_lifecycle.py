@@ -120,6 +120,21 @@ def test_status_shows_what_the_supervisor_saw_and_starts_fast(tmp_path: Path) ->
     assert "mode: Internet, set by spec.mode" in done.stdout
 
 
+def test_status_prints_a_message_that_several_conditions_share_once(tmp_path: Path) -> None:
+    cause = {"status": "False", "reason": "StatesDiffer", "message": "see the guide"}
+    conditions = [{"type": kind, **cause} for kind in ("Available", "Consistent", "Ready")]
+    conditions.append({"type": "StoreFull", "status": "True", "reason": "Any", "message": "full"})
+    tree = {"cluster": "demo", "namespace": "prod", **STATUS, "conditions": conditions}
+    supervisor = {"pid": os.getpid(), "started": psutil.Process().create_time()}
+    (tmp_path / "cluster.json").write_text(json.dumps({"format": STATE_FORMAT}))
+    (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
+    (tmp_path / "status.json").write_text(json.dumps(tree))
+    printed = CliRunner().invoke(status, ["--data", str(tmp_path)]).stdout
+    assert printed.count("see the guide") == 1
+    assert printed.count("StatesDiffer") == 3
+    assert "Any: full" in printed
+
+
 def test_status_asks_the_members_if_the_supervisor_is_gone(tmp_path: Path) -> None:
     supervisor = {"pid": os.getpid(), "started": 1.0}  # another process has reused the PID
     (tmp_path / "supervisor.json").write_text(json.dumps(supervisor))
