@@ -99,7 +99,8 @@ class Revisions:
         store = await client.store_status()
         if self.first <= store.status.compact_revision:
             raise UndoError(
-                f"the values before revision {self.first} have been compacted. To get them from a "
+                f"the values before revision {self.first} have been compacted. If an earlier undo "
+                "has saved them, give exactly its revisions and prefix. To get them from a "
                 "backup, leave out the revision, and use --prefix PREFIX --from BACKUP"
             )
         raise refusal(page.code, page.message, request, client.record)
@@ -131,7 +132,10 @@ class Backup:
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
         if not plan.added_rows:  # probably the wrong backup, and we would offer to delete all keys
-            raise UndoError(f"{self} has nothing in {target}: use a backup from before the mistake")
+            raise UndoError(
+                f"{self} has nothing in {target}: check the prefix, or use a backup from before "
+                "the mistake"
+            )
         with_client(partial(_add_newer_keys, plan, target))
         plan.complete(target.revision, file_version)
 
