@@ -76,7 +76,8 @@ def prepare_recovery(
             verified = volumes.take(chain.genesis, draft)
         else:
             verified = Sources(chain.genesis.hash(), volumes.warn).assemble([str(shared)], draft)
-        index, problem = verified.origin.index, f"quorum lost: {verified.loss}"
+        index = verified.origin.index
+        problem = verified.loss
         if shared is not None and volumes.until is None:
             problem = _compare(verified, volumes, chain, draft.with_name("own"))
         if problem and volumes.until != index:
