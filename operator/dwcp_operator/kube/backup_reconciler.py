@@ -178,6 +178,7 @@ class BackupReconciler:
             why = str(
                 outcome.get("error") or pod["status"].get("message") or "its Pod says nothing"
             )
+            why = build.with_field_names(why)
             after = before.model_copy(update={"failures": before.failures + 1})
             await self._write_status(raw, _tried(after), "False", "Failed", why)
         permit = await self._writer.api.get(SECRET, self._namespace, pod["metadata"]["name"])
@@ -189,6 +190,9 @@ class BackupReconciler:
         before = _status_of(raw)
         spec = wanted.spec
         due_ms = due_in_ms(spec.every_ms, before.taken, before.failures, _since_ms(before))
+        is_edited = raw["metadata"].get("generation", 0) != before.observed_generation
+        if before.failures and is_edited:  # the user has probably corrected the cause
+            due_ms = 0
         if spec.suspend or due_ms is None or due_ms > 0:
             is_over = spec.suspend or due_ms is None
             lost = None if is_over else await self._lost_secret(spec)

@@ -118,6 +118,29 @@ async def test_a_single_backup_is_taken_once_and_shown_in_the_status() -> None:
 
 
 @pytest.mark.parametrize(
+    ("option", "field"), [("--until", "until"), ("--skip-commands-from", "skipCommandsFrom")]
+)
+async def test_a_failure_names_the_field_and_an_edit_ends_the_wait(option: str, field: str) -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        work = loop(api)
+        await work.round()
+        end(server, "Failed", json.dumps({"error": f"run the command again with {option} 7"}))
+        await work.round()
+        assert status(server)["conditions"][0]["message"] == f"set spec.fromVolume.{field} to 7"
+        status(server)["failures"] = 9
+        await work.round()
+        assert not server.names("pods")
+        server.objects["dwcpbackups", "shop", "nightly"]["metadata"]["generation"] += 1
+        await work.round()
+        end(server, "Failed", "")
+        await work.round()
+        await work.round()
+        assert not server.names("pods"), "an edit starts only one attempt"
+
+
+@pytest.mark.parametrize(
     ("phase", "message", "why"),
     [
         ("Failed", json.dumps({"error": "no member answers"}), "no member answers"),
