@@ -1,4 +1,4 @@
-"""The ledger example runs on Kubernetes, and keeps every acknowledged answer through changes."""
+"""State machines on Kubernetes: the ledger example through changes, and a machine with bugs."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ import subprocess
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from hashlib import sha256
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -19,6 +21,7 @@ from support.kube.product import ROOT, Cluster, Make
 from support.pages import BLOCK, DOCS
 from support.sandbox.cluster import Sandbox
 from support.sandbox.images import Images
+from support.store import unsteady
 
 pytestmark = [pytest.mark.kube, pytest.mark.faults, pytest.mark.timeout(1500)]
 
@@ -49,13 +52,20 @@ def ledger(version: int) -> dict[str, object]:
     return {"name": "ledger:Ledger", "version": version}
 
 
-def build(sandbox: Sandbox, base: str, folder: Path, versions: tuple[int, ...]) -> str:
-    """Build the guide's Dockerfile, with a ledger that has only these versions."""
-    code = (ROOT / "examples/ledger.py").read_text()
-    (folder / "ledger.py").write_text(f"{code}\nLedger.versions = {versions}\n")
+def build_ledger(sandbox: Sandbox, base: str, folder: Path, versions: tuple[int, ...]) -> str:
+    """Build an image with a ledger that has only these versions."""
+    code = (ROOT / "examples/ledger.py").read_text() + f"\nLedger.versions = {versions}\n"
+    return build(sandbox, base, folder / "ledger.py", code)
+
+
+def build(sandbox: Sandbox, base: str, module: Path, code: str) -> str:
+    """Build the guide's Dockerfile, with this code in the module."""
+    module.write_text(code)
+    folder = module.parent
     text = dict(BLOCK.findall((DOCS / "how-to/state-machine.md").read_text()))["dockerfile"]
-    dockerfile, tag = folder / "Dockerfile", f"localhost/ledger:{max(versions)}"
-    dockerfile.write_text(re.sub("FROM .*", f"FROM {base}", text).replace("tickets", "ledger"))
+    dockerfile = folder / "Dockerfile"
+    dockerfile.write_text(re.sub("FROM .*", f"FROM {base}", text).replace("tickets", module.stem))
+    tag = f"localhost/{module.stem}:{sha256(code.encode()).hexdigest()[:12]}"
     archive = Images(sandbox.cache).build(tag, dockerfile, folder, (), {})
     sandbox.load_image(archive)
     archive.unlink()
@@ -95,7 +105,7 @@ def stop_at_an_image_without_the_version(cluster: Cluster) -> None:
 def test_balances_match_the_answers_after_an_update_a_restart_a_replacement_and_a_restore(
     make: Make, sandbox: Sandbox, namespace: str, image: str, tmp_path: Path
 ) -> None:
-    old, new = (build(sandbox, image, tmp_path, versions) for versions in ((1,), (1, 2)))
+    old, new = (build_ledger(sandbox, image, tmp_path, versions) for versions in ((1,), (1, 2)))
     source = make("source", image=old, machine=ledger(1), upgrade={"settleTime": "5s"})
     claim(sandbox, namespace)
     source.wait_ready(WAIT_S)
@@ -125,3 +135,65 @@ def test_balances_match_the_answers_after_an_update_a_restart_a_replacement_and_
     copy.wait_ready(WAIT_S)
     copy.start_client(image)
     assert result_of(start_in_pod(copy, BALANCES)) == expected
+
+
+def send(cluster: Cluster, command: bytes) -> subprocess.Popen[str]:
+    """Send a command to `Unsteady`, which answers with the number of commands so far."""
+    program = f"{CLIENT}    print([int(client.command({command!r}, timeout_ms=20_000))])"
+    return start_in_pod(cluster, program)
+
+
+def back_up_without_the_commands(cluster: Cluster) -> dict[str, Any]:
+    """Follow "If the states differ" in the backup guide."""
+    sandbox = cluster.sandbox
+    cluster.patch(hibernate=True)
+    sandbox.wait_until(lambda: ", ".join(cluster.pods()), WAIT_S)
+    volume: dict[str, object] = {"member": f"{cluster.name}-0"}
+    take(sandbox, cluster.namespace, "rescue", cluster=cluster.name, fromVolume=volume)
+    failed = "--for=jsonpath={.status.failures}=1"
+    sandbox.wait("dwcpbackup/rescue", failed, cluster.where, timeout_s=WAIT_S)
+    conditions = sandbox.get("dwcpbackup", "rescue", cluster.where)["status"]["conditions"]
+    complete = next(condition for condition in conditions if condition["type"] == "Complete")
+    print(complete["message"])
+    advice = re.search(r"skipCommandsFrom\D+(\d+)", complete["message"])
+    assert advice is not None
+    volume["skipCommandsFrom"] = int(advice[1])
+    take(sandbox, cluster.namespace, "rescue", cluster=cluster.name, fromVolume=volume)
+    return last_of(sandbox, cluster.namespace, "rescue")
+
+
+def test_keys_outlive_states_that_differ_and_a_command_that_never_ends(
+    make: Make, sandbox: Sandbox, namespace: str, image: str, tmp_path: Path
+) -> None:
+    code = Path(unsteady.__file__).read_text()
+    module = tmp_path / "unsteady.py"
+    buggy = build(sandbox, image, module, code)
+    machine = {"name": "unsteady:Unsteady", "version": 1}
+    broken = make("broken", image=buggy, machine=machine)
+    claim(sandbox, namespace)
+    broken.wait_ready(WAIT_S)
+    broken.start_client(image)
+    assert result_of(send(broken, b"steady")) == [1]
+    broken.put("colour", "blue")
+    send(broken, b"nanoseconds").communicate(timeout=WAIT_S)
+    broken.wait_condition("Consistent", "StatesDiffer")
+    print(broken.condition("Consistent")["message"])
+    assert broken.condition("Ready")["status"] == "False"
+
+    last = back_up_without_the_commands(broken)
+    sandbox.kubectl("delete", "dwcpcluster", "broken", broken.where)
+    backup = {"claim": "backups", "file": last["file"], "genesisHash": last["genesisHash"]}
+    rescued = make("rescued", image=buggy, machine=machine, bootstrap={"backup": backup})
+    rescued.wait_ready(WAIT_S)
+    rescued.start_client(image)
+    assert rescued.get("colour") == "blue"
+    assert result_of(send(rescued, b"steady")) == [2], "only the first command was kept"
+
+    fixed = build(sandbox, image, module, f'{code}\ndel _VALUES[b"backtrack"]\n')
+    send(rescued, b"backtrack").communicate(timeout=WAIT_S)
+    rescued.wait_condition("Consistent", "ExecutionStuck", WAIT_S)
+    print(rescued.condition("Consistent")["message"])
+    rescued.patch(image=fixed)
+    rescued.wait_ready(WAIT_S)
+    assert rescued.get("colour") == "blue"
+    assert result_of(send(rescued, b"steady")) == [3]
