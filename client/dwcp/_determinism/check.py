@@ -99,7 +99,7 @@ def _variations(
     backwards = structs.replace(first.trial, known_effects=expected)
     yield "a variable that outlives a command", replace(first, trial=backwards)
     names = [name for name in first.variables if name.startswith(_NEEDED_BY_PYTHON)]
-    bare = {name: first.variables[name] for name in names} | {"TZ": "XXX-13:45"}
+    bare = {name: first.variables[name] for name in names} | {"TZ": "FAR-13:45"}
     elsewhere = replace(first, variables=bare, directory=scratch)
     yield "an environment variable, the time zone or a file", elsewhere
     for seed in HASH_SEEDS:
