@@ -466,6 +466,8 @@ class Simulation:
         if len({host.store.applied_index for host in honest}) != 1:
             return False
         keys = honest[0].store.key_store.keys
+        if keys.revision == 1:
+            return True  # no write has fitted into a tiny quota, so there is nothing to watch
         # A compaction can add a revision without events, which no watch reports.
         is_empty = keys.head.compacted == keys.revision and not any(
             keys.events((keys.revision, 0), keys.revision + 1)
