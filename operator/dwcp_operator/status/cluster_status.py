@@ -123,7 +123,7 @@ def _member(seen: Situation, member: MemberObserved, failing_since: str | None) 
         name=member.name,
         role=role,
         endpoint=member.endpoint,
-        ready=member.name in seen.good,
+        ready=member.name in seen.good and not (report and report.divergence),
         illness=report.illness if report else None,
         clock_skew_seconds=_skew_s(report.clock_skew_ms) if report else None,
         suspicion=agreed.suspected.get(member.name),

@@ -570,6 +570,8 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
     spare = len(seen.good) - seen.quorum
     if seen.hibernates:
         return "Unknown", Reason.HIBERNATED, _HIBERNATED
+    if seen.inconsistency is not None:  # the number of votes says nothing about writes now
+        return "Unknown", seen.inconsistency.reason, seen.inconsistency.message
     if spare < 0 and seen.planned is Reason.STARTING_MEMBERS:
         return "Unknown", seen.planned, "the members are starting"
     if spare < 0:

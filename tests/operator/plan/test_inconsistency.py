@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from dwcp.wire.status import Divergence
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.observation import (
@@ -71,3 +72,12 @@ def test_the_status_names_the_cause(desired: Desired) -> None:
     }
     assert status.summary == "History went back"
     assert ("Inconsistent", "Warning") in [(t.reason, t.kind) for t in transitions(None, status)]
+
+
+def test_diverged_members_are_not_shown_as_ready_or_spare() -> None:
+    report = healthy_report(divergence=Divergence(5, 7, is_machine=True))
+    observed = replace(SOUND, members=tuple(replace(m, report=report) for m in SOUND.members))
+    seen = situation(DESIRED, observed, ())
+    status = cluster_status(seen, generation=1, cluster_id=None, before=None, now=NOW)
+    assert (status.summary, status.ready) == ("States differ", "0/4")
+    assert "SpareMembers" not in {condition.reason for condition in status.conditions}
