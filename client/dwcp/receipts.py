@@ -158,6 +158,12 @@ def _trusted_chain(
         raise BadCluster(f"{data_dir or 'the anchor'} cannot be read: {error}") from None
     if (fault := chain.anchor_fault(signed)) is not None:
         raise BadCluster(fault)
+    # Stolen keys of the anchored epoch can append records, and the signature would still match.
+    if chain.current.epoch != signed.epoch:
+        raise BadCluster(
+            f"the anchor was changed: it has records up to epoch {chain.current.epoch}, but is "
+            f"signed only up to epoch {signed.epoch}. Get a new one from the cluster's admin"
+        )
     return chain
 
 

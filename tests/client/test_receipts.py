@@ -322,6 +322,15 @@ def test_f_liars_are_not_current_by_naming_an_epoch_with_fewer_members() -> None
         verified(history.receipt(), history.genesis)
 
 
+def test_an_anchor_vouches_for_no_record_after_the_signed_one() -> None:
+    genuine = msgspec.json.decode(History().anchor(), type=AnchorFile)
+    thief = History()
+    thief.replace_member(0)
+    extended = msgspec.json.encode(replace(genuine, records=records_file(thief.certified)))
+    with pytest.raises(BadCluster, match="signed only up to epoch 0"):
+        verify_receipt(thief.receipt(), anchor=extended)
+
+
 def test_an_anchor_must_be_the_admins() -> None:
     history = History()
     history.admin = signer("thief")
