@@ -430,16 +430,24 @@ class RecordChain:
 
         Known records are skipped. Earlier ones that are missing are added only with `keeps_all`.
         """
-        for one in certified:
-            if one.record.epoch > self.current.epoch:
-                fault = successor_fault(self.genesis, self.current, one, self._verifier)
-            elif self._keeps_all and self.record(one.record.epoch) is None:
-                fault = self.gap_fault(one)
+        before = self.current
+        fault = self._insert_valid(certified)
+        # Only once, because pruning looks at every record.
+        if self.current is not before and not self._keeps_all:
+            self.prune(RECENT_MAX)
+        return fault
+
+    def _insert_valid(self, certified: Iterable[CertifiedRecord]) -> str | None:
+        for candidate in certified:
+            if candidate.record.epoch > self.current.epoch:
+                fault = successor_fault(self.genesis, self.current, candidate, self._verifier)
+            elif self._keeps_all and self.record(candidate.record.epoch) is None:
+                fault = self.gap_fault(candidate)
             else:
                 continue
             if fault is not None:
                 return fault
-            self.add(one)
+            self._insert(candidate)
         return None
 
     def gap_fault(self, certified: CertifiedRecord) -> str | None:
@@ -455,13 +463,16 @@ class RecordChain:
 
     def add(self, certified: CertifiedRecord) -> None:
         """Insert a verified record that is missing."""
+        self._insert(certified)
+        if not self._keeps_all:
+            self.prune(RECENT_MAX)
+
+    def _insert(self, certified: CertifiedRecord) -> None:
         assert self.record(certified.record.epoch) is None, "there is one record for each epoch"
         position = self._position(certified.record.epoch)
         certified = _sharing_rights(certified, self._records[position])
         self.certified.insert(position, certified)
         self._records.insert(position + 1, certified.record)
-        if not self._keeps_all:
-            self.prune(RECENT_MAX)
 
     def prune(self, recent: int, index: int | None = None) -> None:
         """Drop all but the `recent` newest records and those that changed the configuration.

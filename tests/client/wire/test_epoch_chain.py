@@ -118,6 +118,20 @@ def churned(count: int) -> Epochs:
     return epochs
 
 
+def test_many_records_are_pruned_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    epochs = churned(100)
+    lengths = []
+    prune = RecordChain.prune
+
+    def counted(chain: RecordChain, recent: int) -> None:
+        lengths.append(len(chain.certified))
+        prune(chain, recent)
+
+    monkeypatch.setattr(RecordChain, "prune", counted)
+    epochs.chain(epochs.certified)
+    assert lengths == [100]
+
+
 def test_a_chain_keeps_changes_of_the_configuration_and_the_recent_records() -> None:
     epochs = churned(700)
     chain = epochs.chain(epochs.certified)
