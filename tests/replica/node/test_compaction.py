@@ -13,6 +13,7 @@ from dwcp import Client
 from dwcp.wire.records import Protocol, Settings
 from support.consensus.conversation import core_of
 from support.replica.harness import Tasks
+from support.replica.wait import until
 
 DAY_MS = 86_400_000
 
@@ -31,7 +32,10 @@ async def test_neither_a_jump_of_all_clocks_nor_a_lying_leader_causes_a_compacti
         async with Client.connect(cluster.genesis.record, cluster.client) as client:
             for _ in range(2):
                 await client.put("k", "old")
-            assert honest.store.key_store.keys.head.marks, "an hour from now, they are compacted"
+            await until(
+                lambda: bool(honest.store.key_store.keys.head.marks),
+                what="their compaction is scheduled",
+            )
             time_ns = time.time_ns
             monkeypatch.setattr(time, "time_ns", lambda: time_ns() + DAY_MS * 10**6)
             monkeypatch.setattr(time, "time", lambda: time.time_ns() / 10**9)
