@@ -512,7 +512,7 @@ class Client(Calls):
 
         Example:
             >>> await client.rights()
-            ClientRights(read=('',), write=('',), admin=True)
+            ClientRights(read=('',), write=('',), admin=True, audit=True)
         """
         # The answer counts only under the members' current record, so afterwards we have that one.
         await self.store_status(timeout_ms=timeout_ms)

@@ -68,6 +68,8 @@ def rights_text(rights: ClientRights) -> str:
     if not exceeds(ALL_RIGHTS, rights):
         return "do everything"
     phrases = ["administer"] if rights.admin else []
+    if rights.audit:
+        phrases.append("audit")
     if rights.read:
         phrases.append(f"read {prefixes_text(rights.read)}")
     if rights.write:

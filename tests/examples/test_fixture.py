@@ -97,7 +97,7 @@ def write_project(folder: Path, machine: str) -> None:
     (folder / "cluster.yaml").write_text(
         f"{QUICKSTART.read_text()}  machine: {{name: '{machine}', version: 1}}\n"
         "  documents: {strategies: [{strategy: Manual}]}\n  appendOnly: [log/]\n"
-        "  clients:\n  - {name: default, read: [''], write: [''], admin: true}\n"
+        "  clients:\n  - {name: default, read: [''], write: [''], admin: true, audit: true}\n"
         "  - {name: reader, read: [public/]}\n"
     )
     (folder / "src").mkdir()

@@ -6,7 +6,9 @@ from typing import Any
 
 
 def with_all_rights(*names: str) -> list[dict[str, Any]]:
-    return [{"name": name, "read": [""], "write": [""], "admin": True} for name in names]
+    return [
+        {"name": name, "read": [""], "write": [""], "admin": True, "audit": True} for name in names
+    ]
 
 
 def default_and_web(**rights: object) -> list[dict[str, Any]]:

@@ -3971,7 +3971,7 @@ spec:
               clients:
                 description: 'The clients that may connect, and their rights. Each gets a key of its own.
                   A client that is given no rights has none. The first name cannot change. Default: [{"name":
-                  "default", "read": [""], "write": [""], "admin": true}].'
+                  "default", "read": [""], "write": [""], "admin": true, "audit": true}].'
                 type: array
                 default:
                 - name: default
@@ -3980,6 +3980,7 @@ spec:
                   write:
                   - ''
                   admin: true
+                  audit: true
                 maxItems: 64
                 minItems: 1
                 items:
@@ -4016,6 +4017,12 @@ spec:
                       description: 'The client may compact, defragment, handle alarms, move the leader,
                         and manage the gateways'' users and the settings of documents. With spec.policy,
                         no client may. This field is refused with spec.policy. Default: false.'
+                      type: boolean
+                      default: false
+                    audit:
+                      description: 'The client may read and archive the audit trail. It sees who changed
+                        which key, for all keys, but no values. No other right includes this one. Default:
+                        false.'
                       type: boolean
                       default: false
                 x-kubernetes-list-type: map

@@ -46,8 +46,8 @@ def list_(data_dir: Path) -> None:
         objects.append({"name": identity.name, "key": key, "rights": asdict(rights)})
         readable = prefixes_text(rights.read)
         writable = prefixes_text(rights.write)
-        rows.append((identity.name, rights.admin, readable, writable, key))
-    show(objects, table(("name", "admin", "read", "write", "key"), rows))
+        rows.append((identity.name, rights.admin, rights.audit, readable, writable, key))
+    show(objects, table(("name", "admin", "audit", "read", "write", "key"), rows))
 
 
 @client.command()
@@ -55,16 +55,18 @@ def list_(data_dir: Path) -> None:
 @click.option("--read", multiple=True, metavar="PREFIX", help="Keys that it may read; '' for all.")
 @click.option("--write", multiple=True, metavar="PREFIX", help="Keys that it may write.")
 @click.option("--admin", is_flag=True, help="It may compact, handle alarms, and manage users.")
+@click.option("--audit", is_flag=True, help="It may see who changed which key, but no values.")
 @CHANGE_OPTIONS
 def add(
     name: str,
     read: tuple[str, ...],
     write: tuple[str, ...],
     admin: bool,
+    audit: bool,
     data_dir: Path,
     timeout_s: float,
 ) -> None:
-    """Add a client. Without --read, --write and --admin, it may do nothing.
+    """Add a client. Without --read, --write, --admin and --audit, it may do nothing.
 
     Repeat --read and --write for more prefixes. --write does not include reading. Locks, elections
     and conditional updates need both. Commands to a state machine need `--write machine/`.
@@ -75,7 +77,7 @@ def add(
     from dwcp_operator.local.changes import AddClient
     from dwcp_operator.local.control import own_clients
 
-    wanted = ClientRights(read, write, admin)
+    wanted = ClientRights(read, write, admin, audit)
     record = _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)
     with local_cluster(data_dir) as layout:
         key = own_clients(layout, record)[name]

@@ -22,15 +22,17 @@ class ClientRights(Struct, frozen=True, array_like=True):
         write: The prefixes of the keys that it may write. This does not include reading.
         admin: It may compact, defragment, handle alarms, move the leader, and manage the gateways'
             users and the settings of documents.
+        audit: It may read and archive the audit trail, which names all keys but has no values.
     """
 
     read: Prefixes = ()
     write: Prefixes = ()
     admin: bool = False
+    audit: bool = False
 
 
 NO_RIGHTS: Final = ClientRights()
-ALL_RIGHTS: Final = ClientRights(read=("",), write=("",), admin=True)
+ALL_RIGHTS: Final = ClientRights(read=("",), write=("",), admin=True, audit=True)
 
 
 def are_within(prefixes: Prefixes, allowed: Prefixes) -> bool:
@@ -41,6 +43,8 @@ def are_within(prefixes: Prefixes, allowed: Prefixes) -> bool:
 def exceeds(rights: ClientRights, limit: ClientRights) -> bool:
     """True if `rights` allow anything that `limit` does not."""
     if rights.admin and not limit.admin:
+        return True
+    if rights.audit and not limit.audit:
         return True
     return not (are_within(rights.read, limit.read) and are_within(rights.write, limit.write))
 

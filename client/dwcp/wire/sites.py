@@ -274,6 +274,7 @@ def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
     """What each client may do in this epoch, by its key. Any other key may do nothing.
 
     A site's client may write only what the policy lets its site write, and never administers.
+    The site alone decides who reads and audits, because its members have all the data anyway.
     """
     sites = sites_of(record)
     if sites is None:
@@ -284,7 +285,7 @@ def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
         writable = sites.policy.writable_by(listed.site)
         for client in listed.clients:
             write = intersection(client.rights.write, writable)
-            rights[client.key] = ClientRights(client.rights.read, write)
+            rights[client.key] = ClientRights(client.rights.read, write, audit=client.rights.audit)
     return rights
 
 

@@ -88,6 +88,9 @@ class ClientSpec(Model):
     admin: bool = False
     """The client may compact, defragment, handle alarms, move the leader, and manage the gateways'
     users and the settings of documents. With spec.policy, no client may."""
+    audit: bool = False
+    """The client may read and archive the audit trail. It sees who changed which key, for all keys,
+    but no values. No other right includes this one."""
 
     @model_validator(mode="before")
     @classmethod
@@ -101,10 +104,10 @@ class ClientSpec(Model):
         """The rights for the epoch record. They are sorted, so that another order is no change."""
         read = tuple(sorted(set(self.read)))
         write = tuple(sorted(set(self.write)))
-        return ClientRights(read, write, self.admin)
+        return ClientRights(read, write, self.admin, self.audit)
 
 
-DEFAULT_CLIENT: Final = ClientSpec(name="default", read=("",), write=("",), admin=True)
+DEFAULT_CLIENT: Final = ClientSpec(name="default", read=("",), write=("",), admin=True, audit=True)
 
 
 class GatewayUsers(Model):

@@ -230,6 +230,7 @@ FIELDS: Final[Mapping[str, tuple[Restriction, ...]]] = {
     "spec.clients.read": AS_PARENT,
     "spec.clients.write": AS_PARENT,
     "spec.clients.admin": (NO_ADMINISTRATOR,),
+    "spec.clients.audit": AS_PARENT,
     "spec.documents": (SHARED,),
     "spec.documents.strategies": AS_PARENT,
     "spec.documents.strategies.document": AS_PARENT,

@@ -56,8 +56,8 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
         ["web", "no", "nothing", "the", "prefix", "'web/'"],
     ]
     assert [one["rights"] for one in json.loads(client("list", "-o", "json"))] == [
-        {"admin": True, "read": [""], "write": [""]},
-        {"admin": False, "read": [], "write": ["web/"]},
+        {"admin": True, "audit": True, "read": [""], "write": [""]},
+        {"admin": False, "audit": False, "read": [], "write": ["web/"]},
     ]
     first, second = tmp_path / "first", tmp_path / "second"
     client("export", "web", str(first))

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.processes
 
 LIMITED = {
     "clients": [
-        {"name": "default", "read": [""], "write": [""], "admin": True},
+        {"name": "default", "read": [""], "write": [""], "admin": True, "audit": True},
         {"name": "web", "read": ["web/"], "write": ["web/"]},
     ],
     "gateway": {"client": "web"},

@@ -163,7 +163,7 @@ def test_an_interrupted_first_start_can_be_repeated(tmp_path: Path) -> None:
     assert open_layout(tmp_path / "d")[1].name == "demo"
 
 
-DEFAULT = "{name: default, read: [''], write: [''], admin: true}"
+DEFAULT = "{name: default, read: [''], write: [''], admin: true, audit: true}"
 WEB = f"clients: [{DEFAULT}, {{name: web, read: [web/]}}]"
 
 

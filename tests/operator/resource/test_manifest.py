@@ -205,7 +205,7 @@ def test_an_empty_spec_gets_defaults_and_member_names(tmp_path: Path) -> None:
         "replaceAfter": "1800s",
         "hibernate": False,
         "requestTimeout": "2s",
-        "clients": [{"name": "default", "read": [""], "write": [""], "admin": True}],
+        "clients": [{"name": "default", "read": [""], "write": [""], "admin": True, "audit": True}],
     }
 
 

@@ -34,7 +34,7 @@ from support.cli.sites import Site, Sites, agree, policy_of
 Entry = dict[str, Any]
 Probe = tuple[str, str]
 
-DEFAULT: Entry = {"name": "default", "read": [""], "write": [""], "admin": True}
+DEFAULT: Entry = {"name": "default", "read": [""], "write": [""], "admin": True, "audit": True}
 NAMES = ("web", "jobs", "batch")
 PREFIXES = ("", "shared/", "shared/a/", "paris/", "ohio/")
 KEYS = ("shared/a/1", "shared/b", "paris/1", "ohio/1")

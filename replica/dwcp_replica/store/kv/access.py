@@ -177,9 +177,9 @@ class AccessTable:
                 return False
         return True
 
-    def has_any_right(self, caller: Caller, _: KeyOperation) -> bool:
-        """The rule for what belongs to no key, such as the ids of leases."""
-        return caller.rights != NO_RIGHTS
+    def may_list_leases(self, caller: Caller, _: KeyOperation) -> bool:
+        """The ids of leases belong to no key, so any right but `audit` is enough."""
+        return bool(caller.grants) or caller.rights.admin
 
     def may_grant(self, caller: Caller, _: KeyOperation) -> bool:
         """Only a client that may write some key needs leases."""
@@ -201,7 +201,7 @@ class AccessTable:
 
     def may_see_lease(self, caller: Caller, request: wire.LeaseTimeToLiveRequest) -> bool:
         """The answer can list the names of the lease's keys."""
-        if not self.has_any_right(caller, request):
+        if not self.may_list_leases(caller, request):
             return False
         return not request.keys or self._covers_keys(caller, request.id, write=False)
 

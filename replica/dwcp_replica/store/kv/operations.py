@@ -247,7 +247,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
     ),
     wire.LeaseLeasesRequest: OperationRules(
         lambda s, *_: s.leases.list(),
-        AccessTable.has_any_right,
+        AccessTable.may_list_leases,
         answer_bytes=lambda _, result: len(result.leases) * _LEASE_ID_BYTES,
     ),
     # maintenance
