@@ -32,7 +32,7 @@ from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import open_storage
 from dwcp_replica.store.layout import OK
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Log, Row
+from dwcp_replica.store.trail_logs import ATTEMPTS, CHANGES, Log, Row
 
 BLOCK_ROWS: Final = 128
 """So many rows of each chain are in memory at a time."""
@@ -229,8 +229,8 @@ class Audit:
             keep(store.trail.rows())
         except msgspec.DecodeError:
             raise BackupError("its audit trail cannot be decoded") from None
-        for log, (request, change) in store.trail.complete_after().items():
-            part.cuts[log] = AuditPoint(request.index, change.revision)
+        for log, lost in store.trail.complete_after().items():
+            part.cuts[log] = AuditPoint(lost.index, lost.revision)
         store.on_rows = keep
 
     def _rows_of(self, part: _Part) -> Iterator[Row]:

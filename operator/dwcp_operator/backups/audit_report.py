@@ -22,7 +22,7 @@ from dwcp_operator.backups.audit import Audit
 from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
 from dwcp_replica.store.layout import OK, TrailChange
-from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Request
+from dwcp_replica.store.trail_logs import ATTEMPTS, CHANGES, Request
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 Fields = dict[str, Any]

@@ -17,7 +17,8 @@
     1b  revision, place in it        a list of deleted keys, see kv/pending_deletes.py
     1c  (nothing)                    Usage: only with sites, see sites/prefix_usage.py
     1d  (nothing)                    Disks: the members' reports, see kv/disks.py
-    1e  kind, site, 00, offset       a block of the audit trail, see trail.py
+    1e  name of a log, offset        a block of the audit trail, see trail_logs.py
+    1e  fe, name of a log            its Extent. The name is: kind, site, 00, client, 00
     1f  (nothing), or "d"            the gateways' accounts: their version, and their data
 
 Every value of a key is stored once: the newest in the Live record, and each older one in the event

@@ -72,7 +72,8 @@ from dwcp_replica.store.sessions import (
     StoredReply,
     Verdict,
 )
-from dwcp_replica.store.trail import Listener, Request, Trail
+from dwcp_replica.store.trail import Listener, Trail
+from dwcp_replica.store.trail_logs import Request
 from dwcp_runtime.wire.backup import ResultMark
 from dwcp_runtime.wire.log import Batch, Entry, decode_batch
 from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
@@ -391,7 +392,7 @@ class Store:
         self.stamp_ms = self.start_ms = self.wall_ms = 0
         self._spent = {}
         self._keys = KeyStore(self.storage, self._limits.keys)
-        self.trail: Trail = Trail(self._keys.keys)
+        self.trail: Trail = Trail(self._keys)
         self._has_garbage = self._keys.keys.has_garbage or self._keys.keys.records.has_work
         self.modes: ModeTable = ModeTable(self._first_record, self.storage)
         self.enter(self.record)
@@ -444,7 +445,9 @@ class Store:
         trail, where = self.trail, (self.applied_index, self._place + 1, self.record.epoch)
         request = Request(*where, self.wall_ms, *trail.names.get(client, ()))
         result = self._attempt(partial(trail.record, request, step))
-        if result is not None and self.on_rows is not None and trail.noted:
+        if result is None:
+            trail.undone()
+        elif self.on_rows is not None and trail.noted:
             self.on_rows((request, change) for change in trail.noted)
         return result
 

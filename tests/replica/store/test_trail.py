@@ -15,7 +15,7 @@ from dwcp.wire.rights import NO_RIGHTS
 from dwcp_replica.store.layout import TRAIL, TrailChange
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail import ATTEMPTS, BLOCK_BYTES, CHANGES
+from dwcp_replica.store.trail_logs import ATTEMPTS, BLOCK_BYTES, CHANGES
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.volume import trail_bytes
 from support.client_changes import with_client
@@ -144,7 +144,7 @@ def test_refused_requests_push_out_no_change_and_take_no_quota() -> None:
     size_bytes = log.quota.size_bytes
     for _ in range(5):
         log.run(*[op.PutRequest(bytes(10_000))] * 100)
-    assert list(log.store.trail.complete_after()) == [(ATTEMPTS, "")]
+    assert list(log.store.trail.complete_after()) == [(ATTEMPTS, "", "alice")]
     assert log.quota.size_bytes == size_bytes
 
 
@@ -162,7 +162,10 @@ def test_a_site_that_floods_the_trail_pushes_out_only_its_own_rows() -> None:
             store.apply(store.applied_index + 1, batch)
     assert other.digest() == log.store.digest()
     assert table(other, "site").count(("paris",)) == 2000
-    assert set(other.trail.complete_after()) == {(CHANGES, "ohio"), (ATTEMPTS, "ohio")}
+    assert {log[:2] for log in other.trail.complete_after()} == {
+        (CHANGES, "ohio"),
+        (ATTEMPTS, "ohio"),
+    }
     shares_bytes = sum(trail_bytes(other.record.settings.quota_bytes))
     assert abs(len(stored(other)) - shares_bytes) < 3 * BLOCK_BYTES
     check.is_stored_in(other)

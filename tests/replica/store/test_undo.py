@@ -66,6 +66,7 @@ def test_the_writes_of_a_request_reach_the_records_together(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     log, counts = Log(), list[int]()
+    log.run(PutRequest(b"0"), PutRequest(b""))  # starts the logs of the audit trail
     update = log.records.update
     monkeypatch.setattr(log.records, "update", lambda new: (counts.append(len(new)), update(new)))
     creations = [

@@ -19,7 +19,7 @@ from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "f1e7d3aab3a922b4def2e231fb65546be998223d7509311219e131e99d01a8bd"
+GOLDEN = "7468622a1f7a37b42bbd1b7e893a9fa49c8a5502c44ea6fc3d3238da9454e951"
 """The digest of the state after `scenario`."""
 
 

@@ -6,7 +6,7 @@ from itertools import islice
 
 from dwcp_replica.store.layout import OK
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail import ATTEMPTS, CHANGES, Log, Row
+from dwcp_replica.store.trail_logs import ATTEMPTS, CHANGES, Log, Point, Row
 
 ON_KEYS = ("put", "delete", "lease_revoke", "lease_expire")
 
@@ -41,12 +41,23 @@ class TrailCheck:
     def is_stored_in(self, store: Store) -> None:
         """Check that each log has the newest rows, and knows whether it has dropped any."""
         stored = list(store.trail.rows())
+        lost = store.trail.complete_after()
         for log in set(map(_log, self.rows + stored)):
             heard = [row for row in self.rows if _log(row) == log]
             kept = [row for row in stored if _log(row) == log]
-            assert kept == heard[-len(kept) :]
-            assert store.trail.complete_after().get(log) == (None if kept == heard else kept[0])
+            dropped = heard[: len(heard) - len(kept)]
+            assert dropped + kept == heard
+            assert lost.get(log) == (point_of(dropped[-1]) if dropped else None)
+
+
+def point_of(row: Row) -> Point:
+    request, change = row
+    return Point(request.index, change.revision, request.wall_ms)
 
 
 def _log(row: Row) -> Log:
-    return CHANGES if row[1].outcome == OK else ATTEMPTS, row[0].site
+    request, change = row
+    if change.operation == "lease_expire":
+        owner = change.owner.decode()
+        return CHANGES, owner.partition("the site ")[2], f"leases of {owner}"
+    return CHANGES if change.outcome == OK else ATTEMPTS, request.site, request.client

@@ -42,7 +42,7 @@ from dwcp_replica.store.meter import WorkMeter
 
 GRANTS_PER_UNIT: Final = 32
 """Comparing a key with this many grants is one unit of work."""
-_SITE: Final = b"the site "
+SITE_OWNER: Final = b"the site "
 """Begins the owner of a site's leases. No client's name has a space."""
 
 
@@ -53,7 +53,7 @@ class Caller(KeyRights):
         super().__init__(grants_of(rights))
         self.name = name
         self.rights = rights
-        self.owner = name.encode() if site is None else _SITE + site.encode()
+        self.owner = name.encode() if site is None else SITE_OWNER + site.encode()
         """Who owns the leases that it grants. This outlasts its key."""
         self.has_all_rights = rights == ALL_RIGHTS
         self.check_units = len(self.grants) // GRANTS_PER_UNIT
@@ -88,9 +88,11 @@ class AccessTable:
             for client in record.clients
         }
         self._by_name = {caller.name.encode(): caller for caller in self._callers.values()}
-        self._sites = {_SITE + listed.site.encode() for listed in sites.lists} if sites else set()
+        self._sites = (
+            {SITE_OWNER + listed.site.encode() for listed in sites.lists} if sites else set()
+        )
         founder = sites.policy.founder if sites else None
-        self._founder = _SITE + founder.encode() if founder else b""
+        self._founder = SITE_OWNER + founder.encode() if founder else b""
 
     def knows(self, client: bytes) -> bool:
         """True if the key belongs to a client."""
@@ -226,7 +228,7 @@ class AccessTable:
 
     def _site_of(self, owner: bytes) -> bytes:
         """The site that has a lease. One from before the first policy belongs to the founder."""
-        return owner if owner.startswith(_SITE) else self._founder
+        return owner if owner.startswith(SITE_OWNER) else self._founder
 
     def _covers_keys(self, caller: Caller, id_: int, *, write: bool) -> bool:
         """Looks at one key for each grant, so that a large lease is as cheap as a small one."""

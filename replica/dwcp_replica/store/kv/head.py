@@ -24,7 +24,6 @@ class KeyHead(Struct, array_like=True, gc=False):
     - `disks_low` raises NOSPACE too (disks.py). `defragments` counts the DefragmentRequests.
     - `renewals` counts the grants and renewals of leases.
     - `longest_key_bytes` is the length of the longest key that was ever written.
-    - `trail` has the offsets of the first and the last block of each log in trail.py.
     """
 
     revision: int = 1
@@ -43,7 +42,6 @@ class KeyHead(Struct, array_like=True, gc=False):
     disks_low: bool = False
     defragments: int = 0
     longest_key_bytes: int = 0
-    trail: dict[tuple[int, str], tuple[int, int]] = {}
 
     # --- keys --------------------------------------------------------------------------------
 
@@ -67,10 +65,6 @@ class KeyHead(Struct, array_like=True, gc=False):
         """Note the size of a user's machine."""
         self.machine_bytes = machine_bytes
 
-    def set_trail(self, log: tuple[int, str], first: int, last: int) -> None:
-        """Note where a log of the audit trail begins and ends."""
-        self.trail = self.trail | {log: (first, last)}  # an undo needs the old one
-
     def add_mark(self, stamp_ms: int) -> None:
         """Note that the current revision existed at this agreed time."""
         self.marks += ((stamp_ms, self.revision),)
@@ -84,7 +78,7 @@ class KeyHead(Struct, array_like=True, gc=False):
 
     def jump(self, revision: int) -> None:
         """Continue at a later revision after a restore, as if all history was compacted."""
-        self.revision, self.trail = revision, {}
+        self.revision = revision
         self.compact(revision)
         # The old cluster granted more leases after the backup, and clients still know their ids.
         self.leases_granted = max(self.leases_granted, revision)

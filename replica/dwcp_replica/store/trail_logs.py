@@ -1,0 +1,253 @@
+"""Stores the rows of the audit trail, and decides which ones to drop when it is full.
+
+There are two *kinds* of rows, each with a share of the quota: the changes, and the *attempts*,
+which changed nothing. Each client has a *log* of each kind. A log is a series of blocks, each named
+by its offset. A block has the records of many requests, because hashing and storing each alone
+would cost more than the write that it describes.
+
+*Fair shares.* If a share is full, the site with the most bytes drops the oldest block of its client
+with the most bytes. So a client loses nothing while it has at most an equal part of its site's
+equal part, whatever the others send. A site's former clients count as one client. Otherwise they
+would leave less and less room for the current ones.
+
+*Forgetting.* Even an empty log has an `Extent`, which says what it has lost. Clients come and go,
+so only a limited number of former clients keep their logs. When a log is forgotten, its site's log
+FORGOTTEN grows by the same length, as if it had dropped those rows itself. So the gap stays
+visible. New logs start at the end of FORGOTTEN, which lies beyond each forgotten block. So a client
+that returns never uses an offset again.
+
+*Cost.* Most requests write only their block. The sizes of the logs are cached in memory, and are
+compared only to drop a block or to start a log.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from msgspec import Raw, Struct
+from msgspec.structs import replace
+
+from dwcp_replica.store.layout import TRAIL, TrailChange, after, decoder, encode, number
+from dwcp_replica.store.records import ReadableRecords, WritableRecords
+
+CHANGES: Final = 0
+ATTEMPTS: Final = 1
+BLOCK_BYTES: Final = 15 * 1024
+"""A block of this size takes no further record. Only a record with one row can be larger."""
+FORMER_LOGS_MAX: Final = 256
+"""If former clients have this many logs of one kind, each new log replaces one of them."""
+FORGOTTEN: Final = "former clients"
+"""Stands for the client in the name of a log without blocks. No client's name has a space."""
+_EXTENTS: Final = TRAIL + b"\xfe"
+
+
+class Request(Struct, frozen=True, array_like=True, gc=False):
+    """An envelope: its log entry, its place there, and the names that its client had then.
+
+    `wall_ms` is only the leader's claim. The names are empty for an expiry and a switch.
+    """
+
+    index: int
+    place: int
+    epoch: int
+    wall_ms: int
+    client: str = ""
+    site: str = ""
+
+
+class Point(Struct, frozen=True, array_like=True, order=True, gc=False):
+    """The log entry, the revision and the time of a row."""
+
+    index: int
+    revision: int
+    wall_ms: int
+
+
+class Extent(Struct, frozen=True, array_like=True, gc=False):
+    """The offsets of a log.
+
+    - `start`: where it began. The blocks from there up to `first` were dropped.
+    - `last`: its newest block, which can still grow. In an empty log, that block does not exist.
+    - `lost`: its newest dropped row. It has all rows of later entries and of later revisions.
+    """
+
+    start: int = 0
+    first: int = 0
+    last: int = 0
+    lost: Point | None = None
+
+
+Row = tuple[Request, TrailChange]
+Log = tuple[int, str, str]
+"""The kind, the site and the client."""
+
+decode_block: Final = decoder(list[tuple[Request, list[TrailChange]]])
+_split_block: Final = decoder(list[Raw])
+_decode_record: Final = decoder(tuple[Request, list[TrailChange]])
+_decode_log: Final = decoder(tuple[Log, Extent])
+
+
+# --- reading --------------------------------------------------------------------------------------
+
+
+def read_logs(records: ReadableRecords) -> dict[Log, Extent]:
+    """All logs, sorted."""
+    return dict(_decode_log(value) for _, value in records.scan(_EXTENTS, after(_EXTENTS)))
+
+
+def read_block(records: ReadableRecords, log: Log, offset: int) -> bytes:
+    """The block that begins at an offset. It is empty if there is none."""
+    return records.get(_block_key(log, offset)) or b""
+
+
+def read_rows(records: ReadableRecords, log: Log, offset: int) -> Iterator[Row]:
+    """The rows of a log, from the block at an offset on."""
+    while block := read_block(records, log, offset):
+        offset += len(block)
+        for request, changes in decode_block(block):
+            yield from ((request, change) for change in changes)
+
+
+# --- writing --------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _SiteSizes:
+    """The stored bytes of each log of one site and one kind."""
+
+    current: dict[Log, int] = field(default_factory=dict)
+    former: dict[Log, int] = field(default_factory=dict)
+
+    def total_bytes(self) -> int:
+        return sum(self.current.values()) + sum(self.former.values())
+
+    def log_to_shorten(self) -> Log:
+        longest_bytes = max(self.current.values(), default=0)
+        sizes = self.former if sum(self.former.values()) >= longest_bytes else self.current
+        # The name breaks a tie, because the order of a dict differs after a restart.
+        _, log = max(zip(sizes.values(), sizes, strict=True))
+        return log
+
+
+class Share:
+    """Writes the logs of one kind. Make a new one for each epoch, and after an undo.
+
+    `current` has the site and the client of each log that is not a former client's.
+    """
+
+    def __init__(
+        self,
+        records: WritableRecords,
+        kind: int,
+        bytes_max: int,
+        current: Container[tuple[str, str]],
+    ) -> None:
+        self._records = records
+        self._kind = kind
+        self._bytes_max = bytes_max
+        self._current = current
+        self._extents = {log: at for log, at in read_logs(records).items() if log[0] == kind}
+        self._sites: defaultdict[str, _SiteSizes] = defaultdict(_SiteSizes)
+        self._size_bytes = 0
+        for log, extent in self._extents.items():
+            if log[2] != FORGOTTEN:
+                end = extent.last + len(read_block(records, log, extent.last))
+                self._count(log, end - extent.first)
+
+    def append(self, log: Log, request: Request, changes: list[TrailChange]) -> None:
+        """Add rows of one request to a log, and drop old blocks if the share is full."""
+        record = encode((request, changes))
+        if len(record) > BLOCK_BYTES and (half := len(changes) // 2):
+            self.append(log, request, changes[:half])
+            self.append(log, request, changes[half:])
+            return
+        extent = self._extents.get(log) or self._start(log)
+        key = _block_key(log, extent.last)
+        block = self._records.get(key) or b""
+        if len(block) >= BLOCK_BYTES:
+            extent = replace(extent, last=extent.last + len(block))
+            self._set_extent(log, extent)
+            key = _block_key(log, extent.last)
+            block = b""
+        # A block is a MessagePack array: the byte dd, four bytes for its length, and the records.
+        count = int.from_bytes(block[1:5], "big") + 1
+        longer = b"".join((b"\xdd", count.to_bytes(4, "big"), memoryview(block)[5:], record))
+        self._records.set(key, longer)
+        self._count(log, len(longer) - len(block))
+        if self._size_bytes > self._bytes_max:
+            # After the quota was lowered, no single request has to delete all the excess.
+            self._shrink_to(max(self._bytes_max, self._size_bytes - 2 * len(longer)))
+
+    def _shrink_to(self, size_bytes: int) -> None:
+        while self._size_bytes > size_bytes:
+            _, site = max((sizes.total_bytes(), site) for site, sizes in self._sites.items())
+            self._drop_block(self._sites[site].log_to_shorten())
+
+    def _drop_block(self, log: Log) -> None:
+        extent = self._extents[log]
+        block = read_block(self._records, log, extent.first)
+        assert block, "the blocks of a log have no gap"
+        self._records.remove(_block_key(log, extent.first))
+        first = extent.first + len(block)
+        self._set_extent(log, Extent(extent.start, first, max(first, extent.last), _end_of(block)))
+        self._count(log, -len(block))
+
+    def _start(self, log: Log) -> Extent:
+        counts = [(len(sizes.former), site) for site, sizes in self._sites.items()]
+        if sum(count for count, _ in counts) >= FORMER_LOGS_MAX:
+            # A site that keeps renaming its clients must not push out another site's logs.
+            _, site = max(counts)
+            self._forget(min(sorted(self._sites[site].former), key=self._newest_row))
+        start = self._extents.get((self._kind, log[1], FORGOTTEN), Extent()).last
+        extent = Extent(start, start, start)
+        self._set_extent(log, extent)
+        return extent
+
+    def _forget(self, log: Log) -> None:
+        _, site, _ = log
+        lost = self._newest_row(log)
+        sizes = self._sites[site].former
+        while sizes[log]:
+            self._drop_block(log)
+        del sizes[log]
+        extent = self._extents.pop(log)
+        self._records.remove(_EXTENTS + _name(log))
+        forgotten = (self._kind, site, FORGOTTEN)
+        before = self._extents.get(forgotten, Extent())
+        end = before.last + extent.last - extent.start
+        self._set_extent(forgotten, Extent(0, end, end, max(lost, before.lost or lost)))
+
+    def _newest_row(self, log: Log) -> Point:
+        extent = self._extents[log]
+        block = read_block(self._records, log, extent.last)
+        newest = _end_of(block) if block else extent.lost
+        assert newest is not None, "a log starts with a row"
+        return newest
+
+    def _set_extent(self, log: Log, extent: Extent) -> None:
+        self._extents[log] = extent
+        self._records.set(_EXTENTS + _name(log), encode((log, extent)))
+
+    def _count(self, log: Log, added_bytes: int) -> None:
+        _, site, client = log
+        of_site = self._sites[site]
+        sizes = of_site.current if (site, client) in self._current else of_site.former
+        sizes[log] = sizes.get(log, 0) + added_bytes
+        self._size_bytes += added_bytes
+
+
+def _end_of(block: bytes) -> Point:
+    request, changes = _decode_record(bytes(_split_block(block)[-1]))
+    return Point(request.index, changes[-1].revision, request.wall_ms)
+
+
+def _name(log: Log) -> bytes:
+    kind, site, client = log
+    return b"%c%s\0%s\0" % (kind, site.encode(), client.encode())
+
+
+def _block_key(log: Log, offset: int) -> bytes:
+    return TRAIL + _name(log) + number(offset)
