@@ -52,8 +52,8 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
     epoch = shared.status()["epoch"]
     assert f"epoch {epoch + 1}: default, web\n" in client("add", "web", "--write", "web/")
     assert [line.split()[:-1] for line in client("list").splitlines()[1:]] == [
-        ["default", "yes", "all", "keys", "all", "keys"],
-        ["web", "no", "nothing", "the", "prefix", "'web/'"],
+        ["default", "yes", "yes", "all", "keys", "all", "keys"],
+        ["web", "no", "no", "nothing", "the", "prefix", "'web/'"],
     ]
     assert [one["rights"] for one in json.loads(client("list", "-o", "json"))] == [
         {"admin": True, "audit": True, "read": [""], "write": [""]},
