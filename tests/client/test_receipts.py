@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 import dwcp
 from dwcp import BadCluster, BadReceipt, Client, VerifiedReceipt, verify_receipt
@@ -24,7 +24,13 @@ from dwcp.wire.envelope import (
     envelope_signing_bytes,
     reply_signing_bytes,
 )
-from dwcp.wire.epoch_chain import RECENT_MAX, AnchorFile, PackedRecords, records_file, sign_anchor
+from dwcp.wire.epoch_chain import (
+    RECENT_MAX,
+    AnchorFile,
+    PackedRecords,
+    anchor_file,
+    records_file,
+)
 from dwcp.wire.receipt import FIRST_LINE, ReceiptFile, make_receipt
 from dwcp.wire.records import EpochRecord, SignedGenesis, scope_of
 from dwcp.wire.shared_replies import sign_together
@@ -74,9 +80,7 @@ class History(Epochs):
         return make_receipt(self.chain(self.certified), {}, envelope, replies)
 
     def anchor(self) -> bytes:
-        signed = asdict(sign_anchor(self.genesis, self.record, self.admin))
-        records = records_file(self.chain(self.certified).shortest())
-        return msgspec.json.encode(AnchorFile(**signed, genesis=self.hash, records=records))
+        return msgspec.json.encode(anchor_file(self.chain(self.certified), self.admin))
 
     def directory(self, path: Path) -> Path:
         genesis = SignedGenesis(self.genesis, bytes(64), ())

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from dwcp.wire.epoch_chain import STOLEN_KEYS, AnchorFile, records_file, sign_anchor
+from dwcp.wire.epoch_chain import STOLEN_KEYS, anchor_file
 from dwcp.wire.records import NO_ADMIN, EpochRecord
 from dwcp_cli.cluster import clients, members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
@@ -50,9 +50,7 @@ def anchor(data_dir: Path) -> None:
     if chain.current.has_sites:  # a forged chain could name any key as that of a site
         fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)
-    signed = msgspec.structs.asdict(sign_anchor(genesis, chain.current, signer))
-    records = records_file(chain.shortest())
-    show(msgspec.to_builtins(AnchorFile(**signed, genesis=genesis.hash().hex(), records=records)))
+    show(msgspec.to_builtins(anchor_file(chain, signer)))
 
 
 @admin.command("verify-chain")

@@ -16,6 +16,8 @@ EXIT_REFUSED: Final = 1
 EXIT_BAD_INPUT: Final = 2
 EXIT_NO_CLUSTER: Final = 3
 EXIT_NO_ANSWER: Final = 4
+EXIT_UNPROVEN: Final = 8
+"""A file may rest on former members' keys. Single commands use the codes 5 to 7."""
 
 
 def print_error(message: object) -> None:

@@ -187,10 +187,12 @@ class Anchor(Struct, frozen=True):
 class AnchorFile(Anchor, frozen=True):
     """An anchor with all that is needed to check it offline, also against an older receipt.
 
-    `genesis` is the genesis hash in hex, and `records` is a `records_file` that ends at the anchor.
+    `genesis` is the genesis hash in hex, and `genesis_record` the encoded record with that hash.
+    `records` is a `records_file` that ends at the anchor.
     """
 
     genesis: str
+    genesis_record: bytes
     records: bytes
 
 
@@ -512,4 +514,15 @@ def sign_anchor(genesis: EpochRecord, record: EpochRecord, signer: Signer) -> An
     unsigned = Anchor(record.epoch, record.hash(), record.configuration, bytes(64))
     return msgspec.structs.replace(
         unsigned, sig=signer.sign(unsigned.signing_bytes(genesis.hash()))
+    )
+
+
+def anchor_file(chain: RecordChain, signer: Signer) -> AnchorFile:
+    """The anchor of a chain's newest record, with the records that lead to it."""
+    anchor = sign_anchor(chain.genesis, chain.current, signer)
+    return AnchorFile(
+        **msgspec.structs.asdict(anchor),
+        genesis=chain.genesis.hash().hex(),
+        genesis_record=msgspec.msgpack.encode(chain.genesis),
+        records=records_file(chain.shortest()),
     )

@@ -1,0 +1,79 @@
+"""The options that say what the user trusts, and how commands report a verdict."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import click
+import msgspec
+
+from dwcp.directory import GENESIS_FILE
+from dwcp.errors import BadCluster
+from dwcp.trusted_history import Finding, TrustedHistory, Verdict
+from dwcp.wire.records import decode_genesis
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, EXIT_UNPROVEN, exit_on
+from dwcp_cli.common.options import EXISTING_FILE
+from dwcp_cli.common.output import output_format
+
+VERDICT_HELP: Final = (
+    "Exit codes: 0 proven; 1 refuted, or it cannot be checked; 2 wrong usage; 3 what you trust "
+    "cannot be read; 8 unproven, because it may rest on former members' keys."
+)
+EXIT_CODES: Final = {
+    Verdict.PROVEN: 0,
+    Verdict.REFUTED: EXIT_REFUSED,
+    Verdict.UNPROVEN: EXIT_UNPROVEN,
+}
+
+
+def _hash(text: str) -> bytes:
+    with suppress(ValueError):
+        if len(digest := bytes.fromhex(text)) == 32:
+            return digest
+    raise click.BadParameter(f"{text!r} is not a hash of 64 hex digits")
+
+
+GENESIS_HASH: Final = click.option(
+    "--genesis", type=_hash, metavar="HASH", help="The genesis hash that you trust."
+)
+ANCHOR: Final = click.option(
+    "--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`."
+)
+
+
+def load_trusted(
+    genesis: bytes | None, anchor: Path | None, data_dir: Path, advice: str = ""
+) -> TrustedHistory:
+    """Combine --genesis, --anchor and --data. `advice` ends the error if all are missing.
+
+    The default directory counts too, unless the other options name another cluster.
+    """
+    source = click.get_current_context().get_parameter_source("data_dir")
+    content = None if anchor is None else anchor.read_bytes()
+    with exit_on(EXIT_NO_CLUSTER, BadCluster):
+        if source is not click.core.ParameterSource.COMMANDLINE:
+            named = TrustedHistory.load(genesis, content)
+            if named.genesis not in (None, _genesis_hash_in(data_dir)):
+                return named
+            if not data_dir.exists():
+                message = "name the cluster that you trust with --data, --anchor or --genesis"
+                raise click.UsageError(f"{message}. {advice}" if advice else message)
+        return TrustedHistory.load(genesis, content, data_dir)
+
+
+def _genesis_hash_in(data_dir: Path) -> bytes | None:
+    try:
+        return decode_genesis((data_dir / GENESIS_FILE).read_bytes()).record.hash()
+    except (OSError, msgspec.DecodeError):
+        return None
+
+
+def conclude(finding: Finding) -> None:
+    """Print the verdict. Unless it is `proven`, that goes to stderr, and the command exits."""
+    if not finding.is_proven:
+        click.echo(f"{finding}.", err=True)
+        raise SystemExit(EXIT_CODES[finding.verdict])
+    if output_format() == "table":
+        click.echo(f"{finding}.")

@@ -1,0 +1,307 @@
+"""The one check of a backup, receipt, anchor or audit archive against what the user trusts.
+
+A signature does not show when it was made. So the keys of former members, as on old disk snapshots,
+can sign a file that is valid by its own records. Only records from another source can expose it: a
+directory, an anchor, or the running cluster. There are three verdicts:
+
+    refuted    The file contradicts a trusted record. The `check_` methods raise RefutedError. Call
+               them before you act on that part of the file.
+    proven     f+1 members of the newest trusted record have signed it. One of them is honest,
+               whichever older keys were stolen.
+    unproven   Neither: it rests on former members' keys. A genuine old file looks like this, and
+               so does a careful forgery.
+
+A genesis hash alone proves nothing, because it does not say who has left since.
+
+The caller verifies the file's signatures. This module decides what they are worth.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dwcp.directory import GENESIS_FILE, no_cluster, stored_records
+from dwcp.errors import BadCluster
+from dwcp.identity import Ed25519Verifier
+from dwcp.wire.chain import EntryHeader
+from dwcp.wire.decoders import decoder_of, json_decoder_of
+from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read_records
+from dwcp.wire.quorum import liars
+from dwcp.wire.records import EpochRecord, decode_genesis
+
+_decode_anchor: Final = json_decoder_of(AnchorFile)
+_decode_record: Final = decoder_of(EpochRecord)
+
+
+class Verdict(StrEnum):
+    """The outcome of a check, as it appears in JSON."""
+
+    PROVEN = "proven"
+    UNPROVEN = "unproven"
+    REFUTED = "refuted"
+
+
+class RefutedError(Exception):
+    """A file contradicts the trusted records, or its own records are not valid."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A verdict and its reason.
+
+    `needs_consent` is true if the user's own records show that the signers no longer count. It is
+    false if the user has nothing newer than the file.
+    """
+
+    verdict: Verdict
+    reason: str
+    needs_consent: bool = False
+
+    @property
+    def is_proven(self) -> bool:
+        """True if the verdict is `proven`."""
+        return self.verdict is Verdict.PROVEN
+
+    def __str__(self) -> str:
+        return f"{self.verdict.capitalize()}: {self.reason}"
+
+
+def weakest(findings: Iterable[Finding]) -> Finding:
+    """The finding for a whole, given those of its parts. Of equal ones, it is the first."""
+    order = list(Verdict)
+    return max(findings, key=lambda finding: (order.index(finding.verdict), finding.needs_consent))
+
+
+class TrustedHistory:
+    """All that the user knows about a cluster, apart from the file that is checked.
+
+    Args:
+        genesis: The genesis hash. With None, a file of any cluster is accepted, but never proven.
+        records: Verified records of that cluster, as one or more RecordChains keep them.
+        machines: The state machines that the user has named, as MODULE:CLASS.
+    """
+
+    def __init__(
+        self,
+        genesis: bytes | None,
+        records: Iterable[EpochRecord] = (),
+        machines: Iterable[str] = (),
+    ) -> None:
+        self.genesis = genesis
+        by_epoch = {record.epoch: record for record in records}
+        self._epochs = sorted(by_epoch)
+        self._records = [by_epoch[epoch] for epoch in self._epochs]
+        self._start_hashes = {record.start_index: record.start_hash for record in self._records}
+        self._keys = {member.identity for record in self._records for member in record.members}
+        self._named_machines = frozenset(machines)
+
+    @classmethod
+    def of(cls, chain: RecordChain) -> TrustedHistory:
+        """Trust all records of this chain."""
+        return cls(chain.genesis.hash(), chain.records)
+
+    @classmethod
+    def load(
+        cls, genesis: bytes | None = None, anchor: bytes | None = None, data_dir: Path | None = None
+    ) -> TrustedHistory:
+        """Trust a genesis hash, an anchor file's content and a directory together.
+
+        Raises BadCluster if one cannot be read, or if they contradict each other.
+        """
+        trusted = cls(genesis)
+        try:
+            if data_dir is not None:
+                trusted = trusted.with_chain(_directory_chain(data_dir))
+        except (OSError, msgspec.DecodeError, RefutedError) as error:
+            raise BadCluster(f"{data_dir} cannot be used: {error}") from None
+        try:
+            return trusted if anchor is None else trusted.with_anchor(anchor)
+        except RefutedError as error:
+            raise BadCluster(f"the anchor cannot be used: {error}") from None
+
+    def with_chain(self, chain: RecordChain) -> TrustedHistory:
+        """Also trust this chain. Raises RefutedError."""
+        self.check_chain(chain)
+        records = (*self._records, *chain.records)
+        return TrustedHistory(chain.genesis.hash(), records, self._named_machines)
+
+    def with_anchor(self, file: bytes) -> TrustedHistory:
+        """Also trust the output of `dwcp admin anchor`. Raises RefutedError."""
+        try:
+            anchor = _decode_anchor(file)
+            genesis = _decode_record(anchor.genesis_record)
+            chain = verified_chain(genesis, read_records(anchor.records))
+        except msgspec.DecodeError as error:
+            raise RefutedError(f"it cannot be read as an anchor: {error}") from None
+        if genesis.hash().hex() != anchor.genesis:
+            raise RefutedError("the anchor was changed: it has the records of another cluster")
+        if fault := chain.anchor_fault(anchor):
+            raise RefutedError(fault)
+        trusted = self.with_chain(chain)
+        if self.newest is not None and self.newest.admin_epoch > anchor.epoch:
+            since = self.newest.admin_epoch
+            raise RefutedError(f"the admin key was replaced in epoch {since}, so get a new anchor")
+        return trusted
+
+    def with_machines(self, names: Iterable[str]) -> TrustedHistory:
+        """Also allow these state machines to be imported."""
+        return TrustedHistory(self.genesis, self._records, self._named_machines.union(names))
+
+    @property
+    def newest(self) -> EpochRecord | None:
+        """The newest trusted record. None if the user has no records."""
+        return self._records[-1] if self._records else None
+
+    def machines(self, genesis: EpochRecord) -> frozenset[str]:
+        """The state machines that may be imported for a file that has this genesis."""
+        records = [*self._records, genesis] if genesis.hash() == self.genesis else self._records
+        settings = (record.settings.machine for record in records)
+        return self._named_machines.union(machine.name for machine in settings if machine)
+
+    # --- what is refuted -------------------------------------------------------------------------
+
+    def check_genesis(self, genesis: EpochRecord) -> None:
+        """Raise RefutedError for another cluster. Anybody can create one, and sign its files."""
+        if self.genesis is not None and self.genesis != genesis.hash():
+            raise RefutedError(
+                f"it belongs to the cluster with genesis {genesis.hash().hex()}, "
+                f"not to {self.genesis.hex()}"
+            )
+
+    def check_chain(self, chain: RecordChain) -> None:
+        """Raise RefutedError if a file's records fork from ours. They may end earlier or later."""
+        self.check_genesis(chain.genesis)
+        if (newest := self.newest) is None:
+            return
+        for record in chain.records:
+            if not self._fits(record):
+                raise RefutedError(
+                    f"its epoch {record.epoch} contradicts the records that you trust"
+                )
+        # A chain has gaps, so a fork can jump over all the epochs that we know.
+        in_force = chain.at(newest.epoch)
+        if in_force is not None and in_force.configuration != newest.configuration:
+            raise RefutedError(f"its epoch {newest.epoch} contradicts the records that you trust")
+
+    def _fits(self, record: EpochRecord) -> bool:
+        before, after = self._around(record.epoch)
+        if before.epoch == record.epoch:
+            return before == record
+        if before.epoch + 1 == record.epoch and before.hash() != record.previous:
+            return False
+        if record.start_index < before.start_index:
+            return False
+        if self._start_hashes.get(record.start_index) not in (None, record.start_hash):
+            return False
+        if after is None:
+            return True
+        if after.epoch == record.epoch + 1:
+            return after.previous == record.hash()
+        return record.configuration == before.configuration and (
+            record.start_index <= after.start_index
+        )
+
+    def _around(self, epoch: int) -> tuple[EpochRecord, EpochRecord | None]:
+        """The last trusted record up to this epoch, and the first one after it."""
+        position = bisect_right(self._epochs, epoch)
+        after = self._records[position] if position < len(self._records) else None
+        return self._records[position - 1], after
+
+    def check_index(self, epoch: int, index: int) -> None:
+        """Raise RefutedError if this epoch had ended before the log reached this index."""
+        if not self._records:
+            return
+        _, after = self._around(epoch)
+        if after is not None and index > after.start_index:
+            raise RefutedError(
+                f"it has entry {index} in epoch {epoch}, but by the records that you trust, that "
+                f"epoch has no entry after {after.start_index}"
+            )
+
+    def check_entry(self, header: EntryHeader) -> None:
+        """Raise RefutedError if a trusted record rules out this log entry."""
+        self.check_index(header.epoch, header.index)
+        if header.index in self._start_hashes and not self.names_entry(header.index, header.hash()):
+            raise RefutedError(f"its entry {header.index} contradicts the records that you trust")
+
+    # --- what is proven --------------------------------------------------------------------------
+
+    def names_entry(self, index: int, entry_hash: bytes) -> bool:
+        """True if a trusted record starts after this entry, which proves the log up to there.
+
+        An entry's hash covers neither records, nor a checkpoint's state, nor documents.
+        """
+        return self._start_hashes.get(index) == entry_hash
+
+    def judge(self, subject: str, signers: Iterable[bytes]) -> Finding:
+        """Judge what these keys have signed. `subject` names it, such as "the receipt"."""
+        if (newest := self.newest) is None:
+            return Finding(
+                Verdict.UNPROVEN,
+                f"{subject} may rest on former members' keys. Without the cluster's directory or "
+                "a recent anchor, nothing shows who the members are now",
+            )
+        keys = set(signers)
+        members = {member.identity for member in newest.members}
+        # f comes from the trusted record too. A forger would choose an epoch with fewer members.
+        if len(keys & members) > liars(len(members), newest.trust):
+            return self.proven(subject)
+        if keys <= members or self.has_former_key(keys):
+            reason = (
+                f"{subject} rests on former members' keys. Too few of its signers are members in "
+                f"epoch {newest.epoch}, so it is either old or forged"
+            )
+            return Finding(Verdict.UNPROVEN, reason, needs_consent=True)
+        return self._too_new(subject)
+
+    def judge_record(self, record: EpochRecord) -> Finding:
+        """Judge the configuration in a record whose chain has passed `check_chain`."""
+        subject = f"the configuration of epoch {record.epoch}"
+        if (newest := self.newest) is None:
+            return self.judge(subject, ())
+        if record.epoch <= newest.epoch or record.configuration == newest.configuration:
+            return self.proven(subject)
+        return self._too_new(subject)
+
+    def has_former_key(self, keys: Iterable[bytes]) -> bool:
+        """True if the trusted records show that one of these keys is no longer a member's."""
+        known = self._keys.intersection(keys)
+        return any(self._records[-1].member_with(key) is None for key in known)
+
+    def proven(self, subject: str) -> Finding:
+        """The finding for something that the trusted records prove."""
+        reason = f"the records that you trust, up to epoch {self._epochs[-1]}, confirm {subject}"
+        return Finding(Verdict.PROVEN, reason)
+
+    def _too_new(self, subject: str) -> Finding:
+        return Finding(
+            Verdict.UNPROVEN,
+            f"{subject} may rest on former members' keys. It is newer than the records that you "
+            f"trust, which end at epoch {self._epochs[-1]}: get a newer directory or anchor",
+        )
+
+
+def verified_chain(genesis: EpochRecord, records: Sequence[CertifiedRecord]) -> RecordChain:
+    """The chain of exactly these records. It is valid, but not yet trusted. Raises RefutedError."""
+    if genesis.epoch:
+        raise RefutedError("the epoch records do not begin with a genesis")
+    chain = RecordChain(genesis, Ed25519Verifier(), keeps_all=True)
+    fault = chain.extend(records)
+    # `extend` skips a record of a known epoch without checking it.
+    if fault or chain.certified != list(records):
+        raise RefutedError(f"the epoch records are not valid: {fault or 'they are out of order'}")
+    return chain
+
+
+def _directory_chain(data_dir: Path) -> RecordChain:
+    if not (data_dir / GENESIS_FILE).exists():
+        raise BadCluster(no_cluster(data_dir))
+    genesis = decode_genesis((data_dir / GENESIS_FILE).read_bytes())
+    return verified_chain(genesis.record, stored_records(data_dir))
