@@ -7,6 +7,7 @@ from typing import Final
 
 from dwcp import errors
 from dwcp.keys import intervals_used, prefix_end
+from dwcp.wire.audit import AuditRead, AuditWrite
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     Command,
@@ -45,6 +46,8 @@ def refusal(
         return errors.Refused(code, message, HOW_TO_MAKE_ROOM)
     if message != DENIED:
         return errors.Refused(code, message)
+    if isinstance(operation, AuditRead | AuditWrite):
+        return denied("`audit`", None)  # a policy has no say in it
     needs = list(dict.fromkeys(_needs(operation)))
     if not needs and record and record.has_sites:
         return errors.Refused(code, DENIED, "no client may administer a cluster of several sites")

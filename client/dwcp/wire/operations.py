@@ -8,6 +8,7 @@ from typing import Annotated, Final, Literal, get_args
 from msgspec import Meta, Struct
 
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp.wire.audit import AuditRead, AuditResult, AuditWrite
 from dwcp.wire.documents.frontiers import (
     FrontierGetRequest,
     FrontierResponse,
@@ -333,6 +334,7 @@ _Read = (
     | StrategiesGetRequest
     | FrontierGetRequest
     | DocumentListRequest
+    | AuditRead
 )
 READ_KINDS: Final = frozenset(get_args(_Read))
 KeyOperation = (
@@ -351,6 +353,7 @@ KeyOperation = (
     | StrategiesSetRequest
     | DocumentCreateRequest
     | DocumentDeleteRequest
+    | AuditWrite
 )
 """Operations that the key-value store executes."""
 MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
@@ -663,6 +666,7 @@ Result = (
     | StrategiesResponse
     | FrontierResponse
     | DocumentNames
+    | AuditResult
     | SessionOpened
     | SessionClosed
     | CommandResult

@@ -22,6 +22,7 @@ from typing import IO, Final, NamedTuple
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Row
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import liars, quorum
 from dwcp_operator.admin.directory import Warn
@@ -30,9 +31,7 @@ from dwcp_operator.backups.download import Run
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import open_storage
-from dwcp_replica.store.layout import OK
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail_logs import ATTEMPTS, CHANGES, Log, Row
 
 BLOCK_ROWS: Final = 128
 """So many rows of each chain are in memory at a time."""

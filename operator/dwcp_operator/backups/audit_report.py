@@ -16,13 +16,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dwcp.rights import rights_text
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Request, TrailChange
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.sites import rights_in, sites_of
 from dwcp_operator.backups.audit import Audit
 from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
-from dwcp_replica.store.layout import OK, TrailChange
-from dwcp_replica.store.trail_logs import ATTEMPTS, CHANGES, Request
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 Fields = dict[str, Any]

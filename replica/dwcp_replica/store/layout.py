@@ -10,6 +10,8 @@
     15  01, owner                    the number of leases that a client or a site owns
     15  02                           a Voter for each member that has voted on leases
     16  lease id, key                (nothing): a key attached to a lease
+    17  01, id                       an Archive of the audit trail, see kv/archives.py
+    17  02, id                       that Archive with its prepared part
     18  (nothing)                    settings for documents
     19  (nothing)                    Registry: how many documents there are and were
     19  a document's name            its Frontier: up to which its operations are deleted
@@ -55,6 +57,8 @@ VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"
 OUTLIVED: Final = ATTACHED
 """This record, without a lease and a key, exists once any key has outlived its lease."""
+ARCHIVE: Final = b"\x17\x01"
+PREPARED: Final = b"\x17\x02"
 STRATEGIES: Final = b"\x18"
 FRONTIER: Final = b"\x19"
 VOTES: Final = b"\x1a"
@@ -66,7 +70,7 @@ ACCOUNTS: Final = b"\x1f"
 
 HISTORY: Final = (EVENT, DEAD)
 """The kinds of records that a compaction can delete."""
-_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING, USAGE, TRAIL)
+_UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING, USAGE, TRAIL, ARCHIVE, PREPARED)
 RECORD_OVERHEAD_BYTES: Final = 80
 """What the database and the digest add to each record, besides a second copy of its key."""
 TOMBSTONE_BYTES: Final = 160
@@ -80,8 +84,6 @@ LAST: Final = 2**32
 """Higher than any position in a revision."""
 FROM_KEY: Final = b"\0"
 """The `range_end` that means all keys from `key` on."""
-OK: Final = "ok"
-"""The outcome of a TrailChange that took effect."""
 NO_CHANGE: Final = "no_change"
 
 Place = tuple[int, int, int]
@@ -142,30 +144,6 @@ class Event(Struct, frozen=True, array_like=True, gc=False):
     earlier: Place | None
     jump: Place | None
     history: bytes
-
-
-class TrailChange(Struct, array_like=True, gc=False):
-    """A row of the audit trail: what operation number `position` of an envelope did to one thing.
-
-    - `revision`: that of the key's change, or else the newest one at that time.
-    - `range_end`: the row is about an interval. If it is OK, `count` keys in it were deleted.
-    - `lease`: the lease that was granted or has ended, or that the key has after a put.
-    - `owner`: the client or site whose lease has ended.
-    - `outcome`: OK, NO_CHANGE, "comparison_failed", or the name of a gRPC code.
-    - `user`: for whom the client claims to have acted.
-    """
-
-    revision: int
-    operation: str
-    key: bytes = b""
-    lease: int = 0
-    range_end: bytes = b""
-    count: int = 1
-    owner: bytes = b""
-    outcome: str = OK
-    detail: str = ""
-    user: bytes = b""
-    position: int = 0
 
 
 class StoredLease(Struct, frozen=True, array_like=True):

@@ -33,6 +33,7 @@ from msgspec.structs import replace
 
 from dwcp.limits import Limit
 from dwcp.machine import Moment
+from dwcp.wire.audit import Request
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
 from dwcp.wire.operations import (
     CloseSession,
@@ -73,7 +74,6 @@ from dwcp_replica.store.sessions import (
     Verdict,
 )
 from dwcp_replica.store.trail import Listener, Trail
-from dwcp_replica.store.trail_logs import Request
 from dwcp_runtime.wire.backup import ResultMark
 from dwcp_runtime.wire.log import Batch, Entry, decode_batch
 from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch

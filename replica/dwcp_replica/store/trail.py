@@ -18,6 +18,7 @@ from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from dwcp.wire import operations as wire
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, Row, TrailChange, row_order
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import reads_only
 from dwcp.wire.records import EpochRecord
@@ -26,18 +27,7 @@ from dwcp_replica.store.kv.access import SITE_OWNER
 from dwcp_replica.store.kv.mvcc import PUT_DONE
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.kv.tables import Tables
-from dwcp_replica.store.layout import OK, TrailChange
-from dwcp_replica.store.trail_logs import (
-    ATTEMPTS,
-    CHANGES,
-    Log,
-    Point,
-    Request,
-    Row,
-    Share,
-    read_logs,
-    read_rows,
-)
+from dwcp_replica.store.trail_logs import Point, Share, read_logs, read_rows
 from dwcp_runtime.wire.volume import trail_bytes
 
 ATTEMPTED_KEYS_MAX: Final = 8
@@ -155,12 +145,6 @@ class Trail:
     def complete_after(self) -> dict[Log, Point]:
         """The newest dropped row of each log that has dropped any."""
         return {log: extent.lost for log, extent in read_logs(self._records).items() if extent.lost}
-
-
-def row_order(row: Row) -> tuple[int, int, int, int]:
-    """Sorts the rows of all logs by execution. One vote can end the leases of several owners."""
-    request, change = row
-    return request.index, request.place, change.position, change.revision
 
 
 def _expiry_names(owner: bytes) -> tuple[str, str]:

@@ -30,11 +30,10 @@ from typing import Final
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from dwcp_replica.store.layout import TRAIL, TrailChange, after, decoder, encode, number
+from dwcp.wire.audit import Log, Request, Row, TrailChange
+from dwcp_replica.store.layout import TRAIL, after, decoder, encode, number
 from dwcp_replica.store.records import ReadableRecords, WritableRecords
 
-CHANGES: Final = 0
-ATTEMPTS: Final = 1
 BLOCK_BYTES: Final = 15 * 1024
 """A block of this size takes no further record. Only a record with one row can be larger."""
 FORMER_LOGS_MAX: Final = 256
@@ -42,20 +41,6 @@ FORMER_LOGS_MAX: Final = 256
 FORGOTTEN: Final = "former clients"
 """Stands for the client in the name of a log without blocks. No client's name has a space."""
 _EXTENTS: Final = TRAIL + b"\xfe"
-
-
-class Request(Struct, frozen=True, array_like=True, gc=False):
-    """An envelope: its log entry, its place there, and the names that its client had then.
-
-    `wall_ms` is only the leader's claim. The names are empty for an expiry and a switch.
-    """
-
-    index: int
-    place: int
-    epoch: int
-    wall_ms: int
-    client: str = ""
-    site: str = ""
 
 
 class Point(Struct, frozen=True, array_like=True, order=True, gc=False):
@@ -80,10 +65,6 @@ class Extent(Struct, frozen=True, array_like=True, gc=False):
     lost: Point | None = None
 
 
-Row = tuple[Request, TrailChange]
-Log = tuple[int, str, str]
-"""The kind, the site and the client."""
-
 decode_block: Final = decoder(list[tuple[Request, list[TrailChange]]])
 _split_block: Final = decoder(list[Raw])
 _decode_record: Final = decoder(tuple[Request, list[TrailChange]])
@@ -101,6 +82,12 @@ def read_logs(records: ReadableRecords) -> dict[Log, Extent]:
 def read_block(records: ReadableRecords, log: Log, offset: int) -> bytes:
     """The block that begins at an offset. It is empty if there is none."""
     return records.get(_block_key(log, offset)) or b""
+
+
+def block_from(records: ReadableRecords, log: Log, offset: int) -> int | None:
+    """Where the first block begins that is not before an offset, if there is one."""
+    key = next(records.keys(_block_key(log, offset), after(TRAIL + _name(log))), None)
+    return None if key is None else int.from_bytes(key[-8:], "big")
 
 
 def read_rows(records: ReadableRecords, log: Log, offset: int) -> Iterator[Row]:

@@ -8,14 +8,15 @@ import pytest
 
 from dwcp.wire import operations as op
 from dwcp.wire.accounts import AccountsSetRequest
+from dwcp.wire.audit import ATTEMPTS, CHANGES, TrailChange
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.envelope import EnvelopeBody
 from dwcp.wire.reports import LeaseVote
 from dwcp.wire.rights import NO_RIGHTS
-from dwcp_replica.store.layout import TRAIL, TrailChange
+from dwcp_replica.store.layout import TRAIL
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail_logs import ATTEMPTS, BLOCK_BYTES, CHANGES
+from dwcp_replica.store.trail_logs import BLOCK_BYTES
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.volume import trail_bytes
 from support.client_changes import with_client

@@ -10,19 +10,15 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire import operations as op
+from dwcp.wire.audit import ATTEMPTS, CHANGES, Log, Request, TrailChange
 from dwcp.wire.records import Settings
 from dwcp.wire.reports import LeaseVote
 from dwcp.wire.rights import ClientRights
 from dwcp_replica.store import trail_logs
-from dwcp_replica.store.layout import TrailChange
 from dwcp_replica.store.trail_logs import (
-    ATTEMPTS,
     BLOCK_BYTES,
-    CHANGES,
     FORGOTTEN,
     FORMER_LOGS_MAX,
-    Log,
-    Request,
     Share,
     read_block,
     read_logs,

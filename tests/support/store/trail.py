@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from itertools import islice
 
-from dwcp_replica.store.layout import OK
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Row
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail_logs import ATTEMPTS, CHANGES, Log, Point, Row
+from dwcp_replica.store.trail_logs import Point
 
 ON_KEYS = ("put", "delete", "lease_revoke", "lease_expire")
 

@@ -9,8 +9,8 @@ A restored state belongs to a new cluster. It is as it was after the last final 
 - Sessions are deleted, because signatures for the old cluster are not valid in the new one. For the
   same reason each document becomes an image, with an agreed frontier.
 - What the old members measured and voted for is deleted.
-- The audit trail is deleted. The old members' signatures do not cover the new cluster's state, so
-  the person who restores it could change old rows unnoticed.
+- The audit trail is deleted, because its rows name the old cluster's entries and epochs. The hashes
+  of its archives stay, and each archive notes the restore.
 - The revision jumps ahead, and all earlier ones are compacted.
 """
 
@@ -510,6 +510,7 @@ class Importer:
         self._results.end_skipping(keys.quota)
         keys.disks.clear(keys.keys.head)
         keys.keys.head.jump(max(self._jump(self.revision), self.revision + 1))
+        keys.archives.restart(self._chain.genesis.hash(), keys.revision)
         store.digest()  # this also writes everything to the records that was still in memory
         # No client can use the old sessions: its requests were signed for the old cluster.
         for key in [key for key, _ in self._records.scan(SESSIONS, SESSIONS_END)]:

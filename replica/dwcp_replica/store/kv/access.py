@@ -98,6 +98,10 @@ class AccessTable:
         """True if the key belongs to a client."""
         return client in self._callers
 
+    def has_client_named(self, name: str) -> bool:
+        """True if a client has this name."""
+        return name.encode() in self._by_name
+
     def of(self, client: bytes) -> Caller:
         """The client with this key, or one without rights. Any thread may use the result."""
         return self._callers.get(client, _STRANGER)

@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec import structs
 
+from dwcp.wire.audit import TrailChange
 from dwcp.wire.operations import (
     MAX_KEY_BYTES,
     CompactionRequest,
@@ -50,7 +51,6 @@ from dwcp_replica.store.layout import (
     Live,
     Place,
     Tip,
-    TrailChange,
     bounds,
     decoder,
     encode,

@@ -14,8 +14,9 @@ from typing import Any, Final, get_args
 import msgspec
 
 from dwcp.keys import document_key
-from dwcp.wire import accounts
+from dwcp.wire import accounts, audit
 from dwcp.wire import operations as wire
+from dwcp.wire.audit import OK, TrailChange
 from dwcp.wire.codes import Code
 from dwcp.wire.documents import frontiers, names, strategies
 from dwcp.wire.documents.operations import decode_operation
@@ -28,7 +29,7 @@ from dwcp_replica.store.kv.access import AccessRule, AccessTable, Caller
 from dwcp_replica.store.kv.frontiers import documents_max
 from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
-from dwcp_replica.store.layout import NO_CHANGE, OK, TrailChange, clamped, encode
+from dwcp_replica.store.layout import NO_CHANGE, clamped, encode
 from dwcp_replica.store.meter import WorkMeter
 
 _LEASE_ID_BYTES: Final = 9
@@ -38,6 +39,10 @@ _by_keys = AccessTable.may_use_keys
 
 def _admins(_table: AccessTable, caller: Caller, _operation: object) -> bool:
     return caller.rights.admin
+
+
+def _auditors(_table: AccessTable, caller: Caller, _operation: object) -> bool:
+    return caller.rights.audit
 
 
 def _anyone(*_: object) -> bool:
@@ -268,6 +273,35 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         lambda s, one, *_: s.accounts.set(one), audit=_audit_accounts
     ),
     accounts.AccountsGetRequest: OperationRules(_get_accounts, _anyone, returns_settings=True),
+    # the audit trail. Archiving adds no rows, or an archive could never catch up.
+    audit.TrailRequest: OperationRules(
+        lambda store, request, *_: store.archives.pages.read(request),
+        _auditors,
+        returns_settings=True,
+    ),
+    audit.ArchiveListRequest: OperationRules(
+        lambda store, request, *_: store.archives.find(request), _auditors, returns_settings=True
+    ),
+    audit.ArchivePrepareRequest: OperationRules(
+        lambda store, request, _, client: store.archives.prepare(request, client),
+        _auditors,
+        despite_corrupt=True,  # refused writes go on filling the trail
+        returns_settings=True,
+        audit=None,
+    ),
+    audit.ArchiveCommitRequest: OperationRules(
+        lambda store, request, _, client: store.archives.commit(request, client),
+        _auditors,
+        despite_corrupt=True,
+        returns_settings=True,
+        audit=None,
+    ),
+    audit.ArchiveForgetRequest: OperationRules(
+        lambda store, request, _, client: store.archives.forget(request, client),
+        _auditors,
+        returns_settings=True,
+        audit=lambda request, _: {"detail": f"archive {request.id.hex()}"},
+    ),
     # documents
     wire.DocumentRequest: OperationRules(_edit_document, _by_keys, audit=None),
     names.DocumentCreateRequest: OperationRules(

@@ -14,6 +14,7 @@ from dwcp.wire.records import EpochRecord, Settings
 from dwcp.wire.sites import Sites, sites_of
 from dwcp_replica.store.kv.access import AccessTable
 from dwcp_replica.store.kv.accounts import AccountTable
+from dwcp_replica.store.kv.archives import ArchiveTable
 from dwcp_replica.store.kv.compaction import Compactor
 from dwcp_replica.store.kv.disks import DiskTable
 from dwcp_replica.store.kv.frontiers import FrontierTable
@@ -54,6 +55,7 @@ class Tables:
         self.meter = self.keys.meter
         self.access = AccessTable(self.leases, self.meter)
         self.accounts = AccountTable(self.records)
+        self.archives = ArchiveTable(self.records, self.access, self.meter)
         self.strategies = StrategyTable(self.records)
         self.frontiers = FrontierTable(self.records)
         self.disks = DiskTable(self.records)

@@ -1,0 +1,278 @@
+"""The rows of the audit trail, and the operations that read and archive them.
+
+An *archive* is a series of *parts*. The members build each part from their own trail, and keep only
+its hash. So an auditor stores the rows, and whoever is a member later still vouches for them.
+
+    auditor                                    members
+    ArchivePrepareRequest  ─────────────────>  build the next part, remember it as prepared
+    stores the part        <─────────────────
+    ArchiveCommitRequest   ─────────────────>  add its hash to the archive
+
+After a crash at any point, the members name only parts that are stored. The commit does not need
+the rows again, so a flood that drops them in between cannot make it fail.
+
+The parts form binary hash trees, as in a skew-binary list (Myers 1983): if the two newest trees
+have the same size, the next part becomes their parent. The members keep O(log n) roots. Each hash
+comes with the times and revisions below it, so a question reads only O(log n) parts that it does
+not need.
+
+All these operations need the right `audit`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from dwcp.wire.signing import Count, Hash, digest
+
+ARCHIVE_ID_BYTES: Final = 8
+ArchiveId = Annotated[bytes, Meta(min_length=ARCHIVE_ID_BYTES, max_length=ARCHIVE_ID_BYTES)]
+
+# --- rows -----------------------------------------------------------------------------------------
+
+CHANGES: Final = 0
+ATTEMPTS: Final = 1
+"""The two kinds of rows. An attempt has changed nothing."""
+OK: Final = "ok"
+"""The outcome of a TrailChange that took effect."""
+
+
+class Request(Struct, frozen=True, array_like=True, gc=False):
+    """An envelope: its log entry, its place there, and the names that its client had then.
+
+    `wall_ms` is only the leader's claim. The names are empty for an expiry and a switch.
+    """
+
+    index: int
+    place: int
+    epoch: int
+    wall_ms: int
+    client: str = ""
+    site: str = ""
+
+
+class TrailChange(Struct, array_like=True, gc=False):
+    """A row of the audit trail: what operation number `position` of an envelope did to one thing.
+
+    - `revision`: that of the key's change, or else the newest one at that time.
+    - `range_end`: the row is about an interval. If it is OK, `count` keys in it were deleted.
+    - `lease`: the lease that was granted or has ended, or that the key has after a put.
+    - `owner`: the client or site whose lease has ended.
+    - `outcome`: OK, "no_change", "comparison_failed", or the name of a gRPC code.
+    - `user`: for whom the client claims to have acted.
+    """
+
+    revision: int
+    operation: str
+    key: bytes = b""
+    lease: int = 0
+    range_end: bytes = b""
+    count: int = 1
+    owner: bytes = b""
+    outcome: str = OK
+    detail: str = ""
+    user: bytes = b""
+    position: int = 0
+
+    def concerns(self, key: bytes) -> bool:
+        """True if the row is about this key, or about a range that has it."""
+        if not self.range_end:
+            return self.key == key
+        return self.key <= key and (key < self.range_end or self.range_end == b"\0")
+
+
+Record = tuple[Request, list[TrailChange]]
+Row = tuple[Request, TrailChange]
+Log = tuple[int, str, str]
+"""The kind, the site and the client."""
+
+
+def row_order(row: Row) -> tuple[int, int, int, int]:
+    """Sorts the rows of all logs by execution. One vote can end the leases of several owners."""
+    request, change = row
+    return request.index, request.place, change.position, change.revision
+
+
+class Span(Struct, frozen=True, array_like=True):
+    """The lowest and the highest revision and time of some rows."""
+
+    revision_min: int
+    revision_max: int
+    wall_ms_min: int
+    wall_ms_max: int
+
+    @staticmethod
+    def around(spans: Sequence[Span]) -> Span:
+        """The smallest span that contains all of these."""
+        return Span(
+            min(span.revision_min for span in spans),
+            max(span.revision_max for span in spans),
+            min(span.wall_ms_min for span in spans),
+            max(span.wall_ms_max for span in spans),
+        )
+
+
+class Gap(Struct, frozen=True, array_like=True):
+    """The trail dropped rows of this log before they were read. They were within `span`."""
+
+    log: Log
+    span: Span
+
+
+class Cursor(Struct, frozen=True, array_like=True):
+    """The log that began at `start` is read up to `offset`, which is in the block at `block`."""
+
+    log: Log
+    start: Count
+    block: Count
+    offset: Count
+
+
+class TrailPosition(Struct, frozen=True, array_like=True):
+    """How far the trail is read.
+
+    Each change of a key up to `revision` was read, or is in a gap. `wall_ms` is the time of the
+    last row.
+    """
+
+    cursors: tuple[Cursor, ...] = ()
+    revision: Count = 0
+    wall_ms: Count = 0
+
+
+class TrailRequest(Struct, frozen=True, array_like=True, tag="trail"):
+    """Read the next page of the trail.
+
+    The members may leave out rows that do not concern `key`, or are older than `from_revision`.
+    """
+
+    position: TrailPosition = TrailPosition()
+    key: bytes = b""
+    from_revision: Count = 0
+
+
+class TrailPage(Struct, frozen=True, array_like=True, tag="trail"):
+    """`records` is the MessagePack of a list of Record. `span` includes the gaps."""
+
+    records: bytes
+    rows: Count
+    gaps: tuple[Gap, ...]
+    span: Span | None
+    position: TrailPosition
+    is_last: bool
+
+
+# --- archives -------------------------------------------------------------------------------------
+
+
+class PartTree(Struct, frozen=True, array_like=True):
+    """The hash of part `number`, which counts from 1. `parts` and `span` include its children."""
+
+    number: Count
+    hash: Hash
+    parts: Count
+    span: Span
+
+
+class Part(Struct, frozen=True, array_like=True):
+    """A page of the trail as it is stored. Its rows follow those of its children."""
+
+    children: tuple[PartTree, ...]
+    gaps: tuple[Gap, ...]
+    records: bytes
+
+
+def part_hash(encoded: bytes) -> bytes:
+    """The hash of an encoded Part."""
+    return digest("audit-part", encoded)
+
+
+class Restore(Struct, frozen=True, array_like=True):
+    """The cluster with the hash `genesis` was restored, and went on at `first_revision`.
+
+    In the backup, the archive was complete up to `archived_revision`.
+    """
+
+    genesis: Hash
+    archived_revision: Count
+    first_revision: Count
+
+
+class Archive(Struct, frozen=True, array_like=True):
+    """What the members know of an archive.
+
+    `owner` is a client's name, and `holder` is the client or site towards whose limit it counts.
+    `gaps` does not count rows that were dropped before the first part.
+    """
+
+    id: ArchiveId
+    owner: str
+    holder: bytes
+    trees: tuple[PartTree, ...] = ()
+    position: TrailPosition = TrailPosition()
+    rows: Count = 0
+    gaps: Count = 0
+    restores: tuple[Restore, ...] = ()
+
+    @property
+    def parts(self) -> int:
+        """The number of its parts."""
+        return self.trees[-1].number if self.trees else 0
+
+    def hash(self) -> bytes:
+        """Names this state of the archive in a commit."""
+        return digest("audit-archive", msgspec.msgpack.encode(self))
+
+
+class ArchiveListRequest(Struct, frozen=True, array_like=True, tag="archive_list"):
+    """Ask for one archive, or with None for all of them without their cursors."""
+
+    id: ArchiveId | None = None
+
+
+class ArchiveList(Struct, frozen=True, array_like=True, tag="archive_list"):
+    """The archives that were found or forgotten."""
+
+    archives: tuple[Archive, ...]
+
+
+class ArchivePrepareRequest(Struct, frozen=True, array_like=True, tag="archive_prepare"):
+    """Ask for the next part of an archive. A new id creates one, which this client owns."""
+
+    id: ArchiveId
+
+
+class ArchivePrepared(Struct, frozen=True, array_like=True, tag="archive_prepare"):
+    """An encoded Part, or nothing if no row is new, and the archive as it is after the commit."""
+
+    part: bytes
+    archive: Archive
+    is_last: bool
+
+
+class ArchiveCommitRequest(Struct, frozen=True, array_like=True, tag="archive_commit"):
+    """The prepared part is stored. `hash` is that of the prepared Archive."""
+
+    id: ArchiveId
+    hash: Hash
+
+
+class ArchiveCommitted(Struct, frozen=True, array_like=True, tag="archive_commit"):
+    """The archive now. The receipt of this answer vouches for it without a cluster."""
+
+    archive: Archive
+
+
+class ArchiveForgetRequest(Struct, frozen=True, array_like=True, tag="archive_forget"):
+    """Delete the hashes of an archive. The answer is an ArchiveList."""
+
+    id: ArchiveId
+
+
+AuditRead = TrailRequest | ArchiveListRequest
+AuditWrite = ArchivePrepareRequest | ArchiveCommitRequest | ArchiveForgetRequest
+AuditResult = TrailPage | ArchiveList | ArchivePrepared | ArchiveCommitted

@@ -1,0 +1,169 @@
+"""The hashes of the audit trail's archives, as replicated state. See dwcp.wire.audit.
+
+Only its owner can add to an archive, so one auditor cannot make the members name a part that
+another has not stored. The records don't count towards the quota: a full store can be archived.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from dwcp.wire import audit
+from dwcp.wire.audit import Archive, Part, PartTree, Span, TrailPosition
+from dwcp.wire.codes import Code
+from dwcp.wire.operations import Failure
+from dwcp_replica.store.kv.access import AccessTable
+from dwcp_replica.store.layout import ARCHIVE, PREPARED, after, decoder, encode
+from dwcp_replica.store.meter import WRITE_UNITS, WorkMeter
+from dwcp_replica.store.trail_pages import TrailPages
+from dwcp_replica.store.undo import UndoRecords
+
+ARCHIVES_MAX: Final = 64
+HELD_ARCHIVES_MAX: Final = 4
+"""For each client, or with sites for each site."""
+
+TOO_MANY: Final = Failure(
+    Code.RESOURCE_EXHAUSTED,
+    f"a client or site can have {HELD_ARCHIVES_MAX} archives, and a cluster {ARCHIVES_MAX}: find "
+    "one that you no longer need with `dwcp archive list`, and run `dwcp archive forget ID`",
+)
+UNKNOWN: Final = Failure(Code.NOT_FOUND, "there is no such archive: see `dwcp archive list`")
+OVERTAKEN: Final = Failure(
+    Code.FAILED_PRECONDITION, "another process is adding to this archive: run only one at a time"
+)
+_decode = decoder(Archive)
+
+
+class ArchiveTable:
+    """The archives, as of the last executed entry."""
+
+    def __init__(self, records: UndoRecords, access: AccessTable, meter: WorkMeter) -> None:
+        self._records = records
+        self._access = access
+        self._meter = meter
+        self.pages = TrailPages(records, meter)
+
+    def all(self) -> Iterator[Archive]:
+        """All archives, by id. This is not metered."""
+        return (_decode(data) for _, data in self._records.scan(ARCHIVE, after(ARCHIVE)))
+
+    def find(self, request: audit.ArchiveListRequest) -> audit.ArchiveList:
+        """Answer with one archive, or with all."""
+        if request.id is not None:
+            archive = self._get(ARCHIVE + request.id)
+            return audit.ArchiveList((archive,) if archive else ())
+        archives = []
+        for archive in self.all():
+            self._meter.charge(WRITE_UNITS + len(archive.position.cursors) // 4)
+            archives.append(replace(archive, position=replace(archive.position, cursors=())))
+        return audit.ArchiveList(tuple(archives))
+
+    def prepare(
+        self, request: audit.ArchivePrepareRequest, client: bytes
+    ) -> audit.ArchivePrepared | Failure:
+        """Build the next part. It replaces one that was prepared and not committed."""
+        archive = self._owned(request.id, client)
+        if archive is UNKNOWN:
+            archive = self._create(request.id, client)
+        if isinstance(archive, Failure):
+            return archive
+        page = self.pages.read(audit.TrailRequest(archive.position))
+        if page.span is None:
+            return audit.ArchivePrepared(b"", archive, is_last=True)
+        trees = archive.trees
+        has_twins = len(trees) >= 2 and trees[-1].parts == trees[-2].parts
+        children = trees[-2:] if has_twins else ()
+        part = encode(Part(children, page.gaps, page.records))
+        tree = PartTree(
+            number=archive.parts + 1,
+            hash=audit.part_hash(part),
+            parts=1 + sum(child.parts for child in children),
+            span=Span.around([page.span, *(child.span for child in children)]),
+        )
+        prepared = replace(
+            archive,
+            trees=(*trees[: len(trees) - len(children)], tree),
+            position=page.position,
+            rows=archive.rows + page.rows,
+            gaps=archive.gaps + len(page.gaps) if trees else 0,
+        )
+        self._set(PREPARED, prepared)
+        return audit.ArchivePrepared(part, prepared, page.is_last)
+
+    def commit(
+        self, request: audit.ArchiveCommitRequest, client: bytes
+    ) -> audit.ArchiveCommitted | Failure:
+        """Add the prepared part. Committing the current state changes nothing."""
+        archive = self._owned(request.id, client)
+        if isinstance(archive, Failure):
+            return archive
+        if archive.hash() == request.hash:
+            return audit.ArchiveCommitted(archive)
+        prepared = self._get(PREPARED + request.id)
+        # Another process has prepared a longer part since, and may never store it.
+        if prepared is None or prepared.hash() != request.hash:
+            return OVERTAKEN
+        self._set(ARCHIVE, prepared)
+        self._records.remove(PREPARED + request.id)
+        return audit.ArchiveCommitted(prepared)
+
+    def forget(
+        self, request: audit.ArchiveForgetRequest, client: bytes
+    ) -> audit.ArchiveList | Failure:
+        """Delete an archive. If its owner is no longer a client, an admin or its site can."""
+        archive = self._get(ARCHIVE + request.id)
+        if archive is None:
+            return UNKNOWN
+        caller = self._access.of(client)
+        is_heir = caller.rights.admin or caller.owner == archive.holder
+        is_orphan = not self._access.has_client_named(archive.owner)
+        if caller.name != archive.owner and not (is_heir and is_orphan):
+            return _not_owner(archive)
+        self._records.remove(ARCHIVE + request.id)
+        self._records.remove(PREPARED + request.id)
+        return audit.ArchiveList((archive,))
+
+    def restart(self, genesis: bytes, revision: int) -> None:
+        """Go on with an empty trail at `revision`, after a restore of the cluster `genesis`."""
+        for archive in list(self.all()):
+            restore = audit.Restore(genesis, archive.position.revision, revision)
+            position = TrailPosition((), revision, archive.position.wall_ms)
+            restarted = replace(archive, position=position, restores=(*archive.restores, restore))
+            self._set(ARCHIVE, restarted)
+            self._records.remove(PREPARED + archive.id)
+
+    def _create(self, archive_id: bytes, client: bytes) -> Archive | Failure:
+        caller = self._access.of(client)
+        holders = [archive.holder for archive in self.find(audit.ArchiveListRequest()).archives]
+        if len(holders) >= ARCHIVES_MAX or holders.count(caller.owner) >= HELD_ARCHIVES_MAX:
+            return TOO_MANY
+        archive = Archive(archive_id, caller.name, caller.owner)
+        self._set(ARCHIVE, archive)
+        return archive
+
+    def _owned(self, archive_id: bytes, client: bytes) -> Archive | Failure:
+        archive = self._get(ARCHIVE + archive_id)
+        if archive is None:
+            return UNKNOWN
+        return archive if archive.owner == self._access.of(client).name else _not_owner(archive)
+
+    def _get(self, key: bytes) -> Archive | None:
+        data = self._records.get(key)
+        archive = None if data is None else _decode(data)
+        self._meter.charge(WRITE_UNITS + (len(archive.position.cursors) if archive else 0))
+        return archive
+
+    def _set(self, kind: bytes, archive: Archive) -> None:
+        data = encode(archive)
+        self._meter.charge(WRITE_UNITS, written_bytes=len(data))
+        self._records.set(kind + archive.id, data)
+
+
+def _not_owner(archive: Archive) -> Failure:
+    return Failure(
+        Code.PERMISSION_DENIED,
+        f"this archive belongs to the client {archive.owner}: use that client, or another archive",
+    )

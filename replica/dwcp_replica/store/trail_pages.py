@@ -1,0 +1,189 @@
+"""Reads the audit trail in pages, in the order of execution.
+
+A reader has a cursor in each log. If a log has dropped rows beyond that cursor, the page reports a
+gap. Offsets count bytes and are never reused, so there is a gap exactly if a row was lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from heapq import merge
+from typing import Final, NamedTuple
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from dwcp.wire.audit import (
+    Cursor,
+    Gap,
+    Log,
+    Request,
+    Span,
+    TrailChange,
+    TrailPage,
+    TrailPosition,
+    TrailRequest,
+    row_order,
+)
+from dwcp_replica.store.layout import decoder, encode
+from dwcp_replica.store.meter import SEEK_UNITS, WorkMeter
+from dwcp_replica.store.records import ReadableRecords
+from dwcp_replica.store.trail_logs import (
+    BLOCK_BYTES,
+    FORGOTTEN,
+    Extent,
+    block_from,
+    read_block,
+    read_logs,
+)
+
+PAGE_BYTES: Final = 768 * 1024
+"""After this many bytes, a page ends with the current request."""
+PAGE_BYTES_MAX: Final = 896 * 1024
+"""After this many, it ends within a request. A session can still keep such an answer."""
+
+_split_block = decoder(list[Raw])
+_decode_record = decoder(tuple[Request, list[TrailChange]])
+
+
+class _Record(NamedTuple):
+    """A record of a log, and the cursor after it."""
+
+    request: Request
+    changes: list[TrailChange]
+    encoded: Raw
+    cursor: Cursor
+
+
+def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log, Cursor]:
+    """A reader's cursor in each log that exists now. It may point at dropped rows."""
+    cursors = {log: Cursor(log, at.start, at.start, at.start) for log, at in logs.items()}
+    forgotten = []
+    for cursor in position.cursors:
+        if cursor.log in logs and logs[cursor.log].start == cursor.start:
+            cursors[cursor.log] = cursor
+        else:
+            forgotten.append(cursor)
+    # A forgotten log counts as dropped rows of the log FORGOTTEN. What was read of it is no gap.
+    for cursor in forgotten:
+        kind, site, _ = cursor.log
+        if (heir := cursors.get((kind, site, FORGOTTEN))) is not None:
+            read_bytes = max(0, cursor.offset - cursor.start)
+            offset = min(heir.offset + read_bytes, logs[heir.log].first)
+            cursors[heir.log] = replace(heir, block=offset, offset=offset)
+    return cursors
+
+
+class TrailPages:
+    """The trail in these records, for readers."""
+
+    def __init__(self, records: ReadableRecords, meter: WorkMeter) -> None:
+        self._records = records
+        self._meter = meter
+
+    def read(self, request: TrailRequest) -> TrailPage:
+        """The page after a position. Raises OverBudgetError."""
+        before = request.position
+        cursors, gaps = self._begin(request)
+        taken, following = self._take(list(cursors.values()))
+        cursors.update((record.cursor.log, record.cursor) for record in taken)
+        spans = [gap.span for gap in gaps]
+        if taken:
+            revisions = [change.revision for record in taken for change in record.changes]
+            times_ms = [record.request.wall_ms for record in taken]
+            spans.append(Span(min(revisions), max(revisions), min(times_ms), max(times_ms)))
+        span = Span.around(spans) if spans else None
+        # Not the store's revision: the rows of the current request are not in the trail yet.
+        revision = span.revision_max if span else 0
+        if following is not None:
+            revision = following.changes[0].revision - 1
+        wall_ms = taken[-1].request.wall_ms if taken else before.wall_ms
+        ordered = tuple(cursors[log] for log in sorted(cursors))
+        position = TrailPosition(ordered, max(before.revision, revision), wall_ms)
+        if request.key:
+            taken = [record for record in taken if _concerns(record, request.key)]
+        return TrailPage(
+            records=encode([record.encoded for record in taken]),
+            rows=sum(len(record.changes) for record in taken),
+            gaps=tuple(gaps),
+            span=span,
+            position=position,
+            is_last=following is None,
+        )
+
+    def _begin(self, request: TrailRequest) -> tuple[dict[Log, Cursor], list[Gap]]:
+        """Move the cursors past the rows that are dropped or not wanted."""
+        position = request.position
+        logs = dict(sorted(read_logs(self._records).items()))
+        self._meter.charge(SEEK_UNITS + len(logs) + len(position.cursors))
+        cursors = cursors_in(logs, position)
+        gaps = []
+        for log, extent in logs.items():
+            cursor = cursors[log]
+            if cursor.offset < extent.first and extent.lost is not None:
+                revisions = sorted((position.revision, extent.lost.revision))
+                times_ms = sorted((position.wall_ms, extent.lost.wall_ms))
+                gaps.append(Gap(log, Span(*revisions, *times_ms)))
+            block = extent.first
+            if request.from_revision and not position.cursors:
+                block = self._seek(log, extent, request.from_revision)
+            if cursor.block < block:
+                cursors[log] = replace(cursor, block=block, offset=block)
+        return cursors, gaps
+
+    def _seek(self, log: Log, extent: Extent, revision: int) -> int:
+        """The offset of a block shortly before a revision, by bisection."""
+        found = extent.first
+        high = extent.last
+        while high - found > BLOCK_BYTES:
+            middle = (found + high) // 2
+            offset = block_from(self._records, log, middle)
+            if offset is not None and _first_revision(self._block(log, offset)) < revision:
+                found = offset
+            else:
+                high = middle
+        return found
+
+    def _take(self, cursors: list[Cursor]) -> tuple[list[_Record], _Record | None]:
+        """The records of a page, and the one that follows them."""
+        taken: list[_Record] = []
+        size_bytes = 0
+        logs = map(self._records_after, cursors)
+        for record in merge(*logs, key=lambda first: row_order((first.request, first.changes[0]))):
+            if size_bytes >= PAGE_BYTES:
+                last = taken[-1].request
+                is_same = (record.request.index, record.request.place) == (last.index, last.place)
+                if not is_same or size_bytes >= PAGE_BYTES_MAX:
+                    return taken, record
+            taken.append(record)
+            size_bytes += len(record.encoded)
+        return taken, None
+
+    def _records_after(self, cursor: Cursor) -> Iterator[_Record]:
+        offset = cursor.block
+        # A client can invent a cursor. It must not make us pass a whole log for nothing.
+        while (block := self._block(cursor.log, offset)) and offset + len(block) >= cursor.offset:
+            records = _split_block(block) if offset + len(block) > cursor.offset else []
+            end = offset + len(block) - sum(map(len, records))
+            for encoded in records:
+                end += len(encoded)
+                if end > cursor.offset:
+                    request, changes = _decode_record(bytes(encoded))
+                    self._meter.charge(2 + len(changes) // 4)
+                    after = Cursor(cursor.log, cursor.start, offset, end)
+                    yield _Record(request, changes, encoded, after)
+            offset += len(block)
+
+    def _block(self, log: Log, offset: int) -> bytes:
+        block = read_block(self._records, log, offset)
+        self._meter.charge(SEEK_UNITS, len(block))
+        return block
+
+
+def _first_revision(block: bytes) -> int:
+    _, changes = _decode_record(bytes(_split_block(block)[0]))
+    return changes[0].revision
+
+
+def _concerns(record: _Record, key: bytes) -> bool:
+    return any(change.concerns(key) for change in record.changes)
