@@ -53,7 +53,9 @@ def test_a_site_can_only_narrow_the_rights_of_its_clients() -> None:
     web = client("paris", read=("ohio/",), write=("sh", "paris/web/", "ohio/"))
     log = SitesStore().change(paris=[web])
     access = log.store.key_store.access
-    assert access.of(web.key).rights == ClientRights(("ohio/",), ("paris/web/", "shared/"))
+    assert access.of(web.key).rights == ClientRights(
+        ("ohio/",), ("paris/web/", "shared/"), audit=True
+    )
     assert access.of(bytes(32)).rights == NO_RIGHTS
     assert log.run("ohio", op.RangeRequest(b"\0", b"\0")).count == 0
     assert log.run("paris", FrontierGetRequest("notes")) == DENIED
