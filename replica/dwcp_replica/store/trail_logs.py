@@ -134,7 +134,8 @@ class Share:
     ) -> None:
         self._records = records
         self._kind = kind
-        self._bytes_max = bytes_max
+        # With a tiny quota, even a single log would keep dropping its newest block.
+        self._bytes_max = max(bytes_max, 2 * BLOCK_BYTES)
         self._current = current
         self._extents = {log: at for log, at in read_logs(records).items() if log[0] == kind}
         self._sites: defaultdict[str, _SiteSizes] = defaultdict(_SiteSizes)
