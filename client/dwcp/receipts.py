@@ -2,7 +2,7 @@
 
 A receipt names its own epoch, and nothing in it shows when it was signed. So f+1 keys of any past
 epoch can forge one. Only a recent record from a trusted source helps: it shows whether the signers
-are still members (docs/reference/receipts.md, Stolen keys).
+are still members (trusted_history.py).
 """
 
 from __future__ import annotations
@@ -10,26 +10,24 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
 
 from dwcp._session.reply_checker import ReplyChecker
-from dwcp.directory import GENESIS_FILE, no_cluster, stored_records
 from dwcp.errors import BadCluster, BadReceipt
 from dwcp.identity import Ed25519Verifier
-from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
+from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, verified_chain
+from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import decode_body, decode_results, envelope_signing_bytes
-from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read_records
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import Operation, Result, TxnRequest
-from dwcp.wire.quorum import liars
 from dwcp.wire.receipt import FIRST_LINE, MAGIC, ReceiptFile
-from dwcp.wire.records import OTHER_FORMAT, EpochRecord, decode_genesis
+from dwcp.wire.records import OTHER_FORMAT
 
 _KINDS: Final = ("put", "delete_range", "txn", "range", "lease_revoke")
 _decode_receipt: Final = canonical_decoder_of(ReceiptFile)
-_decode_anchor: Final = json_decoder_of(AnchorFile)
 
 
 class VerifiedReceipt(Struct, frozen=True):
@@ -44,8 +42,8 @@ class VerifiedReceipt(Struct, frozen=True):
             appears with only its conditions, followed by the operations of the branch that ran.
         signers: The names of the members that signed.
         trusted_epoch: The newest epoch in `anchor` or `data_dir`. None without them.
-        is_current: Whether f+1 signers are members in `trusted_epoch`. If not, stolen keys of
-            former members could have forged the receipt.
+        verdict: "proven" if f+1 signers are members in `trusted_epoch`. Otherwise "unproven":
+            stolen keys of former members could have forged the receipt.
     """
 
     cluster: str
@@ -55,7 +53,15 @@ class VerifiedReceipt(Struct, frozen=True):
     executed: tuple[tuple[Operation, Result], ...]
     signers: tuple[str, ...]
     trusted_epoch: int | None
-    is_current: bool
+    verdict: str
+
+
+class CheckedReceipt(NamedTuple):
+    """What a receipt says, whether that is proven, and the receipt's own records."""
+
+    content: VerifiedReceipt
+    finding: Finding
+    chain: RecordChain
 
 
 def verify_receipt(
@@ -67,7 +73,7 @@ def verify_receipt(
 ) -> VerifiedReceipt:
     """Check the receipt of a write, without a key or a connection.
 
-    Name the cluster with `genesis`, or with either `anchor` or `data_dir`. Get them from a source
+    Name the cluster with `genesis`, `anchor`, `data_dir`, or several. Get them from a source
     that you trust, and not with the receipt. See [what a receipt proves](receipts.md).
 
     Args:
@@ -77,10 +83,10 @@ def verify_receipt(
         data_dir: A directory with the cluster's `genesis.msgpack` and `epochs.msgpack`.
 
     Returns:
-        A `VerifiedReceipt`. Check that `executed` has the write that you expect.
+        A `VerifiedReceipt`. Check its `verdict`, and that `executed` has the write that you expect.
 
     Raises:
-        BadReceipt: If the receipt is damaged, forged or from another cluster.
+        BadReceipt: If the receipt is refuted: damaged, forged or from another cluster.
         BadCluster: If `genesis`, `anchor` or `data_dir` cannot be used.
 
     Example:
@@ -91,30 +97,42 @@ def verify_receipt(
         >>> proven.revision == written.revision
         True
     """
-    if (genesis, anchor, data_dir) == (None, None, None) or None not in (anchor, data_dir):
+    if (genesis, anchor, data_dir) == (None, None, None):
         raise TypeError("name the cluster that you trust: give one of genesis, anchor and data_dir")
     if not all(map(isinstance, (receipt, anchor or b"", genesis or ""), (bytes, bytes, str))):
         raise TypeError("receipt and anchor must be a file's content as bytes, and genesis a str")
-    if data_dir is not None and not Path(data_dir, GENESIS_FILE).exists():
-        raise BadCluster(no_cluster(Path(data_dir)))
+    if genesis is not None and not re.fullmatch("[0-9a-fA-F]{64}", genesis.strip()):
+        raise BadCluster(f"{genesis!r} is not a hash of 64 hex digits")
+    genesis_hash = None if genesis is None else bytes.fromhex(genesis)
+    directory = None if data_dir is None else Path(data_dir)
+    return check_receipt(receipt, TrustedHistory.load(genesis_hash, anchor, directory)).content
+
+
+def check_receipt(receipt: bytes, trusted: TrustedHistory) -> CheckedReceipt:
+    """Check a receipt against what the user trusts. Raises BadReceipt if it is refuted."""
     file, requests, responses = _decode(receipt)
-    if genesis is not None:
-        if len(genesis := genesis.strip()) != 64:  # the caller's mistake, and not the receipt's
-            raise BadCluster(f"{genesis!r} is not a hash of 64 hex digits")
-        _check_cluster(file.genesis, genesis.lower())
-    trusted = _trusted_chain(file.genesis, anchor, data_dir)
-    chain = _chain(file.genesis, file.records.unpacked(), BadReceipt)
-    signers = _signers(file, chain)
-    return VerifiedReceipt(
+    try:
+        trusted.check_genesis(file.genesis)
+        chain = verified_chain(file.genesis, file.records.unpacked())
+        trusted.check_chain(chain)
+        signers = _signers(file, chain)
+        # Members that were restored from snapshots continue an epoch that has ended, with clients
+        # that were revoked since. The holder can add records, but cannot change the signed epochs.
+        trusted.check_index(max(signed.epoch for signed in file.signatures), file.index)
+    except RefutedError as error:
+        raise BadReceipt(f"the receipt is not valid: {error}") from None
+    finding = trusted.judge("the receipt", signers)
+    content = VerifiedReceipt(
         cluster=file.genesis.cluster,
         trust=file.genesis.trust,
         client=_client(file, chain),
         revision=file.revision,
         executed=tuple(_executed(requests, responses)),
         signers=tuple(sorted(signers.values())),
-        trusted_epoch=trusted.current.epoch if trusted else None,
-        is_current=trusted is not None and _is_current(chain, trusted, signers),
+        trusted_epoch=None if trusted.newest is None else trusted.newest.epoch,
+        verdict=finding.verdict.value,
     )
+    return CheckedReceipt(content, finding, chain)
 
 
 def _decode(receipt: bytes) -> tuple[ReceiptFile, Sequence[Operation], Sequence[Result]]:
@@ -133,48 +151,6 @@ def _decode(receipt: bytes) -> tuple[ReceiptFile, Sequence[Operation], Sequence[
     if len(requests) != 1:
         raise BadReceipt(f"the receipt has {len(requests)} operations instead of one")
     return file, requests, responses
-
-
-def _check_cluster(genesis: EpochRecord, trusted_hash: str) -> None:
-    if genesis.hash().hex() != trusted_hash or genesis.epoch:
-        raise BadReceipt(f"the receipt is not from the cluster with genesis hash {trusted_hash!r}")
-
-
-def _trusted_chain(
-    genesis: EpochRecord, anchor: bytes | None, data_dir: str | Path | None
-) -> RecordChain | None:
-    """The records in the anchor or the directory, which must belong to this genesis."""
-    try:
-        if data_dir is not None:
-            own = decode_genesis(Path(data_dir, GENESIS_FILE).read_bytes())
-            _check_cluster(genesis, own.record.hash().hex())
-            return _chain(genesis, stored_records(Path(data_dir)), BadCluster)
-        if anchor is None:
-            return None
-        signed = _decode_anchor(anchor)
-        _check_cluster(genesis, signed.genesis)
-        chain = _chain(genesis, read_records(signed.records), BadCluster)
-    except (OSError, msgspec.DecodeError) as error:
-        raise BadCluster(f"{data_dir or 'the anchor'} cannot be read: {error}") from None
-    if (fault := chain.anchor_fault(signed)) is not None:
-        raise BadCluster(fault)
-    # Stolen keys of the anchored epoch can append records, and the signature would still match.
-    if chain.current.epoch != signed.epoch:
-        raise BadCluster(
-            f"the anchor was changed: it has records up to epoch {chain.current.epoch}, but is "
-            f"signed only up to epoch {signed.epoch}. Get a new one from the cluster's admin"
-        )
-    return chain
-
-
-def _chain(
-    genesis: EpochRecord, records: Sequence[CertifiedRecord], error: type[Exception]
-) -> RecordChain:
-    chain = RecordChain(genesis, Ed25519Verifier(), keeps_all=True)
-    # `extend` skips a record of a known epoch without checking it.
-    if (fault := chain.extend(records)) or chain.certified != list(records):
-        raise error(f"the epoch records are not valid: {fault or 'they are out of order'}")
-    return chain
 
 
 def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
@@ -217,15 +193,3 @@ def _executed(requests: Sequence[Any], responses: Sequence[Any]) -> Iterator[tup
             yield from _executed(branch, response.responses)
         else:
             yield request, response
-
-
-def _is_current(chain: RecordChain, trusted: RecordChain, signers: dict[bytes, str]) -> bool:
-    """True if f+1 signers are members of the trusted record. Raises BadReceipt for a fork."""
-    shorter, longer = sorted((chain, trusted), key=lambda one: one.current.epoch)
-    same_epoch = longer.at(shorter.current.epoch)
-    if same_epoch is None or same_epoch.configuration != shorter.current.configuration:
-        raise BadReceipt("the receipt is forged: its configuration is not the one that you trust")
-    # f comes from the trusted record too. A forger would choose an epoch with fewer members.
-    members = trusted.current.members
-    f = liars(len(members), trusted.genesis.trust)
-    return sum(one.identity in signers for one in members) > f

@@ -198,8 +198,6 @@ class TrustedHistory:
             return False
         if record.start_index < before.start_index:
             return False
-        if self._start_hashes.get(record.start_index) not in (None, record.start_hash):
-            return False
         if after is None:
             return True
         if after.epoch == record.epoch + 1:

@@ -27,6 +27,7 @@ from dwcp.wire.envelope import (
 from dwcp.wire.epoch_chain import (
     RECENT_MAX,
     AnchorFile,
+    CertifiedRecord,
     PackedRecords,
     anchor_file,
     records_file,
@@ -54,6 +55,12 @@ class History(Epochs):
     def _key(self) -> Any:
         key = signer(str(len(self._signers)))
         return self._signers.setdefault(key.public_key, key)
+
+    def next(self, **changes: Any) -> CertifiedRecord:
+        """End the epoch. Members change just after the entry of the receipts."""
+        if "members" in changes:
+            changes["start_index"] = 7
+        return super().next(**changes)
 
     def grow_to_seven(self) -> None:
         more = [member_of(50 + n, self._key().public_key, "chain") for n in range(3)]
@@ -251,7 +258,7 @@ async def test_a_receipt_of_another_cluster_is_refused(client: Client, tmp_path:
     receipt, ours = (await client.put("a", "1", receipt=True)).receipt, History()
     sources = {"genesis": ours.hash, "anchor": ours.anchor(), "data_dir": ours.directory(tmp_path)}
     for name, source in sources.items():
-        with pytest.raises(BadReceipt, match="not from the cluster"):
+        with pytest.raises(BadReceipt, match="belongs to the cluster"):
             verify_receipt(receipt, **{name: source})
     with pytest.raises(TypeError, match="name the cluster"):
         verify_receipt(receipt)
@@ -306,24 +313,44 @@ def test_stolen_keys_cannot_forge_a_current_receipt(source: str, tmp_path: Path)
     for number in range(3):
         history.replace_member(number)
     trusted = {source: history.anchor() if source == "anchor" else history.directory(tmp_path)}
-    assert verify_receipt(history.receipt(), **trusted).is_current
-    assert not verify_receipt(thief.receipt([0, 3]), **trusted).is_current
+    assert verify_receipt(history.receipt(), **trusted).verdict == "proven"
+    assert verify_receipt(thief.receipt([0, 3]), **trusted).verdict == "unproven"
     for change in (thief.next, thief.add_client, thief.next, thief.next):  # up to a later epoch
         change()
-        assert not verified(thief.receipt(), history.genesis).is_current
-        with pytest.raises(BadReceipt, match="is forged"):
+        assert verified(thief.receipt(), history.genesis).verdict == "unproven"
+        with pytest.raises(BadReceipt, match="contradicts the records"):
             verify_receipt(thief.receipt(), **trusted)
     history.add_client()
-    assert verify_receipt(history.receipt(), **trusted).is_current, "newer than the anchor"
+    assert verify_receipt(history.receipt(), **trusted).verdict == "proven", "newer than the anchor"
 
 
 def test_f_liars_are_not_current_by_naming_an_epoch_with_fewer_members() -> None:
     history = History()
     history.grow_to_seven()
-    assert not verify_receipt(History().receipt(), anchor=history.anchor()).is_current
-    assert verify_receipt(history.receipt([0, 1, 6]), anchor=history.anchor()).is_current
+    assert verify_receipt(History().receipt(), anchor=history.anchor()).verdict == "unproven"
+    assert verify_receipt(history.receipt([0, 1, 6]), anchor=history.anchor()).verdict == "proven"
     with pytest.raises(BadReceipt, match="only 2 of 3"):
         verified(history.receipt(), history.genesis)
+
+
+def test_rolled_back_members_cannot_vouch_for_a_revoked_client() -> None:
+    history = History()
+    history.next(clients=(), start_index=6)
+    receipt = History().receipt()
+    with_revocation = changed(receipt, records=PackedRecords.of(history.certified))
+    for forged in (receipt, with_revocation):
+        with pytest.raises(BadReceipt, match="has no entry after 6"):
+            verify_receipt(forged, anchor=history.anchor())
+
+
+@pytest.mark.parametrize("newer", ["anchor", "data_dir"])
+def test_an_anchor_and_a_directory_count_together(newer: str, tmp_path: Path) -> None:
+    histories = {"anchor": History(), "data_dir": History()}
+    histories[newer].replace_member(0)
+    anchor = histories["anchor"].anchor()
+    data_dir = histories["data_dir"].directory(tmp_path)
+    checked = verify_receipt(History().receipt(), anchor=anchor, data_dir=data_dir)
+    assert (checked.verdict, checked.trusted_epoch) == ("unproven", 1)
 
 
 def test_an_anchor_vouches_for_no_record_after_the_signed_one() -> None:
@@ -331,7 +358,7 @@ def test_an_anchor_vouches_for_no_record_after_the_signed_one() -> None:
     thief = History()
     thief.replace_member(0)
     extended = msgspec.json.encode(replace(genuine, records=records_file(thief.certified)))
-    with pytest.raises(BadCluster, match="signed only up to epoch 0"):
+    with pytest.raises(BadCluster, match="has signed epoch 0"):
         verify_receipt(thief.receipt(), anchor=extended)
 
 

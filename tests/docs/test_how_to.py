@@ -129,7 +129,8 @@ def test_the_audit_guide_works(here: Path) -> None:
 
         page.run("dwcp put", "dwcp del", "dwcp audit", "sed", "for site")
         assert "evicted" in page.sh("! dwcp put --data ohio shared/late x")
-        page.run("dwcp verify", "sed", "for site", "dwcp put")
+        page.run("dwcp verify", code=8)
+        page.run("sed", "for site", "dwcp put")
         page.run("dwcp del", code=1)
         page.run("dwcp audit")
         assert "default.ohio" in page.run("mkdir", "dwcp backup create", "dwcp audit")

@@ -8,14 +8,22 @@ from pathlib import Path
 import click
 import msgspec
 
-from dwcp.wire.epoch_chain import STOLEN_KEYS, anchor_file
+from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.epoch_chain import anchor_file
 from dwcp.wire.records import NO_ADMIN, EpochRecord
 from dwcp_cli.cluster import clients, members
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on_admin_errors, fail
-from dwcp_cli.common.options import EXISTING_FILE, data_option
+from dwcp_cli.common.options import data_option
 from dwcp_cli.common.output import JSON_RESULT, RESULT, row_text, show, warn
-from dwcp_operator.admin.directory import admin_key_of, load_genesis
-from dwcp_operator.admin.epochs import check_anchor, newest_chain
+from dwcp_cli.common.trust import (
+    ANCHOR,
+    VERDICT_HELP,
+    check_records,
+    conclude,
+    refute,
+)
+from dwcp_operator.admin.directory import admin_key_of, load_chain, load_genesis
+from dwcp_operator.admin.epochs import newest_chain
 
 _SITES_ADVICE = (
     "Get the current records from your own site with `dwcp admin client export`: clients and "
@@ -53,28 +61,34 @@ def anchor(data_dir: Path) -> None:
     show(msgspec.to_builtins(anchor_file(chain, signer)))
 
 
-@admin.command("verify-chain")
+@admin.command("verify-chain", epilog=VERDICT_HELP)
 @_data
-@click.option("--anchor", "file", type=EXISTING_FILE, help="A file from `dwcp admin anchor`.")
+@ANCHOR
 @RESULT
 @exit_on_admin_errors()
-def verify_chain(data_dir: Path, file: Path | None) -> None:
+def verify_chain(data_dir: Path, anchor: Path | None) -> None:
     """Verify the epoch records from genesis on, without trusting any member.
 
-    Old epochs are listed only if they changed the members, the clients or the admin key.
+    Old epochs are listed only if they changed the members, the clients or the admin key. A change
+    is proven only if the directory or the anchor has it.
     """
     signed = load_genesis(data_dir)
     chain = asyncio.run(newest_chain(signed.record, data_dir, warn, with_recent=True))
-    if file is None:
-        of_sites = f"former members could have forged records that {data_dir} does not have yet"
-        warn(f"{of_sites}. {_SITES_ADVICE}" if chain.current.has_sites else STOLEN_KEYS)
-    else:
-        check_anchor(chain, file)
-    rows = [_row(record) for record in chain.records]
+    trusted = check_records(chain, TrustedHistory.of(load_chain(data_dir, warn)), anchor)
+    if trusted.newest is not None and trusted.newest.epoch > chain.current.epoch:
+        refute(
+            f"the members' records end at epoch {chain.current.epoch}, and those that you trust "
+            f"at epoch {trusted.newest.epoch}"
+        )
+    rows = [
+        _row(record) | {"verdict": trusted.judge_record(record).verdict.value}
+        for record in chain.records
+    ]
     if signed.origin is not None:
         rows[0] |= {"from": signed.origin.record.hex(), "entry": signed.origin.index}
         rows[0] |= {"loss": signed.origin.loss} if signed.origin.loss else {}
     show(rows, "\n".join(map(row_text, rows)))
+    conclude(trusted.judge_record(chain.current))
 
 
 def _row(record: EpochRecord) -> dict[str, object]:

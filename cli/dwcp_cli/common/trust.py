@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NoReturn
 
 import click
 import msgspec
 
 from dwcp.directory import GENESIS_FILE
 from dwcp.errors import BadCluster
-from dwcp.trusted_history import Finding, TrustedHistory, Verdict
+from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, Verdict
+from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import decode_genesis
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, EXIT_UNPROVEN, exit_on
 from dwcp_cli.common.options import EXISTING_FILE
-from dwcp_cli.common.output import output_format
+from dwcp_cli.common.output import output_format, show
 
 VERDICT_HELP: Final = (
     "Exit codes: 0 proven; 1 refuted, or it cannot be checked; 2 wrong usage; 3 what you trust "
@@ -70,6 +71,18 @@ def _genesis_hash_in(data_dir: Path) -> bytes | None:
         return None
 
 
+def check_records(chain: RecordChain, known: TrustedHistory, anchor: Path | None) -> TrustedHistory:
+    """Exit if the chain or the anchor is refuted. Returns what is trusted with the anchor."""
+    try:
+        trusted = known if anchor is None else known.with_anchor(anchor.read_bytes())
+        trusted.check_chain(chain)
+        if anchor is not None:  # only the chain may show that its key was replaced
+            TrustedHistory.of(chain).with_anchor(anchor.read_bytes())
+    except RefutedError as error:
+        refute(f"the chain of records is not confirmed: {error}")
+    return trusted
+
+
 def conclude(finding: Finding) -> None:
     """Print the verdict. Unless it is `proven`, that goes to stderr, and the command exits."""
     if not finding.is_proven:
@@ -77,3 +90,11 @@ def conclude(finding: Finding) -> None:
         raise SystemExit(EXIT_CODES[finding.verdict])
     if output_format() == "table":
         click.echo(f"{finding}.")
+
+
+def refute(reason: object) -> NoReturn:
+    """Report that a file is refuted, and exit."""
+    if output_format() != "table":
+        show({"verdict": Verdict.REFUTED.value, "reason": str(reason)})
+    click.echo(f"{Finding(Verdict.REFUTED, str(reason))}.", err=True)
+    raise SystemExit(EXIT_REFUSED)

@@ -9,59 +9,45 @@ from typing import Any
 import click
 import msgspec
 
-from dwcp.errors import BadCluster, BadReceipt
-from dwcp.receipts import verify_receipt
+from dwcp.errors import BadReceipt
+from dwcp.receipts import check_receipt
 from dwcp.rights import keys_text
 from dwcp.wire import operations
-from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.options import EXISTING_FILE, data_option
 from dwcp_cli.common.output import RESULT, cell_text, show, warn
+from dwcp_cli.common.trust import ANCHOR, GENESIS_HASH, VERDICT_HELP, conclude, load_trusted, refute
 from dwcp_cli.data.keys import lease_text
 
 
-@click.command(epilog="Exit codes: 0 valid; 1 not valid; 2 wrong usage; 3 bad HASH, anchor or DIR.")
+@click.command(epilog=VERDICT_HELP)
 @click.argument("file", type=EXISTING_FILE)
-@click.option("--genesis", metavar="HASH", help="The genesis hash that you trust.")
-@click.option("--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`.")
-@data_option(
-    default=None, callback=None, help="A directory with genesis.msgpack and epochs.msgpack."
-)
-@click.option("--require-current", is_flag=True, help="Fail unless f+1 signers are still members.")
+@GENESIS_HASH
+@ANCHOR
+@data_option(callback=None, help="A directory with genesis.msgpack and epochs.msgpack.")
 @RESULT
-def verify(file: Path, anchor: Path | None, *, require_current: bool, **trusted: Any) -> None:
+def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Path) -> None:
     """Check a receipt from `dwcp put --receipt`, and print what it proves. Works offline.
 
     Name the cluster with --genesis, --anchor or --data. Get them from a source that you trust, and
     not with the receipt. Only --anchor and --data can show that the signers are still members.
     """
-    is_unnamed = anchor is None and set(trusted.values()) == {None}
-    if (anchor and trusted["data_dir"]) or (is_unnamed and not Path(".dwcp").exists()):
-        raise click.UsageError("name the cluster with one of --genesis, --anchor and --data")
-    trusted |= {"data_dir": ".dwcp"} if is_unnamed else {"anchor": anchor and anchor.read_bytes()}
-    with exit_on(EXIT_REFUSED, BadReceipt), exit_on(EXIT_NO_CLUSTER, BadCluster):
-        proven = verify_receipt(file.read_bytes(), **trusted)
-    epoch = proven.trusted_epoch
-    if not proven.is_current:
-        doubt = "stolen keys of former members could have forged this receipt. " + (
-            "To rule that out, use a recent --anchor or --data"
-            if epoch is None
-            else f"Too few signers are members in epoch {epoch}: get a newer receipt or anchor"
-        )
-        if require_current:
-            fail(EXIT_REFUSED, doubt)
-        warn(doubt)
-    if proven.trust == "Crash":
+    trusted = load_trusted(genesis, anchor, data_dir)
+    try:
+        receipt, finding, _ = check_receipt(file.read_bytes(), trusted)
+    except BadReceipt as error:
+        refute(error)
+    if receipt.trust == "Crash":
         warn("this cluster has Crash trust, so any one member could have forged this receipt")
-    still = f" Enough of them are members in epoch {epoch}." if proven.is_current else ""
     lines = [
         (
-            f"Valid: cluster {proven.cluster} executed this request of client {proven.client} "
-            f"at revision {proven.revision}."
+            f"The receipt says that cluster {receipt.cluster} executed this request of client "
+            f"{receipt.client} at revision {receipt.revision}."
         ),
-        *(f"  {line}" for step in proven.executed for line in _lines(*step)),
-        f"Signed by {', '.join(proven.signers)}.{still}",
+        *(f"  {line}" for step in receipt.executed for line in _lines(*step)),
+        f"Signed by {', '.join(receipt.signers)}.",
     ]
-    show(_in_json(proven), "\n".join(map(cell_text, lines)))
+    show(_in_json(receipt), "\n".join(map(cell_text, lines)))
+    conclude(finding)
 
 
 def _lines(request: operations.Operation, response: Any) -> Iterator[str]:

@@ -10,11 +10,18 @@ import click
 
 from dwcp.directory import GENESIS_FILE
 from dwcp.errors import BadCluster
-from dwcp.wire.epoch_chain import STOLEN_KEYS
-from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, exit_on_admin_errors
+from dwcp.trusted_history import TrustedHistory, weakest
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import EXISTING_FILE, WithSubcommands, data_option
-from dwcp_cli.common.output import RESULT, show, warn
+from dwcp_cli.common.output import RESULT, show
+from dwcp_cli.common.trust import (
+    ANCHOR,
+    VERDICT_HELP,
+    check_records,
+    conclude,
+    refute,
+)
 
 
 @click.group(cls=WithSubcommands)
@@ -40,26 +47,33 @@ def evidence(data_dir: Path, export: Path | None) -> None:
     _show(proofs)
 
 
-@evidence.command()
+@evidence.command(epilog=VERDICT_HELP)
 @click.argument("file", type=EXISTING_FILE)
 @click.option("--genesis", type=click.Path(path_type=Path), help="Default: DIR/genesis.msgpack.")
-@click.option("--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`.")
+@ANCHOR
 @data_option()
 @RESULT
 def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None) -> None:
     """Check every proof in FILE, and the epoch records that it depends on. Works offline."""
-    from dwcp_operator.admin.epochs import check_anchor
     from dwcp_replica.diagnostics.evidence import EvidenceError, load_chain, verify_file
 
     with exit_on(EXIT_NO_CLUSTER, BadCluster), exit_on(EXIT_REFUSED, EvidenceError):
         chain = load_chain(genesis or data_dir / GENESIS_FILE, None if genesis else data_dir)
+    known = TrustedHistory.of(chain)
+    try:
         proofs = verify_file(chain, file)
-    if anchor is not None:
-        with exit_on_admin_errors():
-            check_anchor(chain, anchor)
-    elif any(proof["epoch"] for proof in proofs):
-        warn(STOLEN_KEYS)
+    except EvidenceError as error:
+        refute(error)
+    trusted = check_records(chain, known, anchor)
+    findings = []
+    for proof in proofs:
+        # A proof convicts a key, whoever holds it. Only the record says whose key that is.
+        record = chain.at(proof["epoch"])
+        assert record is not None, "the proof was verified with it"
+        findings.append(trusted.judge_record(record))
+        proof["verdict"] = findings[-1].verdict.value
     _show(proofs)
+    conclude(weakest(findings))
 
 
 def _show(proofs: list[dict[str, Any]]) -> None:

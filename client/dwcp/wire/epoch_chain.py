@@ -55,10 +55,6 @@ PLAIN_BYTES_MAX: Final = 64 * 1024
 FILE_BYTES_MAX: Final = 256 * 1024 * 1024
 """A larger file of records is compressed, and may expand to this size."""
 PAGE_BYTES: Final = 256 * 1024
-STOLEN_KEYS = (
-    "verified from genesis alone: stolen keys of former members could have forged this "
-    "chain. To rule that out, pass an anchor that is signed with the admin key"
-)
 
 
 def slot_signing_bytes(
@@ -492,19 +488,19 @@ class RecordChain:
             del self.certified[position - 1], records[position]
 
     def anchor_fault(self, anchor: Anchor) -> str | None:
-        """Check that the admin's anchor confirms this chain. Returns what is wrong, or None."""
+        """Check that the admin's anchor confirms all records. Returns what is wrong, or None."""
         signed = anchor.signing_bytes(self.genesis.hash())
-        # Only the newest key counts, also for an older epoch: a replaced key may have leaked.
+        # Only the newest key counts: a replaced key may have leaked.
         if not self._verifier.verify(self.current.admin, signed, anchor.sig):
             since = self.current.admin_epoch
             hint = f": the key was replaced in epoch {since}, so get a new anchor" if since else ""
             return f"the anchor's signature is not the admin's{hint}"
-        record = self.at(anchor.epoch)
-        if record is None:
-            return f"the anchor names epoch {anchor.epoch}, the chain ends at {self.current.epoch}"
+        record = self.current
+        # Stolen keys of the anchored epoch can append records, and the signature would still match.
+        if record.epoch != anchor.epoch:
+            return f"the admin has signed epoch {anchor.epoch}, the records end at {record.epoch}"
         # Stolen keys of former members can sign another valid chain, but not the anchor.
-        is_other = record.epoch == anchor.epoch and record.hash() != anchor.record
-        if is_other or record.configuration != anchor.configuration:
+        if (record.hash(), record.configuration) != (anchor.record, anchor.configuration):
             return f"epoch {anchor.epoch} of this chain is not the one that the admin signed"
         return None
 

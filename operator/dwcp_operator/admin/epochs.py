@@ -13,20 +13,19 @@ from pathlib import Path
 from typing import Final
 
 import aiohttp
-import msgspec
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import http_session
 from dwcp.net.member_client import clients_of, follow_chain
 from dwcp.net.tls import Trust, pinned
-from dwcp.wire.epoch_chain import Anchor, CertifiedRecord, RecordChain
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.admin.directory import (
     Warn,
     load_records,
     load_trust,
 )
-from dwcp_operator.admin.errors import AdminError, NoAnswerError
+from dwcp_operator.admin.errors import NoAnswerError
 
 _log: Final = logging.getLogger(__name__)
 
@@ -61,14 +60,3 @@ async def fetch_chain(
     if not await follow_chain(chain, connect, lambda _, message: warn(message)):
         raise NoAnswerError("no member answers: check `dwcp status`")
     return chain
-
-
-def check_anchor(chain: RecordChain, file: Path) -> None:
-    """Check that the anchor in a JSON file vouches for the chain. Raises AdminError."""
-    try:
-        anchor = msgspec.json.decode(file.read_bytes(), type=Anchor)
-    except msgspec.DecodeError as error:
-        raise AdminError(f"{file} is not an anchor: {error}") from None
-    # Stolen keys of former members can certify a false chain, but they cannot sign as the admin.
-    if (fault := chain.anchor_fault(anchor)) is not None:
-        raise AdminError(fault)

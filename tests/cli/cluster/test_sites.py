@@ -102,7 +102,7 @@ def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_p
     assert "admin client export" in tokyo.refused("admin anchor")
     tokyo.here("put", "shared/a", "again", "--receipt", receipt := str(tmp_path / "receipt"))
     tokyo.here("admin client export", "default", str(tmp_path / "client"))
-    assert "default.tokyo" in ohio.here("verify", receipt, "--require-current")
+    assert "default.tokyo" in ohio.here("verify", receipt)
     tokyo.wait("it is ready", lambda: tokyo.condition("Ready")["status"] == "True")
     for view in (tokyo, Local(tmp_path / "client")):
         check_that_three_sites_are_left(view)

@@ -28,7 +28,8 @@ def test_each_write_has_a_receipt_that_shows_what_happened(shared: Local) -> Non
     def proven(command: str, *arguments: str) -> list[str]:
         Path("r").unlink(missing_ok=True)
         done = json.loads(shared.here(command, *arguments, "--receipt", "r", "-o", "json"))
-        first, *lines, _ = shared.here("verify", "r", "--require-current").splitlines()
+        first, *lines, _, verdict = shared.here("verify", "r").splitlines()
+        assert verdict.startswith("Proven: ")
         assert first.endswith(f"at revision {done['header']['revision']}.")
         return [line.strip() for line in lines]
 
@@ -45,11 +46,12 @@ def test_each_write_has_a_receipt_that_shows_what_happened(shared: Local) -> Non
     assert proven("lease revoke", lease) == [f"lease revoke {lease}: 0 deleted"]
 
     genesis = shared.status()["genesisHash"]
-    assert "stolen keys" in verify("r", "--genesis", genesis).stderr
-    assert not verify("r", "--genesis", genesis, "--require-current", code=1).stdout
-    assert "not from the cluster" in verify("r", "--genesis", "0" * 64, code=1).stderr
-    assert verify("r", "--genesis", genesis + "\n").stdout.startswith("Valid")
-    assert "64 hex digits" in verify("r", "--genesis", genesis[:8], code=3).stderr
+    assert verify("r", "--genesis", genesis + "\n", code=8).stderr.startswith("Unproven: ")
+    assert verify("r", "--genesis", "0" * 64, code=1).stderr.startswith("Refuted: ")
+    for trusted, code, verdict in ((genesis, 8, "unproven"), ("0" * 64, 1, "refuted")):
+        done = verify("r", "--genesis", trusted, "-o", "json", code=code)
+        assert json.loads(done.stdout)["verdict"] == verdict
+    assert "64 hex digits" in verify("r", "--genesis", genesis[:8], code=2).stderr
     assert "not a receipt" in verify("txn", "--genesis", genesis, code=1).stderr
     assert "name the cluster" in verify("r", code=2).stderr
     assert "no cluster in ." in verify("r", "--data", ".", code=3).stderr
@@ -91,12 +93,11 @@ def test_a_receipt_outlives_all_members_and_can_be_renewed(cluster: Local, spec:
     cluster.here("txn", "-f", "txn", "--receipt", "new")
     cluster.here("down")
 
-    done = verify("old", "--genesis", genesis)
+    done = verify("old", "--genesis", genesis, code=8)
     assert "at revision 2.\n  put 'bill' = 'paid'" in done.stdout
     assert ("Crash trust" in done.stderr) == ("Crash" in spec)
-    verify("new", "--genesis", genesis)
+    verify("new", "--genesis", genesis, code=8)
     for trusted in ("--anchor=anchor", f"--data={cluster.root}"):
-        assert "Too few signers" in verify("old", trusted).stderr
-        verify("old", trusted, "--require-current", code=1)
-        renewed = verify("new", trusted, "--require-current")
+        assert "Too few of its signers" in verify("old", trusted, code=8).stderr
+        renewed = verify("new", trusted)
         assert "get 'bill' = 'paid', written at revision 2" in renewed.stdout

@@ -11,9 +11,15 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dwcp.identity import Ed25519Signer
+from dwcp.trusted_history import verified_chain
 from dwcp.wire import epoch_chain
 from dwcp.wire.chain import EntryHeader, VoteSig
-from dwcp.wire.epoch_chain import CertifiedRecord, records_file, sign_anchor, slot_signing_bytes
+from dwcp.wire.epoch_chain import (
+    CertifiedRecord,
+    anchor_file,
+    records_file,
+    slot_signing_bytes,
+)
 from dwcp.wire.records import (
     EpochRecord,
     Member,
@@ -71,7 +77,9 @@ def test_a_proof_is_verified_without_a_cluster(tmp_path: Path) -> None:
     proof = Equivocation(header("a", SIGNERS[0]), header("b", SIGNERS[0]))
     result = run(tmp_path, [exported(proof, "court-0")])
     assert result.exit_code == 0, result.output
-    assert result.output == "court-0: equivocation in epoch 0, term 1 at index 1; verified\n"
+    assert result.stdout.startswith(
+        "court-0: equivocation in epoch 0, term 1 at index 1; verified\nProven: "
+    )
     as_json = json.loads(run(tmp_path, [exported(proof, "court-0")], "-o", "json").output)
     assert as_json[0]["member"] == "court-0"
 
@@ -92,7 +100,7 @@ def test_a_proof_is_verified_without_a_cluster(tmp_path: Path) -> None:
 def test_an_invalid_proof_is_refused(tmp_path: Path, proofs: object) -> None:
     result = run(tmp_path, proofs)
     assert result.exit_code == 1
-    assert result.output.startswith("Error: ")
+    assert result.output.startswith("Refuted: ")
 
 
 def successor(previous: EpochRecord, leader: int, **more: object) -> CertifiedRecord:
@@ -141,14 +149,25 @@ def test_a_proof_of_a_later_epoch_is_verified_with_that_epochs_record(
     certified = successor(GENESIS, 2)
     result = verify_later_lie(tmp_path, certified, stored=stored)
     assert result.exit_code == 0, result.output
-    assert result.stdout == "court-2: equivocation in epoch 1, term 1 at index 1; verified\n"
-    assert "pass an anchor" in result.stderr
-    anchor = sign_anchor(GENESIS, certified.record, ADMIN)
+    assert result.stdout.startswith(
+        "court-2: equivocation in epoch 1, term 1 at index 1; verified\nProven: "
+    )
+    anchor = anchor_file(verified_chain(GENESIS, [certified]), ADMIN)
     (tmp_path / "anchor.json").write_bytes(msgspec.json.encode(anchor))
     result = verify_later_lie(
         tmp_path, certified, "--anchor", str(tmp_path / "anchor.json"), stored=stored
     )
     assert (result.exit_code, result.stderr) == (0, "")
+
+
+def test_an_anchor_does_not_prove_a_later_change(tmp_path: Path) -> None:
+    anchor = tmp_path / "anchor.json"
+    anchor.write_bytes(msgspec.json.encode(anchor_file(verified_chain(GENESIS, []), ADMIN)))
+    renamed = msgspec.structs.replace(GENESIS.members[0], name="invented")
+    certified = successor(GENESIS, 2, members=(renamed, *GENESIS.members[1:]))
+    result = verify_later_lie(tmp_path, certified, "--anchor", str(anchor))
+    assert result.exit_code == 8
+    assert result.stderr.startswith("Unproven: ")
 
 
 def test_a_proof_against_a_replaced_key_does_not_name_the_member(tmp_path: Path) -> None:
@@ -168,11 +187,11 @@ def test_a_proof_that_depends_on_forged_records_is_refused(tmp_path: Path) -> No
     result = verify_later_lie(tmp_path, forged)
     assert (result.exit_code, result.stdout) == (1, "")
     assert "fewer than a quorum" in result.stderr
-    anchor = sign_anchor(GENESIS, successor(GENESIS, 1).record, ADMIN)
+    anchor = anchor_file(verified_chain(GENESIS, [successor(GENESIS, 1)]), ADMIN)
     (tmp_path / "anchor.json").write_bytes(msgspec.json.encode(anchor))
     result = verify_later_lie(tmp_path, certified, "--anchor", str(tmp_path / "anchor.json"))
     assert (result.exit_code, result.stdout) == (1, "")
-    assert "not the one that the admin signed" in result.stderr
+    assert "contradicts the records that you trust" in result.stderr
 
 
 def test_a_proof_of_a_skipped_epoch_brings_its_own_record(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.trusted_history import RefutedError, TrustedHistory
 from dwcp.wire.epoch_chain import (
     RECENT_MAX,
     CertifiedRecord,
@@ -150,10 +151,11 @@ def test_an_anchor_of_a_dropped_record_still_refuses_a_chain_of_stolen_keys() ->
     true, forged = churned(200), Epochs()
     while len(forged.certified) < 200:  # the first members' keys deny that one was replaced
         forged.next()
-    anchor = sign_anchor(true.genesis, true.certified[49].record, true.admin)
+    anchored = TrustedHistory.of(true.chain(true.certified[:50]))
     assert true.chain(true.certified).record(50) is None
-    assert true.chain(true.certified).anchor_fault(anchor) is None
-    assert "not the one" in (forged.chain(forged.certified).anchor_fault(anchor) or "")
+    anchored.check_chain(true.chain(true.certified))
+    with pytest.raises(RefutedError, match="contradicts"):
+        anchored.check_chain(forged.chain(forged.certified))
 
 
 def test_only_a_true_record_fills_a_gap() -> None:
