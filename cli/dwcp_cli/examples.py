@@ -71,7 +71,12 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "admin rotate-admin-key": [""],
     "admin rotate-key": ["quickstart-1"],
     "admin verify-chain": ["--anchor anchor.json"],
-    "audit": ["--prefix ledger/", "s3://backups/demo --genesis $GENESIS_HASH -o json"],
+    "archive": ["create --to history/"],
+    "archive create": ["--to history/", "--to s3://audit/demo --key-file backup.key --every 5m"],
+    "archive forget": ["5f0c2a9e41d7b386"],
+    "archive list": [""],
+    "archive verify": ["history/", "history/ --anchor anchor.json"],
+    "audit": ["--prefix ledger/", "s3://audit/demo --key ledger/17 --since 7d -o json"],
     "undo": [
         "1042",
         "1042.. --prefix config/  # back to how it was at revision 1041",

@@ -61,6 +61,7 @@ SECTIONS: Final[Sections] = {
             "diagnostics.evidence:evidence", "Show, export and verify proofs that a member lied."
         ),
         "audit": Lazy("cluster.audit:audit", "List who changed what."),
+        "archive": Lazy("cluster.archive:archive", "Keep the audit trail in a folder or a bucket."),
         "report": Lazy("diagnostics.report:report", "Collect logs and status for a bug report."),
     },
     "Back up and recover": {

@@ -108,8 +108,13 @@ def verify_receipt(
     return check_receipt(receipt, TrustedHistory.load(genesis_hash, anchor, directory)).content
 
 
-def check_receipt(receipt: bytes, trusted: TrustedHistory) -> CheckedReceipt:
-    """Check a receipt against what the user trusts. Raises BadReceipt if it is refuted."""
+def check_receipt(
+    receipt: bytes, trusted: TrustedHistory, kinds: Sequence[str] = _KINDS
+) -> CheckedReceipt:
+    """Check a receipt against what the user trusts.
+
+    Raises BadReceipt if it is refuted, or if the tag of an operation is not among `kinds`.
+    """
     file, requests, responses = _decode(receipt)
     try:
         trusted.check_genesis(file.genesis)
@@ -127,7 +132,7 @@ def check_receipt(receipt: bytes, trusted: TrustedHistory) -> CheckedReceipt:
         trust=file.genesis.trust,
         client=_client(file, chain),
         revision=file.revision,
-        executed=tuple(_executed(requests, responses)),
+        executed=tuple(_executed(requests, responses, kinds)),
         signers=tuple(sorted(signers.values())),
         trusted_epoch=None if trusted.newest is None else trusted.newest.epoch,
         verdict=finding.verdict.value,
@@ -180,16 +185,18 @@ def _client(file: ReceiptFile, chain: RecordChain) -> str:
     return name
 
 
-def _executed(requests: Sequence[Any], responses: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
+def _executed(
+    requests: Sequence[Any], responses: Sequence[Any], allowed: Sequence[str]
+) -> Iterator[tuple[Any, Any]]:
     # Members also sign that they have refused or deferred a request. Only the response to an
     # executed one has the request's own tag.
     kinds = [one.__struct_config__.tag for one in requests]
-    if kinds != [one.__struct_config__.tag for one in responses] or set(kinds).difference(_KINDS):
+    if kinds != [one.__struct_config__.tag for one in responses] or set(kinds).difference(allowed):
         raise BadReceipt("the members' answer in the receipt does not confirm a write")
     for request, response in zip(requests, responses, strict=True):
         if isinstance(request, TxnRequest):
             yield TxnRequest(request.compare), msgspec.structs.replace(response, responses=())
             branch = request.success if response.succeeded else request.failure
-            yield from _executed(branch, response.responses)
+            yield from _executed(branch, response.responses, allowed)
         else:
             yield request, response

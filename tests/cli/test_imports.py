@@ -39,7 +39,8 @@ MAY_LOAD: Final[dict[str, set[str]]] = {
     "admin": {"aiohttp", "dwcp_operator"},
     "backup": {"aiohttp", "dwcp_operator"},
     "undo": {"aiohttp", "dwcp_operator", "sqlite3"},
-    "audit": {"aiohttp", "dwcp_operator", "dwcp_replica", "lmdb"},  # it always replays a backup
+    "audit": {"aiohttp", "dwcp_operator"},
+    "archive": {"aiohttp", "dwcp_operator"},
     "top": {"aiohttp", "dwcp_operator", "psutil", "rich"},
 }
 """The packages that each command's module may load. Unlisted modules may load none."""

@@ -133,7 +133,8 @@ def test_the_audit_guide_works(here: Path) -> None:
         page.run("sed", "for site", "dwcp put")
         page.run("dwcp del", code=1)
         page.run("dwcp audit")
-        assert "default.ohio" in page.run("mkdir", "dwcp backup create", "dwcp audit")
+        assert "default.ohio" in page.run("dwcp archive create", "dwcp audit")
+        page.run("dwcp archive verify", "dwcp audit")
 
 
 def test_the_undo_guide_works(here: Path) -> None:
@@ -273,7 +274,7 @@ def test_an_etcd_snapshot_is_named_and_restored(here: Path, peer: Peer) -> None:
         up(page)
         page.sh(f"dwcp up --detach --gateway {gateway_port} && dwcp put a 1")
         page.sh(f"{programs}/etcdctl --endpoints 127.0.0.1:{gateway_port} snapshot save nightly.db")
-        for command in ("backup verify", "backup export --to x", "backup restore --to x", "audit"):
+        for command in ("backup verify", "backup export --to x", "backup restore --to x"):
             assert "is an etcd snapshot" in page.sh(f"dwcp {command} nightly.db", code=1)
         page.sh("dwcp down && rm -r .dwcp")
         up(page)

@@ -131,11 +131,7 @@ def test_backups_are_refused() -> None:
         for command in ("backup export --to new", "backup restore --to new", "backup serve --tls .")
         for source in (BACKUP, INCREMENTAL, VOLUME, "backups --at 2026-12-29T21:15:40Z")
     ]
-    lines += [
-        f"{command} {source}"
-        for command in ("backup verify", "audit")
-        for source in (BACKUP, INCREMENTAL, "backups")
-    ]
+    lines += [f"backup verify {source}" for source in (BACKUP, INCREMENTAL, "backups")]
     options = f"--key-file backup.key --genesis {ANY_GENESIS}"
     assert not other_answers(f"{line} {options}" for line in lines)
 

@@ -50,10 +50,10 @@ def check_content(cluster: Local) -> None:
 def check_stored(release: Path, scratch: Path) -> None:
     with local_cluster(unpacked(release, scratch)) as old:
         assert "put 'colour' = 'blue'" in old.here("verify", str(release / "colour.receipt"))
-        rows = old.here("audit", *backups(release), "--key=deleted")
-        assert rows.index(" put ") < rows.index(" delete ")
         old.ok("up", "--detach")
         old.settle()
+        rows = old.here("audit", "--key=deleted")
+        assert rows.index(" put ") < rows.index(" delete ")
         check_content(old)
         assert old.names() == [f"quickstart-{number}" for number in range(4)]
     with local_cluster(scratch / "new") as new:

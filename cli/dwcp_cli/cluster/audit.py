@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
-from collections.abc import Callable, Iterable, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import fields
+from datetime import UTC, datetime
 from functools import lru_cache, partial
 from itertools import islice
 from pathlib import Path
@@ -14,93 +17,175 @@ from typing import Any, Final
 import click
 import msgspec
 
+from dwcp.directory import verified_genesis
 from dwcp.errors import BadCluster
-from dwcp_cli.cluster.backup import GENESIS_HASH, KEY_FILE, genesis_hash_in
-from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_REFUSED, exit_on_admin_errors, fail
-from dwcp_cli.common.options import data_option, timeout_option
+from dwcp.trusted_history import RefutedError, TrustedHistory, verified_chain
+from dwcp.wire.audit import TrailPage
+from dwcp_cli.cluster.backup import KEY_FILE
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, exit_on_os_errors
+from dwcp_cli.common.options import SOURCE, Duration, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, output_format, serialize, show, warn
 from dwcp_cli.common.progress import progress
-from dwcp_operator.admin.directory import load_chain, load_genesis
-from dwcp_operator.backups import audit_report
-from dwcp_operator.backups.audit import BLOCK_ROWS, Audit
-from dwcp_operator.backups.audit_report import COLUMNS, Fields, Filter
-from dwcp_operator.backups.download import NotTakenError, Run
+from dwcp_cli.common.trust import (
+    ANCHOR,
+    EXIT_CODES,
+    GENESIS_HASH,
+    VERDICT_HELP,
+    load_trusted,
+    refute,
+)
+from dwcp_cli.data.keys import Source, with_client
+from dwcp_operator.audit import report
+from dwcp_operator.audit.filter import Filter
+from dwcp_operator.audit.history import History, Spool
+from dwcp_operator.audit.location import ArchiveError, Location
+from dwcp_operator.audit.report import COLUMNS, Fields
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.errors import BackupError
 
+EXIT_HELP: Final = f"{VERDICT_HELP} 4 or 5: the members did not answer."
+VOUCHER_OPTIONS: Final = stacked(
+    SOURCE,
+    click.option(
+        "--offline",
+        is_flag=True,
+        help="Use the archive's receipt, and ask no member. --genesis and --anchor imply this.",
+    ),
+    GENESIS_HASH,
+    ANCHOR,
+    timeout_option(60.0, "How long to wait for each answer."),
+    RESULT,
+)
+"""The options for `find_voucher`."""
+BLOCK_ROWS: Final = 128
 _LINE: Final = "%-*s  %-24s  %-8s  %-16s  %-8s  %-12s  %-24s  %s"
 """The widths do not depend on the rows, because these may not fit into memory."""
-_REVISION: Final = click.IntRange(min=1)
+_REVISION: Final = click.IntRange(1, 2**63 - 1)
 
 
-@click.command()
-@click.argument("sources", metavar="[SOURCE]...", nargs=-1)
-@data_option(help="The directory of the cluster or site. With SOURCE, a client's is enough.")
-@GENESIS_HASH
-@KEY_FILE
+def _time_ms(text: str) -> int:
+    # A bare number could be meant as a year, a date or a Unix time.
+    if not text.isdigit():
+        with suppress(ValueError):
+            at = datetime.fromisoformat(text)
+            return round(at.replace(tzinfo=at.tzinfo or UTC).timestamp() * 1000)
+        with suppress(click.BadParameter):
+            return round((time.time() - Duration().convert(text, None, None)) * 1000)
+    raise click.BadParameter(
+        f"{text!r} is not a time: write 2026-01-01T14:30:00Z, or 7d for an age"
+    )
+
+
+@contextmanager
+def exit_on_archive_errors() -> Iterator[None]:
+    """Fail if the block refutes an archive, or cannot use it."""
+    try:
+        with exit_on_os_errors(), exit_on(EXIT_REFUSED, ArchiveError, BackupError):
+            yield
+    except RefutedError as error:
+        refute(cell_text(error))
+
+
+@click.command(epilog=EXIT_HELP)
+@click.argument("url", metavar="[LOCATION]", required=False)
 @click.option("--key", type=os.fsencode, metavar="KEY", help="Only this key.")
 @click.option("--prefix", type=os.fsencode, metavar="PREFIX", help="Only keys with this prefix.")
 @click.option("--client", metavar="NAME", help="Only this client. With sites: CLIENT.SITE.")
+@click.option("--user", type=os.fsencode, metavar="NAME", help="Only this user of a gateway.")
+@click.option(
+    "--since",
+    "since_ms",
+    type=_time_ms,
+    metavar="TIME",
+    help="The first time to show, such as 2026-01-01T14:30:00Z, or an age such as 7d.",
+)
+@click.option("--until", "until_ms", type=_time_ms, metavar="TIME", help="The last time to show.")
 @click.option("--from-revision", type=_REVISION, metavar="N", help="The first revision to show.")
 @click.option("--to-revision", type=_REVISION, metavar="N", help="The last revision to show.")
-@timeout_option(60.0, "How long to keep asking the members.")
-@RESULT
-@exit_on_admin_errors()
-def audit(
-    sources: Sequence[str],
-    data_dir: Path,
-    genesis: bytes | None,
-    key_file: Path | None,
-    timeout_s: float,
-    permit_file: Path | None = None,
-    run: Run = asyncio.run,
-    **wanted: Any,
-) -> None:
-    """List who changed what, after verifying it against the genesis.
+@KEY_FILE
+@VOUCHER_OPTIONS
+@exit_on_archive_errors()
+def audit(url: str | None, key_file: Path | None, **options: Any) -> None:
+    """List who changed what, after verifying it. The client needs the right `audit`.
 
-    A SOURCE is a directory with backups, s3://BUCKET/PREFIX, or one backup. Without one, this
-    downloads a temporary backup from the cluster, which needs the admin's or the site's key.
+    The cluster keeps only its newest rows. To include older ones, give the LOCATION of an archive
+    from `dwcp archive create`.
     """
-    if key_file and not sources:  # the user means the backups, and would get less history
-        raise click.UsageError("--key-file needs a SOURCE")
-    given = click.get_current_context().get_parameter_source("data_dir")
-    has_only_hash = genesis and sources and given is click.core.ParameterSource.DEFAULT
-    if genesis is None:
-        genesis = genesis_hash_in(data_dir) if sources else load_genesis(data_dir).record.hash()
-    known = None if has_only_hash else load_chain(data_dir, warn)
-    if known and known.genesis.hash() != genesis:
-        fail(EXIT_REFUSED, "--genesis is another cluster: use `dwcp audit SOURCE --genesis HASH`")
-    with TemporaryFile() as spool:
-        try:
-            found = Audit(genesis, known, spool)
-            with progress(found.progress):
-                if sources:
-                    found.read(sources, read_key(key_file))
-                else:
-                    found.download(data_dir, permit_file, timeout_s, warn, run)
-        except (BackupError, NotTakenError, BadCluster) as error:
-            code = EXIT_REFUSED if isinstance(error, BackupError) else EXIT_NO_ANSWER
-            fail(code, cell_text(error))  # it may quote a member, or the name of a file
-        names = sorted({one.name for record in found.records.records for one in record.clients})
-        if wanted["client"] not in (None, *names):  # no rows would look like proof of innocence
-            raise click.UsageError(f"--client must be one of: {cell_text(', '.join(names))}")
-        _print(audit_report.summary(found), audit_report.rows(found, Filter(**wanted)))
+    if key_file and url is None:  # the user means the archive, and would get less history
+        raise click.UsageError("--key-file needs a LOCATION")
+    wanted = Filter(**{field.name: options.pop(field.name) for field in fields(Filter)})
+    history = History(None if url is None else Location(url, read_key(key_file)), wanted)
+    with TemporaryFile() as pages_file, TemporaryFile() as rows_file:
+        # No row is shown before all are verified, and they may not fit into memory.
+        rows = Spool(rows_file, Fields)
+        with progress(lambda: history.progress):
+            find_voucher(history, Spool(pages_file, TrailPage), **options)
+            _check_client(history)
+            for row in report.rows(history):
+                rows.add(row)
+        summary = report.summary(history)
+        click.echo(f"{history.finding}.", err=True)
+        print_coverage(summary)
+        _print(summary, rows)
+    raise SystemExit(EXIT_CODES[history.finding.verdict])
+
+
+def find_voucher(
+    history: History,
+    pages: Spool[TrailPage] | None,
+    *,
+    source: Source,
+    offline: bool,
+    genesis: bytes | None,
+    anchor: Path | None,
+    timeout_s: float,
+) -> None:
+    """Ask the members or read the archive's receipt, as VOUCHER_OPTIONS say."""
+    if not (offline or genesis or anchor):
+        with_client(source, timeout_s, partial(history.ask_members, pages=pages))
+    elif history.location is None:
+        raise click.UsageError("--offline, --genesis and --anchor need a LOCATION")
+    elif isinstance(source, Path):
+        history.read_receipt(load_trusted(genesis, anchor, source))
+    else:
+        with exit_on(EXIT_NO_CLUSTER, BadCluster):
+            trusted = TrustedHistory.load(genesis, anchor.read_bytes() if anchor else None)
+            files = source.client_files()
+            chain = verified_chain(verified_genesis(files.genesis), files.records)
+        is_same_cluster = trusted.genesis in (None, chain.genesis.hash())
+        history.read_receipt(trusted.with_chain(chain) if is_same_cluster else trusted)
+
+
+def _check_client(history: History) -> None:
+    """Refuse a misspelled name, because no rows would look like proof of innocence."""
+    names = sorted({client.name for record in history.records for client in record.clients})
+    if history.wanted.client in (None, *names):
+        return
+    if history.archive is None or not history.archive.restores:
+        raise click.UsageError(f"--client must be one of: {cell_text(', '.join(names))}")
+    warn("no client has had this name since the restore")
+
+
+def print_coverage(summary: Fields) -> None:
+    """Say on stderr what the rows cover, and what they don't."""
+    exceptions = ", except as the warnings say" if summary["warnings"] else ""
+    lines = [
+        (
+            f"Covered: writes of keys up to revision {summary['upTo']}, and the configuration "
+            f"up to epoch {summary['epoch']}{exceptions}."
+        ),
+        f"Not recorded: {', '.join(summary['notRecorded'])}.",
+        "Only claims: TIME is the leader's, and USER the client's.",
+    ]
+    if summary["offline"]:
+        lines.append("Offline: only the members can tell whether the archive had newer rows.")
+    click.echo("\n".join(lines), err=True)
+    for warning in summary["warnings"]:
+        warn(cell_text(warning))
 
 
 def _print(summary: Fields, rows: Iterable[Fields]) -> None:
-    changes, attempts = (_ranges(summary[name]) for name in ("changes", "attempts"))
-    click.echo(
-        f"Verified: all changes {changes}, all attempts {attempts}, and the configuration up to "
-        f"epoch {summary['epoch']}.\nOnly claims: TIME is the leader's, and USER the client's.",
-        err=True,
-    )
-    for site, ranges in summary["changesBySite"].items():
-        if ranges != summary["changes"]:
-            click.echo(f"Also verified: all changes by {site} {_ranges(ranges)}.", err=True)
-    for warning in summary["warnings"]:
-        warn(cell_text(warning))
-    newest = max((one["upTo"] for one in summary["changes"]), default=0)
-    width = max(len(COLUMNS[0]), len(str(newest)))  # a restored cluster's revisions are long
+    width = max(len(COLUMNS[0]), len(str(summary["upTo"])))  # after a restore, revisions are long
     show(summary, (_LINE % (width, *COLUMNS)).upper())
     formats: dict[str, Callable[[Fields], str]] = {"table": partial(_line, width), "json": _json}
     lines = map(formats.get(output_format(), partial(serialize, output="yaml")), rows)
@@ -113,19 +198,12 @@ def _json(row: Fields) -> str:
     return text if text.isprintable() else serialize(row, "json")
 
 
-def _ranges(ranges: Iterable[Fields]) -> str:
-    return " and ".join(
-        (f"after revision {one['after']}" if one["after"] else "from the genesis")
-        + f" up to revision {one['upTo']}"
-        for one in ranges
-    )
-
-
 def _line(revision_width: int, row: Fields) -> str:
     del row["index"]
     line = _LINE % (revision_width, *map(_word, map(row.pop, COLUMNS)))
     for name, value in row.items():
-        line += f"  {name}={_word(value)}"
+        text = ",".join(value) if isinstance(value, list) else value
+        line += f"  {name}={_word(text)}"
     return line
 
 
@@ -134,6 +212,6 @@ def _word(value: object) -> str:
     """Quote a value if it could pass for no value, several values, or another line."""
     if value is None:
         return "-"
-    text = ",".join(value) if isinstance(value, tuple) else str(value)
+    text = str(value)
     is_plain = text.isprintable() and " " not in text and text[:1] not in "-'\""
     return text if is_plain else repr(text)

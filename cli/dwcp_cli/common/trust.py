@@ -51,7 +51,9 @@ def load_trusted(
 
     The default directory counts too, unless the other options name another cluster.
     """
-    source = click.get_current_context().get_parameter_source("data_dir")
+    context = click.get_current_context()
+    # In commands that `kubectl dwcp` shares, --data has the name `source`.
+    source = context.get_parameter_source("data_dir") or context.get_parameter_source("source")
     content = None if anchor is None else anchor.read_bytes()
     with exit_on(EXIT_NO_CLUSTER, BadCluster):
         if source is not click.core.ParameterSource.COMMANDLINE:

@@ -34,7 +34,7 @@ from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
 from dwcp_operator.backups import documents, download
 from dwcp_operator.backups.catalog import Catalog, Chain
-from dwcp_operator.backups.download import Downloader, NotTakenError, Run
+from dwcp_operator.backups.download import Downloader, NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
@@ -72,7 +72,6 @@ class Attempt:
         scratch: Path,
         series: str,
         warn: Warn,
-        run: Run = asyncio.run,
     ) -> None:
         self._began_s = time.monotonic()
         self._genesis = load_genesis(data_dir).record
@@ -81,13 +80,13 @@ class Attempt:
         self._trust = trust_in(data_dir)
         self._data_dir, self._permit_file = data_dir, permit_file
         self._catalog = catalog
-        self._warn, self._run = warn, run
+        self._warn = warn
         self.file = scratch / "download"
         self._record = self._genesis
         newest = self._known[-1].record if self._known else self._genesis
         self._quota_bytes = newest.settings.quota_bytes
         self._stored_index = 0
-        self.has_quorum = True
+        self._has_quorum = True
         self._other_sites: dict[bytes, Path] = {}
         self._warnings: list[str] = []
 
@@ -169,7 +168,7 @@ class Attempt:
     def _store(self, name: str, verified: Verified) -> dict[str, object]:
         self._catalog.add(name, self.file)
         self._stored_index = verified.origin.index
-        if not self.has_quorum:  # no error: a cluster that is failing needs its backup most
+        if not self._has_quorum:  # no error: a cluster that is failing needs its backup most
             self._warnings.append(f"{name} may lack recent writes: too few members answered")
         return verified.row(self._catalog.storage.url(name), self.file.stat().st_size)
 
@@ -185,7 +184,7 @@ class Attempt:
         In this order, the state has the frontier of each image, and the epoch of each edit.
         """
         replay: Replay | None = self._replay(chain)
-        record, files, members, index_min = self._run(self._members())
+        record, files, members, index_min = asyncio.run(self._members())
         witnesses = Witnesses(record)
         index_min = max(index_min, self._stored_index)
         problems = []
@@ -193,7 +192,7 @@ class Attempt:
             replay = replay or self._replay(chain)
             document_lists, used_bytes = replay.document_lists, replay.importer.used_bytes
             try:
-                self._run(self._download(member, None if chain is None else replay.index))
+                asyncio.run(self._download(member, None if chain is None else replay.index))
                 replay.take(member.name, pieces_of(self.file))
             except NotTakenError as error:
                 problems.append(str(error))
@@ -260,7 +259,7 @@ class Attempt:
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
             known = early or await download.members_of(http, records, self._trust)
-            members, index_min, size_bytes, self.has_quorum = known
+            members, index_min, size_bytes, self._has_quorum = known
             # Lowering the quota deletes no data.
             self._quota_bytes = max(record.settings.quota_bytes, size_bytes)
             return record, files, [sources[m] for m in members if m in sources], index_min

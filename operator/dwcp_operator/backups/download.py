@@ -7,11 +7,11 @@ import base64
 import os
 import random
 import time
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
 import msgspec
@@ -36,8 +36,6 @@ WITNESS_BYTES_MAX: Final = 16 * 1024**2
 PATIENCE_S: Final = 2.0
 PAUSE_S_MAX: Final = 30.0
 """How long a member may send nothing, while it prepares a backup."""
-Run = Callable[[Coroutine[Any, Any, Any]], Any]
-"""Like asyncio.run, on a loop that reaches the members."""
 
 
 class NotTakenError(Exception):

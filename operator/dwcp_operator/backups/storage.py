@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from dwcp_operator.backups.download import SUFFIX
-from dwcp_runtime.files import PIECE_BYTES, pieces_of, replacing
+from dwcp_runtime.files import PIECE_BYTES, make_directory, pieces_of, replacing
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig
@@ -52,12 +52,19 @@ class DirectoryStorage:
         """Read a file in pieces."""
         return pieces_of(self._path / name)
 
+    def make_folder_for(self, name: str) -> None:
+        """Durably create the missing folders above a file."""
+        for folder in reversed((self._path / name).parents):
+            if not folder.is_dir():
+                make_directory(folder)
+
     def write(self, name: str, pieces: Iterator[bytes]) -> None:
         """Write a file durably, and remove old drafts of writers that were killed."""
-        for old in self._path.glob(f"*{SUFFIX}.*.tmp"):
+        path = self._path / name
+        for old in path.parent.glob(f"*{path.suffix}.*.tmp"):
             if old.stat().st_mtime < time.time() - DAY_S:
                 old.unlink(missing_ok=True)
-        with replacing(self._path / name) as file:
+        with replacing(path) as file:
             file.writelines(pieces)
 
     def delete(self, name: str) -> None:
@@ -98,6 +105,9 @@ class Bucket:
         with self._errors():
             yield from map(bytes, self._store.get(name).stream(PIECE_BYTES))
 
+    def make_folder_for(self, name: str) -> None:
+        """Do nothing, because a bucket has no folders."""
+
     def write(self, name: str, pieces: Iterator[bytes]) -> None:
         """Upload an object in parts."""
         with self._errors():
@@ -116,7 +126,8 @@ class Bucket:
             yield
         except (BaseError, OSError, ValueError) as error:
             reason = " ".join(str(error).partition("Debug source:")[0].split())
-            raise OSError(f"cannot use {self._url}: {reason}") from None
+            kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
+            raise kind(f"cannot use {self._url}: {reason}") from None
 
 
 Storage = DirectoryStorage | Bucket

@@ -73,7 +73,7 @@ from dwcp_replica.store.sessions import (
     StoredReply,
     Verdict,
 )
-from dwcp_replica.store.trail import Listener, Trail
+from dwcp_replica.store.trail import Trail
 from dwcp_runtime.wire.backup import ResultMark
 from dwcp_runtime.wire.log import Batch, Entry, decode_batch
 from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
@@ -160,8 +160,6 @@ class Store:
         self._on_error: Callable[[Exception], None] = lambda _error: None
         self.on_limit: Callable[[Limit, bytes], None] = lambda _limit, _client: None
         """Hears of each operation that a limit refuses."""
-        self.on_rows: Listener | None = None
-        """Gets what each envelope adds to the audit trail, even if the trail drops it at once."""
         self._place = 0
         """The number of the current envelope or housekeeping task in its entry."""
         self._signature = b""
@@ -447,8 +445,6 @@ class Store:
         result = self._attempt(partial(trail.record, request, step))
         if result is None:
             trail.undone()
-        elif self.on_rows is not None and trail.noted:
-            self.on_rows((request, change) for change in trail.noted)
         return result
 
     def _attempt(self, step: Callable[[], _Result]) -> _Result | None:

@@ -11,7 +11,7 @@ lease, and could then push out what the owner did.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
 from itertools import groupby, islice
 from operator import attrgetter
@@ -33,7 +33,6 @@ from dwcp_runtime.wire.volume import trail_bytes
 ATTEMPTED_KEYS_MAX: Final = 8
 _OWNER: Final = attrgetter("owner")
 
-Listener = Callable[[Iterable[Row]], None]
 _Result = TypeVar("_Result")
 
 

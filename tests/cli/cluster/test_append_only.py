@@ -13,7 +13,7 @@ import yaml
 
 from dwcp import Refused, SyncClient
 from dwcp.wire.codes import Code
-from support.backups.ledger import audit, audited
+from support.audit import audit, audited
 from support.cli.local import local_cluster
 from support.gateway.json_api import b64
 from support.replica.ports import free_port
@@ -56,13 +56,12 @@ def test_the_rule_holds_until_it_is_lifted_and_returns_with_an_earlier_time(tmp_
         assert "to spec.appendOnly" in old.refused(*restore, "-f", manifest(tmp_path))
         old.ok(*restore, "--gateway", "off")
         assert REFUSED in new.refused("del", "log/1")
-        new.here("backup create", "--to", backups)
-        covered, rule, *_ = audited(backups, "--data", new.root)
+        covered, rule, *_ = audited("--data", new.root)
         assert "this cluster was restored" in covered["warnings"][-1]
         assert rule["detail"] == "with append-only 'log/'"
-        header, *_, attempt = audit(backups, "--data", new.root).stdout.splitlines()
+        header, *_, attempt = audit("--data", new.root).stdout.splitlines()
         assert attempt.index("delete") == header.index("OPERATION"), "a revision has 13 digits"
-        assert audited(backups, "--data", old.root)[-1]["operation"] == "delete"
+        assert audited("--data", old.root)[-1]["operation"] == "delete"
         new.ok("up", "-f", without_rule(new.root / "manifest.yaml", tmp_path / "lifted.yaml"))
         new.here("del", "log/1")
 

@@ -22,9 +22,10 @@ from dwcp_operator.kube import restore
 from dwcp_operator.kube.objects import backup as build
 from dwcp_operator.kube.objects.secrets import data_of
 from dwcp_operator.resource.backups import DWCPBackup
+from support.audit import audited
 from support.backups.history import History, rows, run, times_of_writes
-from support.backups.ledger import audited
 from support.backups.pods import PROGRAMS, SETTINGS, as_process, running, served_origin
+from support.cli.local import Local
 from support.kube.backups import mounted
 from support.kube.subjects import resource, subject
 from support.peers.s3 import s3_server
@@ -102,7 +103,6 @@ async def test_a_schedule_keeps_whole_chains_and_damage_is_found(tmp_path: Path)
                 assert b"revision" in await asyncio.to_thread(process.stdout.readline)
         await cluster.create(url, *policy)
     assert len(rows("verify", url, *cluster.options)) == 2
-    assert [row["revision"] for row in audited(url, *cluster.options)[1:]] == [*range(2, 12)]
     bucket = Bucket(url)
     old, new = Catalog(bucket, None).chains()
     bucket.delete(old.name(0))
@@ -110,6 +110,20 @@ async def test_a_schedule_keeps_whole_chains_and_damage_is_found(tmp_path: Path)
     error = run("verify", url, *cluster.options, code=1)
     assert f"{old.name(0)} is missing" in error
     assert f"{new.name(0)}: it is damaged" in error
+
+
+async def test_an_audit_archive_can_share_the_prefix_of_backups(tmp_path: Path) -> None:
+    url = "s3://backups/audit"
+    async with History(tmp_path) as cluster:
+        await cluster.begin()
+        cluster.client.save(tmp_path / "client.key")
+        words = ("archive create", "--to", url, "--key-file", str(cluster.key))
+        for _ in range(2):
+            await cluster.write(2)
+            await asyncio.to_thread(Local(tmp_path).here, *words)
+            await cluster.create(url, "--keep", "1")
+    _, *found = audited(url, *cluster.options, "--offline")
+    assert [row["revision"] for row in found] == [2, 3, 4, 5]
 
 
 KILLED = """

@@ -24,6 +24,7 @@ from dwcp.net.http import Connector
 from dwcp.net.tls import pinned
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.envelope import Rejected
+from dwcp.wire.epoch_chain import records_file
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
@@ -37,7 +38,7 @@ from dwcp_replica.api import backup
 from dwcp_replica.limits import NodeLimits
 from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.wire.backup import Permit
-from support.backups.ledger import audited
+from support.audit import audited
 from support.client.members import signer
 from support.net.raw import transport_of
 from support.replica.harness import RawClient, Tasks
@@ -122,14 +123,15 @@ async def test_any_site_may_ask_a_witness_but_gets_no_data(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_a_site_audits_with_its_own_key(tmp_path: Path) -> None:
+async def test_the_client_of_a_site_audits(tmp_path: Path) -> None:
     async with named(Tasks(tmp_path)) as cluster:
         raw, places = await grow(cluster), cluster.places[:3]
         raw.opened((await cluster.http.post_all(places, raw.opening()))[0])
         await cluster.http.post_all(places, raw.put(b"k"))
         genesis = cluster.running["test-ohio-0"].genesis()
         (tmp_path / "genesis.msgpack").write_bytes(msgspec.msgpack.encode(genesis))
-        signer("ohio").save(tmp_path / "site.key")
+        raw.signer.save(tmp_path / "client.key")
+        (tmp_path / "epochs.msgpack").write_bytes(records_file(raw.records.certified))
         _, first, *_, last = await asyncio.to_thread(audited, "--data", tmp_path)
     assert (first["revision"], first["operation"]) == (1, "policy")
     assert (last["site"], last["client"], last["key"]) == ("paris", "c0.paris", "k")

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
 import msgspec
-from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
@@ -24,7 +22,6 @@ from dwcp.wire.epoch_chain import (
 )
 from dwcp.wire.operations import MemberOperation, OpenSession, Operation
 from dwcp.wire.records import Member, scope_of
-from dwcp_cli.group import dwcp
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import document_parts, witness_of
 from dwcp_replica.store.backup.state import full_parts, incremental_parts
@@ -40,19 +37,6 @@ from support.client.members import Members, signer
 WALL_MS = 1_767_225_600_000
 """The start of 2026. Each entry is one second later."""
 _NOTHING = Outline(is_empty=False, checkpoint=None, body=b"", entries=(), certificate=None)
-
-
-def audit(*words: object, code: int | None = 0) -> Result:
-    """Run `dwcp audit`. If it fails, it must show no row."""
-    done = CliRunner().invoke(dwcp, ["audit", *map(str, words)], catch_exceptions=False)
-    assert code in (None, done.exit_code), done.output
-    assert bool(done.stdout) != bool(done.exit_code), done.output
-    return done
-
-
-def audited(*words: object) -> list[dict[str, Any]]:
-    """The summary of `dwcp audit`, and its rows."""
-    return [json.loads(line) for line in audit(*words, "-o", "json").stdout.splitlines()]
 
 
 class Ledger:

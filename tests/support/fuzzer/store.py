@@ -18,8 +18,8 @@ from typing import Any, Final, get_args
 import msgspec
 from msgspec.structs import replace
 
+from dwcp.wire import audit, sites
 from dwcp.wire import operations as wire
-from dwcp.wire import sites
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import (
     MAX_ENVELOPE_BYTES,
@@ -128,10 +128,19 @@ class Round:
 
     def run(self) -> None:
         self.fill()
-        steps = (self.request, self.query, self.pull, self.wait, self.order, self.repeat)
+        self.archive()
+        steps = (
+            self.request,
+            self.query,
+            self.pull,
+            self.wait,
+            self.order,
+            self.repeat,
+            self.archive,
+        )
         for number in range(STEPS):
             self.learn()
-            self.draw.choices(steps, (80, 8, 4, 4, 2, 2))[0]()
+            self.draw.choices(steps, (80, 8, 4, 4, 2, 2, 2))[0]()
             if number % 25 == 24:
                 self.recover()
         for _ in ORDERS * 3:  # orders are rare above, and most are invalid
@@ -220,6 +229,21 @@ class Round:
                 session, sequence = self.sessions.pop(client, (1, 1))
                 values.known |= {"session": (session,), "sequence": (sequence, sequence + 64)}
                 self.execute(client, values.of(EnvelopeBody, extreme=0.3))
+
+    def archive(self) -> None:
+        """Use ids, hashes and cursors that exist, because drawn ones never do."""
+        archive_id = b"%8d" % self.draw.randrange(2)
+        for prepared in self.send([audit.ArchivePrepareRequest(archive_id)]):
+            if isinstance(prepared, audit.ArchivePrepared):
+                self.send([audit.ArchiveCommitRequest(archive_id, prepared.archive.hash())])
+                cursors = tuple(map(self.moved, prepared.archive.position.cursors))
+                self.send([audit.TrailRequest(audit.TrailPosition(cursors))])
+        if self.draw.random() < 0.5:
+            self.send([audit.ArchiveForgetRequest(archive_id)])
+
+    def moved(self, cursor: audit.Cursor) -> audit.Cursor:
+        field = self.draw.choice(("start", "block", "offset"))
+        return replace(cursor, **{field: self.draw.choice((0, 1, cursor.offset // 2, 2**63 - 1))})
 
     def repeat(self) -> None:
         if self.last is not None:
@@ -348,20 +372,24 @@ class Round:
 
     # --- envelopes --------------------------------------------------------------------------------
 
-    def send(self, operations: Sequence[Any], client: bytes | None = None) -> None:
+    def send(
+        self, operations: Sequence[Any], client: bytes | None = None
+    ) -> tuple[wire.Result, ...]:
         """Execute operations in the client's session, which is opened if necessary."""
         client = client or self.clients[0]
         if client not in self.sessions:
             opening = wire.OpenSession(self.draw.randbytes(16), self.stamp_ms)
             (opened,) = self.execute(client, EnvelopeBody(0, 0, 0, (opening,)))
             if not isinstance(opened, wire.SessionOpened):
-                return
+                return ()
             self.sessions[client] = opened.session, 0
         session, sequence = self.sessions.pop(client)
         body = EnvelopeBody(session, sequence + 1, sequence, tuple(operations))
         ended = (wire.EnvelopeFailure, wire.SessionClosed)
-        if not any(isinstance(result, ended) for result in self.execute(client, body)):
+        results = self.execute(client, body)
+        if not any(isinstance(result, ended) for result in results):
             self.sessions[client] = session, sequence + 1
+        return results
 
     def execute(self, client: bytes, body: EnvelopeBody) -> tuple[wire.Result, ...]:
         """Execute an envelope whether or not it would be admitted, as a lying leader can."""

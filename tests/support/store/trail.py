@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 
-from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Row
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, Row
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail_logs import Point
 
@@ -16,8 +17,14 @@ class TrailCheck:
 
     def __init__(self, store: Store) -> None:
         self.rows: list[Row] = []
-        store.on_rows = self.rows.extend
+        self._record = store.trail.record
+        store.trail.record = self._listen
         self._store, self._revision, self._checked = store, store.revision, 0
+
+    def _listen(self, request: Request, step: Callable[[], object]) -> object:
+        result = self._record(request, step)
+        self.rows += ((request, change) for change in self._store.trail.noted)
+        return result
 
     def matches_events(self, signer: bytes) -> None:
         """Check the rows since the last call, which one envelope has added."""

@@ -175,8 +175,6 @@ class Importer:
         self.used_bytes = 0
         """The size of the records and entries so far, without their encoding."""
         self.revision = 0
-        self.on_checkpoint: Callable[[Store], None] = lambda _store: None
-        """Gets the state once it is verified, before any entry is executed."""
 
     @property
     def index(self) -> int:
@@ -394,7 +392,6 @@ class Importer:
             )
             if self._store.applied_index != self._index:
                 raise BackupFaultError("the backup's state belongs to another log index")
-            self.on_checkpoint(self._store)
         return self._store
 
     def _check_state(self, head: BackupHead) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 from functools import lru_cache
 from itertools import pairwise
 from typing import Any, Final
@@ -16,10 +15,10 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from dwcp.rights import rights_text
-from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Request, TrailChange
+from dwcp.wire.audit import CHANGES, OK, Log, Request, Span, TrailChange
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.sites import rights_in, sites_of
-from dwcp_operator.backups.audit import Audit
+from dwcp_operator.audit.history import History
 from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
 from dwcp_runtime.wire.log import WALL_MS_MAX
@@ -28,73 +27,103 @@ Fields = dict[str, Any]
 COLUMNS: Final = ("revision", "time", "site", "client", "user", "operation", "key", "outcome")
 """Every row has these fields, and `index`."""
 
+NOT_RECORDED: Final = (
+    "reads",
+    "edits of documents",
+    "renewals of leases",
+    "archiving",
+    "requests that a gateway or a member refuses without executing them",
+)
 
-@dataclass(frozen=True, slots=True)
-class Filter:
-    """Which rows to show. They must match all fields that are not None."""
 
-    key: bytes | None = None
-    prefix: bytes | None = None
-    client: str | None = None
-    from_revision: int | None = None
-    to_revision: int | None = None
+def summary(history: History) -> Fields:
+    """What the rows cover, and what they don't. Call it after they were read."""
+    gaps = [_gap_fields(log, span) for log, span in sorted(history.gaps.items())]
+    return {
+        "operation": "covered",
+        "verdict": history.finding.verdict.value,
+        "genesis": history.records[0].hash().hex(),
+        "upTo": history.revision,
+        "epoch": history.records[-1].epoch,
+        "offline": history.is_offline,
+        "gaps": gaps,
+        "notRecorded": NOT_RECORDED,
+        "claims": ["time", "user"],
+        "warnings": [*map(_gap_text, gaps), *_warnings(history)],
+    }
 
-    def takes(self, client: str, change: TrailChange) -> bool:
-        """True for a row to show. One about a range matches all keys in that range."""
-        key, prefix = self.key, self.prefix
-        return (
-            self.client in (None, client)
-            and (self.from_revision is None or change.revision >= self.from_revision)
-            and (self.to_revision is None or 0 < change.revision <= self.to_revision)
-            and (key is None or change.key == key or _spans(change, key))
-            and (prefix is None or change.key.startswith(prefix) or _spans(change, prefix))
+
+def _gap_fields(log: Log, span: Span) -> Fields:
+    kind, site, client = log
+    return {
+        "kind": "changes" if kind == CHANGES else "attempts",
+        "site": site or None,
+        "client": client or None,
+        "fromRevision": max(1, span.revision_min),
+        "toRevision": span.revision_max,
+        "since": _time(span.wall_ms_min),
+        "until": _time(span.wall_ms_max),
+    }
+
+
+def _gap_text(gap: Fields) -> str:
+    lost = "the times of changes of the configuration"
+    if gap["client"]:
+        site = f" (site {gap['site']})" if gap["site"] else ""
+        lost = f"{gap['kind']} by {gap['client']}{site}"
+    return (
+        f"gap: {lost} are missing between revisions {gap['fromRevision']} and {gap['toRevision']}"
+    )
+
+
+def _warnings(history: History) -> Iterator[str]:
+    archive = history.archive
+    if archive and archive.gaps and not history.gaps:
+        yield "the archive has gaps at other times and revisions: see `dwcp archive verify`"
+    restores = archive.restores if archive else ()
+    for restore in restores:
+        yield (
+            f"the cluster was restored at revision {restore.first_revision}. For the old cluster's "
+            f"configuration, and its rows after revision {restore.archived_revision} as far as "
+            f"they were archived, use --genesis {restore.genesis.hex()} in place of --data"
         )
+    if any(history.records[0].previous) and not restores:
+        yield "this cluster was restored: for earlier changes, audit the old cluster's archive"
 
 
-def _spans(change: TrailChange, key: bytes) -> bool:
-    return change.key <= key and (key < change.range_end or change.range_end == b"\0")
-
-
-def summary(audit: Audit) -> Fields:
-    """What the rows cover, and what is not proven."""
-
-    def ranges(kind: int, site: str | None = None) -> list[Fields]:
-        return [{"after": a.revision, "upTo": b.revision} for a, b in audit.covered(kind, site)]
-
-    chain = audit.records
-    names = {one.site for sites in map(sites_of, chain.records) if sites for one in sites.lists}
-    fields: Fields = {"operation": "covered", "genesis": chain.genesis.hash().hex()}
-    fields |= {"changes": ranges(CHANGES), "attempts": ranges(ATTEMPTS)}
-    fields["changesBySite"] = {site: ranges(CHANGES, site) for site in sorted(names)}
-    epoch, warnings = chain.current.epoch, list(audit.doubts())
-    return fields | {"epoch": epoch, "claims": ["time", "user"], "warnings": warnings}
-
-
-def rows(audit: Audit, wanted: Filter) -> Iterator[Fields]:
-    """The wanted rows, oldest first."""
-    records = audit.records.records
+def rows(history: History) -> Iterator[Fields]:
+    """The wanted rows, oldest first. Raises the errors of `History.rows`."""
+    records = history.records
+    wanted = history.wanted
+    restores = history.archive.restores if history.archive else ()
+    first_revision = restores[-1].first_revision if restores else 0
     # A rule that the cluster had from the start gets a row too: auditors ask since when it holds.
     no_rule = replace(records[0].settings, append_only=()).encoded()
-    steps, revision = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records))), 0
+    steps = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records)))
+    revision = 0
     switched_ms: dict[int, int] = {}
 
     def configuration(old: EpochRecord, new: EpochRecord) -> Iterator[Fields]:
         wall_ms = switched_ms.pop(new.epoch, None)
-        at_revision = 0 if wall_ms is None else revision
         request = Request(new.start_index, 0, new.epoch, wall_ms or 0)
+        switch = TrailChange(0 if wall_ms is None else revision, "switch")
+        if not wanted.takes(request, switch):
+            return
         for operation, phrases in _differences(old, new).items():
-            change = TrailChange(at_revision, operation, detail="; ".join(phrases))
-            if phrases and wanted.takes("", change):
-                more = {"epoch": new.epoch, "approvers": tuple(_approvers(old, new))}
+            if phrases:
+                change = replace(switch, operation=operation, detail="; ".join(phrases))
+                more = {"epoch": new.epoch, "approvers": _approvers(old, new)}
                 yield _fields(request, change) | more
 
-    for request, change in audit.rows():
-        while steps and steps[0][1].epoch <= request.epoch:
-            yield from configuration(*steps.popleft())
-        revision = change.revision
-        if change.operation == "switch":
-            switched_ms = {request.epoch + 1: request.wall_ms}
-        elif wanted.takes(request.client, change):
+    for request, change in history.rows():
+        # Rows from before a restore name the old cluster's epochs.
+        if change.revision >= first_revision:
+            while steps and steps[0][1].epoch <= request.epoch:
+                yield from configuration(*steps.popleft())
+            revision = change.revision
+            if change.operation == "switch":
+                switched_ms = {request.epoch + 1: request.wall_ms}
+        if change.operation != "switch" and wanted.takes(request, change):
             yield _fields(request, change)
     for step in steps:
         yield from configuration(*step)

@@ -1,0 +1,167 @@
+"""`dwcp archive`: keep the audit trail for longer than the cluster does."""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+
+from dwcp.client import Client
+from dwcp.errors import DWCPError
+from dwcp.wire.audit import ARCHIVE_ID_BYTES, Archive
+from dwcp_cli.cluster.audit import (
+    EXIT_HELP,
+    VOUCHER_OPTIONS,
+    exit_on_archive_errors,
+    find_voucher,
+    print_coverage,
+)
+from dwcp_cli.cluster.backup import KEY_FILE
+from dwcp_cli.common.options import Duration
+from dwcp_cli.common.output import row_text, show, table, warn
+from dwcp_cli.common.progress import progress
+from dwcp_cli.common.trust import conclude
+from dwcp_cli.data.keys import Source, options, with_client
+from dwcp_operator.audit import report
+from dwcp_operator.audit.archiver import Archiver, find_archives, forget_archive
+from dwcp_operator.audit.filter import Filter
+from dwcp_operator.audit.history import History
+from dwcp_operator.audit.location import ArchiveError, Location
+from dwcp_operator.backups.encryption import read_key
+from dwcp_operator.backups.errors import BackupError
+from dwcp_runtime.os_errors import explain
+
+
+@click.group()
+def archive() -> None:
+    """Keep the audit trail in a directory or a bucket.
+
+    A LOCATION is a directory or s3://BUCKET/PREFIX, as for backups. The client needs the right
+    `audit`. To ask who changed what, give the location to `dwcp audit`.
+    """
+
+
+@archive.command()
+@click.option(
+    "--to", "url", required=True, metavar="LOCATION", help="A directory, or s3://BUCKET/PREFIX."
+)
+@KEY_FILE
+@click.option(
+    "--every", "every_s", type=Duration(0.1), help="Keep running, and archive at this interval."
+)
+@click.option("--result", type=click.Path(path_type=Path), hidden=True)
+@options
+def create(
+    url: str,
+    key_file: Path | None,
+    every_s: float | None,
+    result: Path | None,
+    source: Source,
+    timeout_s: float,
+) -> None:
+    """Copy the new rows of the audit trail to an archive. The first run creates it."""
+
+    async def run(client: Client) -> None:
+        try:
+            row = await _add_rows(client, Location(url, read_key(key_file)))
+        except (ArchiveError, BackupError, DWCPError, OSError) as error:
+            _save(result, {"error": explain(error)[:3000]})
+            raise
+        _save(result, row)
+        show(row, row_text(row))
+        if row["gaps"]:
+            warn("the cluster has dropped rows before they were archived: archive more often")
+
+    if every_s is None:
+        with exit_on_archive_errors():
+            return with_client(source, timeout_s, run)
+    while True:
+        pause_s = min(every_s, 60)
+        with suppress(SystemExit), exit_on_archive_errors():  # the error was printed
+            with_client(source, timeout_s, run)
+            pause_s = every_s
+        time.sleep(pause_s)
+
+
+async def _add_rows(client: Client, location: Location) -> dict[str, object]:
+    began_s = time.monotonic()
+    archiver = Archiver(location)
+    with progress(lambda: f"archived {archiver.added_rows:,} rows"):
+        archived = await archiver.run(client)
+    return _fields(archived) | {
+        "addedRows": archiver.added_rows,
+        "genesis": client.genesis.hash().hex(),
+        "seconds": round(time.monotonic() - began_s, 2),
+    }
+
+
+def _save(result: Path | None, row: dict[str, object]) -> None:
+    if result is not None:
+        result.write_text(json.dumps(row))
+
+
+@archive.command(epilog=EXIT_HELP)
+@click.argument("url", metavar="LOCATION")
+@KEY_FILE
+@VOUCHER_OPTIONS
+@exit_on_archive_errors()
+def verify(url: str, key_file: Path | None, **voucher: Any) -> None:
+    """Check every row of an archive, and list its gaps."""
+    history = History(Location(url, read_key(key_file)), Filter())
+    with progress(lambda: history.progress):
+        find_voucher(history, None, **voucher)
+        rows = sum(1 for _ in history.rows())
+    assert history.archive is not None, "there is a location"
+    summary = report.summary(history)
+    print_coverage(summary)
+    row = {"archive": history.archive.id.hex(), "rows": rows, "parts": history.archive.parts}
+    show(summary | row, row_text(row))
+    conclude(history.finding)
+
+
+@archive.command("list")
+@options
+def list_(source: Source, timeout_s: float) -> None:
+    """List the archives that the members vouch for."""
+    rows = [_fields(found) for found in with_client(source, timeout_s, find_archives)]
+    cells = [list(row.values()) for row in rows]
+    show(rows, table(list(rows[0]), cells) if rows else "No archives.")
+
+
+def _archive_id(text: str) -> bytes:
+    if not re.fullmatch("[0-9a-f]{2}" * ARCHIVE_ID_BYTES, text):
+        raise click.BadParameter(f"{text!r} is not an archive's id: see `dwcp archive list`")
+    return bytes.fromhex(text)
+
+
+@archive.command()
+@click.argument("archive_id", metavar="ID", type=_archive_id)
+@click.option("--yes", is_flag=True, help="Do not ask first.")
+@options
+def forget(archive_id: bytes, *, yes: bool, source: Source, timeout_s: float) -> None:
+    """Make the members forget an archive. Its files stay.
+
+    Nobody can add to it afterwards. It can be read with --offline, and becomes unproven when the
+    members are replaced.
+    """
+    if not yes:
+        click.confirm("The members will never vouch for it again. Continue?", abort=True, err=True)
+    with_client(source, timeout_s, partial(forget_archive, archive_id=archive_id))
+    show({"archive": archive_id.hex()}, f"Forgot the archive {archive_id.hex()}.")
+
+
+def _fields(found: Archive) -> dict[str, object]:
+    return {
+        "archive": found.id.hex(),
+        "owner": found.owner,
+        "revision": found.position.revision,
+        "rows": found.rows,
+        "parts": found.parts,
+        "gaps": found.gaps,
+    }

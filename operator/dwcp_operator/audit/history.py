@@ -1,0 +1,148 @@
+"""Finds out who vouches for the rows of an audit, and reads those rows.
+
+With a running cluster, today's members name the archive's hashes in an ordinary verified read. No
+file has a say in that, so former members' keys are useless, and missing parts show even at the end.
+Without a cluster, the archive's newest receipt names the hashes, and TrustedHistory judges it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import IO, Generic, TypeVar
+
+import msgspec
+
+from dwcp.client import Client
+from dwcp.driver import driver_of
+from dwcp.errors import BadReceipt
+from dwcp.receipts import check_receipt
+from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, Verdict, weakest
+from dwcp.wire.audit import (
+    Archive,
+    ArchiveCommitted,
+    Gap,
+    Log,
+    Part,
+    Row,
+    Span,
+    TrailPage,
+    TrailPosition,
+    TrailRequest,
+)
+from dwcp.wire.records import EpochRecord
+from dwcp_operator.audit.archiver import find_archives
+from dwcp_operator.audit.filter import Filter
+from dwcp_operator.audit.location import ArchiveError, Location
+from dwcp_runtime.trail import rows_in, trail_pages
+
+_Item = TypeVar("_Item")
+
+
+class Spool(Generic[_Item]):
+    """A list in an empty temporary file. Add all items before you read any."""
+
+    def __init__(self, file: IO[bytes], shape: type[_Item]) -> None:
+        self._file = file
+        self._decoder = msgspec.msgpack.Decoder(shape)
+
+    def add(self, item: _Item) -> None:
+        """Append an item."""
+        data = msgspec.msgpack.encode(item)
+        self._file.write(len(data).to_bytes(4, "big") + data)
+
+    def __iter__(self) -> Iterator[_Item]:
+        self._file.seek(0)
+        while length := self._file.read(4):
+            yield self._decoder.decode(self._file.read(int.from_bytes(length, "big")))
+
+
+@dataclass(slots=True)
+class History:
+    """The rows that a question needs, from an archive, from the running cluster, or from both.
+
+    Call `ask_members` or `read_receipt`, and then `rows`. All raise ArchiveError, RefutedError and
+    OSError.
+    """
+
+    location: Location | None
+    wanted: Filter
+    finding: Finding = field(init=False)
+    records: Sequence[EpochRecord] = ()
+    archive: Archive | None = None
+    revision: int = 0
+    """Each change of a key up to this revision is in the rows, or in a gap."""
+    is_offline: bool = False
+    gaps: dict[Log, Span] = field(default_factory=dict)
+    """Those within the question's times and revisions. The gaps of one log are joined."""
+    progress: str = "asking the members"
+    """Another thread may read this."""
+    _pages: Iterable[TrailPage] = ()
+
+    async def ask_members(self, client: Client, pages: Spool[TrailPage] | None) -> None:
+        """Get the archive's hashes, and with `pages` the rows after it. Also raises DWCPError."""
+        position = TrailPosition()
+        if self.location is not None:
+            found = await find_archives(client, self.location.archive_id())
+            if not found:
+                raise ArchiveError(
+                    f"this cluster does not know the archive in {self.location.url}. If it was "
+                    "forgotten, use --offline. If another cluster wrote it, also name that cluster"
+                )
+            self.archive = found[0]
+            position = self.archive.position
+        self.revision = position.revision
+        if pages is not None:
+            request = TrailRequest(position, self.wanted.key or b"", self.wanted.from_revision or 0)
+            async for page in trail_pages(client, request):
+                pages.add(page)
+                self.revision = page.position.revision
+                self.progress = f"reading revision {self.revision:,}"
+            self._pages = pages
+        self.records = tuple(driver_of(client).chain.records)
+        reason = f"the current members, of epoch {client.record.epoch}, vouch for these rows"
+        self.finding = Finding(Verdict.PROVEN, reason)
+
+    def read_receipt(self, trusted: TrustedHistory) -> None:
+        """Get the archive's hashes without a cluster."""
+        assert self.location is not None, "only an archive has a receipt"
+        assert trusted.genesis is not None, "the user has named a cluster"
+        self.location.archive_id()  # explains a wrong location or key
+        receipt = self.location.receipt(trusted.genesis)
+        if receipt is None:
+            raise ArchiveError(
+                f"{self.location.url} has no receipt of the cluster with genesis "
+                f"{trusted.genesis.hex()}: name the cluster that wrote this archive"
+            )
+        try:
+            checked = check_receipt(receipt, trusted, kinds=("archive_commit",))
+        except BadReceipt as error:
+            raise RefutedError(f"{self.location.url}: {error}") from None
+        ((_, committed),) = checked.content.executed
+        assert isinstance(committed, ArchiveCommitted), "no other kind is accepted"
+        self.archive = committed.archive
+        self.records = checked.chain.records
+        self.finding = weakest([checked.finding, trusted.judge_record(checked.chain.current)])
+        self.revision = self.archive.position.revision
+        self.is_offline = True
+
+    def rows(self) -> Iterator[Row]:
+        """At least the wanted rows, oldest first. Afterwards, `gaps` is complete."""
+        for page in self._parts_and_pages():
+            for gap in page.gaps:
+                self._add_gap(gap)
+            try:
+                yield from rows_in(page.records)
+            except msgspec.DecodeError:  # former members can vouch for anything
+                raise RefutedError("the rows of a part cannot be decoded") from None
+
+    def _parts_and_pages(self) -> Iterator[Part | TrailPage]:
+        if self.location is not None and self.archive is not None:
+            for number, part in self.location.parts(self.archive.trees, self.wanted.overlaps):
+                self.progress = f"verifying part {number:,} of {self.archive.parts:,}"
+                yield part
+        yield from self._pages
+
+    def _add_gap(self, gap: Gap) -> None:
+        if self.wanted.overlaps(gap.span):
+            self.gaps[gap.log] = Span.around([gap.span, self.gaps.get(gap.log, gap.span)])

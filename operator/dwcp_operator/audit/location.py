@@ -1,0 +1,126 @@
+"""The files of an archive, in a directory or a bucket. Nothing in them is trusted.
+
+    id.dwcpaudit                        the id under which the members know this archive
+    parts/000/000001-HASH.dwcpaudit     a Part. Each folder has a thousand
+    receipt-GENESIS.dwcpaudit           the receipt of that cluster's newest commit
+
+A reader knows each name that it needs, so nothing is ever listed. The hash in a part's name keeps
+two writers, or a restored cluster and its predecessor, from overwriting each other's parts.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from dwcp.trusted_history import RefutedError
+from dwcp.wire.audit import ARCHIVE_ID_BYTES, Part, PartTree, Span, part_hash
+from dwcp_operator.backups.encryption import decrypt, encrypt
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.storage import open_storage
+
+SUFFIX: Final = ".dwcpaudit"
+ID_FILE: Final = f"id{SUFFIX}"
+FILE_BYTES_MAX: Final = 64 * 1024**2
+_ID_PREFIX: Final = b"DWCP audit archive 1\n"
+_decode_part: Final = msgspec.msgpack.Decoder(Part).decode
+
+
+class ArchiveError(Exception):
+    """An archive cannot be used or checked. Trying again will not help."""
+
+
+class Location:
+    """A directory or s3://BUCKET/PREFIX. Methods raise ArchiveError and OSError."""
+
+    def __init__(self, url: str, key: bytes | None) -> None:
+        self.url = url
+        self._storage = open_storage(url)
+        self._key = key
+
+    def archive_id(self, *, create: bool = False) -> bytes:
+        """The id of the archive here. With `create`, a location without one gets a new id."""
+        data = self._read(ID_FILE)
+        if data is None and create:
+            data = _ID_PREFIX + secrets.token_bytes(ARCHIVE_ID_BYTES)
+            self._write(ID_FILE, data)
+        if data is None:
+            raise ArchiveError(
+                f"{self.url} has no audit archive: name a location that `dwcp archive create` wrote"
+            )
+        if data[:-ARCHIVE_ID_BYTES] != _ID_PREFIX:
+            raise ArchiveError(f"{self._storage.url(ID_FILE)} is damaged: put back a copy of it")
+        return data[-ARCHIVE_ID_BYTES:]
+
+    def receipt(self, genesis: bytes) -> bytes | None:
+        """The unverified receipt of this cluster's newest commit, if it has made one."""
+        return self._read(receipt_name(genesis))
+
+    def write_receipt(self, genesis: bytes, receipt: bytes) -> None:
+        """Replace that receipt."""
+        self._write(receipt_name(genesis), receipt)
+
+    def part(self, tree: PartTree) -> Part:
+        """The part at the root of a trusted tree. Also raises RefutedError."""
+        name = part_name(tree)
+        try:
+            data = self._read(name)
+        except ArchiveError as error:  # the key is right, because it has opened the id
+            raise RefutedError(str(error)) from None
+        if data is None or part_hash(data) != tree.hash:
+            fault = "is missing" if data is None else "is not the part that the members vouch for"
+            raise RefutedError(f"{self._storage.url(name)} {fault}")
+        try:
+            return _decode_part(data)
+        except msgspec.DecodeError:  # former members can vouch for anything
+            raise RefutedError(f"{self._storage.url(name)} cannot be decoded") from None
+
+    def parts(
+        self, trees: Sequence[PartTree], is_wanted: Callable[[Span], bool]
+    ) -> Iterator[tuple[int, Part]]:
+        """The number and content of each part in the wanted trees, oldest first."""
+        for tree in trees:
+            if not is_wanted(tree.span):
+                continue
+            part = self.part(tree)
+            # This limits the depth, and the work, even for a tree that former members have forged.
+            half = tree.parts // 2
+            shape = [(tree.number - 1 - half, half), (tree.number - 1, half)] if half else []
+            if [(child.number, child.parts) for child in part.children] != shape:
+                raise RefutedError(f"part {tree.number} does not follow the parts before it")
+            yield from self.parts(part.children, is_wanted)
+            yield tree.number, part
+
+    def write_part(self, tree: PartTree, encoded: bytes) -> None:
+        """Store the part at the root of a tree."""
+        self._write(part_name(tree), encoded)
+
+    def _read(self, name: str) -> bytes | None:
+        data = bytearray()
+        try:
+            for piece in decrypt(self._storage.read(name), self._key):
+                data += piece
+                if len(data) > FILE_BYTES_MAX:
+                    raise ArchiveError(f"{self._storage.url(name)} is too large for an archive")
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except BackupError as error:
+            raise ArchiveError(f"{self._storage.url(name)}: {error}") from None
+        return bytes(data)
+
+    def _write(self, name: str, data: bytes) -> None:
+        self._storage.make_folder_for(name)
+        self._storage.write(name, encrypt([data], self._key))
+
+
+def part_name(tree: PartTree) -> str:
+    """The file with the part at the root of a tree."""
+    return f"parts/{tree.number // 1000:03d}/{tree.number:06d}-{tree.hash.hex()[:16]}{SUFFIX}"
+
+
+def receipt_name(genesis: bytes) -> str:
+    """The file with a cluster's newest receipt."""
+    return f"receipt-{genesis.hex()}{SUFFIX}"
