@@ -49,7 +49,8 @@ class Location:
             self._write(ID_FILE, data)
         if data is None:
             raise ArchiveError(
-                f"{self.url} has no audit archive: name a location that `dwcp archive create` wrote"
+                f"{self.url} has no audit archive: name another location, or start one with "
+                "`dwcp archive create --to LOCATION`"
             )
         if data[:-ARCHIVE_ID_BYTES] != _ID_PREFIX:
             raise ArchiveError(f"{self._storage.url(ID_FILE)} is damaged: put back a copy of it")

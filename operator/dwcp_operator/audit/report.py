@@ -79,7 +79,7 @@ def _gap_text(gap: Fields) -> str:
 def _warnings(history: History) -> Iterator[str]:
     archive = history.archive
     if archive and archive.gaps and not history.gaps:
-        yield "the archive has gaps at other times and revisions: see `dwcp archive verify`"
+        yield "the archive has gaps at other times or revisions: see `dwcp archive verify LOCATION`"
     restores = archive.restores if archive else ()
     for restore in restores:
         yield (
