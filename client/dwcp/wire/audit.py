@@ -206,7 +206,7 @@ class Archive(Struct, frozen=True, array_like=True):
     """What the members know of an archive.
 
     `owner` is a client's name, and `holder` is the client or site towards whose limit it counts.
-    `gaps` does not count rows that were dropped before the first part.
+    `gaps` does not count rows that were dropped while the archive `is_new`: before its first run.
     """
 
     id: ArchiveId
@@ -217,6 +217,7 @@ class Archive(Struct, frozen=True, array_like=True):
     rows: Count = 0
     gaps: Count = 0
     restores: tuple[Restore, ...] = ()
+    is_new: bool = True
 
     @property
     def parts(self) -> int:

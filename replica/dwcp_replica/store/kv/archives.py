@@ -72,6 +72,8 @@ class ArchiveTable:
             return archive
         page = self.pages.read(audit.TrailRequest(archive.position))
         if page.span is None:
+            archive = replace(archive, is_new=False)
+            self._set(ARCHIVE, archive)
             return audit.ArchivePrepared(b"", archive, is_last=True)
         trees = archive.trees
         has_twins = len(trees) >= 2 and trees[-1].parts == trees[-2].parts
@@ -88,7 +90,8 @@ class ArchiveTable:
             trees=(*trees[: len(trees) - len(children)], tree),
             position=page.position,
             rows=archive.rows + page.rows,
-            gaps=archive.gaps + len(page.gaps) if trees else 0,
+            gaps=0 if archive.is_new else archive.gaps + len(page.gaps),
+            is_new=False,
         )
         self._set(PREPARED, prepared)
         return audit.ArchivePrepared(part, prepared, page.is_last)

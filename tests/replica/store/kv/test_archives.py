@@ -105,6 +105,15 @@ def test_neither_a_flood_nor_an_alarm_stops_a_commit() -> None:
     assert ledger.ask(commit_of(ledger.ask(PREPARE))).archive.gaps == 1
 
 
+@pytest.mark.parametrize("runs_before", [0, 1])
+def test_gaps_count_from_the_first_run_even_if_it_found_no_row(runs_before: int) -> None:
+    ledger = ArchivingLedger(encoded_settings=SMALL)
+    for _ in range(runs_before):
+        ledger.ask(commit_of(ledger.ask(PREPARE)))
+    ledger.write(*[PutRequest(b"k" * 4000)] * 20)
+    assert ledger.ask(PREPARE).archive.gaps == runs_before
+
+
 def test_of_two_writers_only_the_one_with_the_prepared_part_commits() -> None:
     ledger = ArchivingLedger()
     ledger.write(PutRequest(b"a"))
