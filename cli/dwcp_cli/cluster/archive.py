@@ -150,8 +150,10 @@ def forget(archive_id: bytes, *, yes: bool, source: Source, timeout_s: float) ->
     Nobody can add to it afterwards. It can be read with --offline, and becomes unproven when the
     members are replaced.
     """
-    if not yes:
-        click.confirm("The members will never vouch for it again. Continue?", abort=True, err=True)
+    found = with_client(source, timeout_s, partial(find_archives, archive_id=archive_id))
+    if found and not yes:
+        question = f"The members will never vouch for its {found[0].rows:,} rows again. Continue?"
+        click.confirm(question, abort=True, err=True)
     with_client(source, timeout_s, partial(forget_archive, archive_id=archive_id))
     show({"archive": archive_id.hex()}, f"Forgot the archive {archive_id.hex()}.")
 
