@@ -18,13 +18,21 @@ class TrailCheck:
     def __init__(self, store: Store) -> None:
         self.rows: list[Row] = []
         self._record = store.trail.record
+        self._undone = store.trail.undone
+        self._rows_before_step = 0
         store.trail.record = self._listen
+        store.trail.undone = self._take_back
         self._store, self._revision, self._checked = store, store.revision, 0
 
     def _listen(self, request: Request, step: Callable[[], object]) -> object:
+        self._rows_before_step = len(self.rows)
         result = self._record(request, step)
         self.rows += ((request, change) for change in self._store.trail.noted)
         return result
+
+    def _take_back(self) -> None:
+        del self.rows[self._rows_before_step :]
+        self._undone()
 
     def matches_events(self, signer: bytes) -> None:
         """Check the rows since the last call, which one envelope has added."""
