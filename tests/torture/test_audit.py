@@ -40,7 +40,8 @@ async def write(client: Client, name: str, stop: asyncio.Event) -> list[Written]
         put = await client.put(key, "v", lease=lease.id, **PATIENT)
         written.append((put.revision, "put", key, "ok"))
         txn = await client.txn(when=[Key(other).version == 0], then=[Put(other, "v")], **PATIENT)
-        written.append((txn.revision, "put", other, "ok" if txn.succeeded else "comparison_failed"))
+        if txn.succeeded:
+            written.append((txn.revision, "put", other, "ok"))
         gone = await client.delete(other, **PATIENT)
         written.append((gone.revision, "delete", other, "ok" if gone.deleted else "no_change"))
         revoked = await client.lease_revoke(lease.id, **PATIENT)

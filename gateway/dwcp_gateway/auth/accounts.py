@@ -70,7 +70,8 @@ class Accounts(Struct, frozen=True):
         """The users and roles that differ from earlier accounts, for the audit trail."""
         users = _differences("user", before.users, self.users)
         roles = _differences("role", before.roles, self.roles)
-        return ", ".join((*roles, *users))[:SUMMARY_LENGTH_MAX]
+        text = ", ".join((*roles, *users))
+        return text if len(text) <= SUMMARY_LENGTH_MAX else text[: SUMMARY_LENGTH_MAX - 3] + "..."
 
     # --- users -----------------------------------------------------------------------------------
 

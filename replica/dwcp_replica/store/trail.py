@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from heapq import merge
-from itertools import groupby, islice
+from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
@@ -24,15 +24,18 @@ from dwcp.wire.operations import reads_only
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp_replica.store.kv.access import SITE_OWNER
-from dwcp_replica.store.kv.mvcc import PUT_DONE
+from dwcp_replica.store.kv.mvcc import AUDITED_KEYS_MAX, PUT_DONE
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.kv.tables import Tables
+from dwcp_replica.store.layout import FROM_KEY, clamped
 from dwcp_replica.store.trail_logs import Point, Share, read_logs, read_rows
 from dwcp_runtime.wire.volume import trail_bytes
 
-ATTEMPTED_KEYS_MAX: Final = 8
+_ROW_UNITS: Final = 4
+"""The work of making and storing a row, see meter.py."""
 _OWNER: Final = attrgetter("owner")
 
+_Write = wire.PutRequest | wire.DeleteRangeRequest
 _Result = TypeVar("_Result")
 
 
@@ -96,10 +99,14 @@ class Trail:
             changed[0].position = position
             self.noted.append(changed.pop())
             return
-        for change in changed or self._without_effect_on_keys(operation, result):
+        if type(result) is wire.Deferred:
+            return
+        if type(operation) is wire.TxnRequest:
+            rows = self._of_transaction(operation, result)
+        else:
+            rows = changed or self._without_effect_on_keys(operation, result)
+        for change in rows:
             change.position = position
-            if type(result) is wire.TxnResponse and changed and not result.succeeded:
-                change.detail = "comparison failed"
             if position <= len(users):
                 change.user = users[position - 1]
             self.noted.append(change)
@@ -110,22 +117,57 @@ class Trail:
         self.noted.append(change := TrailChange(self._keys.revision, "switch"))
         return change
 
+    def _of_transaction(self, txn: wire.TxnRequest, result: wire.Result) -> list[TrailChange]:
+        if type(result) is wire.Failure:
+            return self._of_refused_transaction(txn, result)
+        assert type(result) is wire.TxnResponse, "a transaction has no other result"
+        rows = list(self._keys.changed)
+        for delete, response in _idle_deletes(txn, result):
+            rows += self._without_effect_on_keys(delete, response)
+        if not result.succeeded:
+            for change in rows:
+                change.detail = "comparison failed"
+            if not rows and not reads_only(txn):
+                rows.append(TrailChange(self._keys.revision, "txn", outcome="comparison_failed"))
+        return rows
+
+    def _of_refused_transaction(
+        self, txn: wire.TxnRequest, failure: wire.Failure
+    ) -> list[TrailChange]:
+        """A row for each write that was asked for. One in any branch can cause the refusal."""
+        writes = _writes(txn)
+        rows = []
+        for write in writes[:AUDITED_KEYS_MAX]:
+            rows += self._without_effect_on_keys(write, failure)
+        if rest := writes[AUDITED_KEYS_MAX:]:
+            key, end = _interval_around(rest)
+            rows.append(
+                TrailChange(
+                    self._keys.revision,
+                    "txn",
+                    key,
+                    range_end=end,
+                    count=len(rest),
+                    outcome=_outcome(failure),
+                )
+            )
+        for change in rows:
+            change.detail = "the whole transaction was refused"
+        # Otherwise a client without any rights could cause this work for free.
+        self._keys.meter.charge(_ROW_UNITS * len(rows))
+        return rows
+
     def _without_effect_on_keys(
         self, operation: wire.Operation, result: wire.Result
-    ) -> Iterator[TrailChange]:
-        if type(result) is wire.Deferred:
-            return
-        for one in islice(_writes(operation), ATTEMPTED_KEYS_MAX):
-            if (audit := OPERATIONS[type(one)].audit) is None:
-                continue
-            fields: dict[str, Any] = {"operation": one.__struct_config__.tag, **audit(one, result)}
-            change = TrailChange(self._keys.revision, **fields)
-            if type(result) is wire.Failure:
-                # Only the code, because a machine's message may quote its command.
-                change.outcome = Code(result.code).name.lower()
-            elif type(result) is wire.TxnResponse and not result.succeeded:
-                change.outcome = "comparison_failed"
-            yield change
+    ) -> list[TrailChange]:
+        audit = OPERATIONS[type(operation)].audit
+        if audit is None or reads_only(operation):
+            return []
+        fields: dict[str, Any] = {"operation": operation.__struct_config__.tag}
+        fields |= audit(operation, result)
+        if type(result) is wire.Failure:
+            fields["outcome"] = _outcome(result)
+        return [TrailChange(self._keys.revision, **fields)]
 
     def _append(self, log: Log, request: Request, changes: list[TrailChange]) -> None:
         kind = log[0]
@@ -152,10 +194,37 @@ def _expiry_names(owner: bytes) -> tuple[str, str]:
     return site.decode(), f"leases of {owner.decode()}"
 
 
-def _writes(operation: wire.Operation) -> Iterator[wire.Operation]:
-    """The puts and deletes in both branches of a transaction, or any other write itself."""
-    if type(operation) is wire.TxnRequest:
-        for one in operation.success + operation.failure:
-            yield from _writes(one)
-    elif not reads_only(operation):
-        yield operation
+def _outcome(failure: wire.Failure) -> str:
+    # Only the code, because a machine's message may quote its command.
+    return Code(failure.code).name.lower()
+
+
+def _idle_deletes(
+    txn: wire.TxnRequest, result: wire.TxnResponse
+) -> Iterator[tuple[wire.Operation, wire.Result]]:
+    """The deletes that a transaction ran, and that found no key."""
+    branch = txn.success if result.succeeded else txn.failure
+    for operation, response in zip(branch, result.responses, strict=True):
+        if type(response) is wire.DeleteRangeResponse and not response.deleted:
+            yield operation, response
+        elif type(operation) is wire.TxnRequest and type(response) is wire.TxnResponse:
+            yield from _idle_deletes(operation, response)
+
+
+def _writes(txn: wire.TxnRequest) -> list[_Write]:
+    """The puts and deletes in all branches of a transaction."""
+    writes: list[_Write] = []
+    for operation in txn.success + txn.failure:
+        if type(operation) is wire.PutRequest or type(operation) is wire.DeleteRangeRequest:
+            writes.append(operation)
+        elif type(operation) is wire.TxnRequest:
+            writes += _writes(operation)
+    return writes
+
+
+def _interval_around(writes: list[_Write]) -> tuple[bytes, bytes]:
+    """The `key` and the `range_end` of an interval that has all keys of these writes."""
+    keys = [write.key for write in writes]
+    ends = [write.range_end for write in writes if type(write) is wire.DeleteRangeRequest]
+    end = FROM_KEY if FROM_KEY in ends else max([max(keys) + b"\0", *ends])
+    return clamped(min(keys)), clamped(end)

@@ -67,7 +67,7 @@ def test_attempts_appear_between_the_changes() -> None:
         (1, b"a", "not_found", ""),
         (2, b"c", "ok", "comparison failed"),
         (2, b"d", "ok", "comparison failed"),
-        (2, b"e", "comparison_failed", ""),
+        (2, b"", "comparison_failed", ""),
         (2, b"h", "no_change", ""),
         (3, b"i", "ok", ""),
     ]

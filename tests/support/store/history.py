@@ -19,7 +19,7 @@ from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "7468622a1f7a37b42bbd1b7e893a9fa49c8a5502c44ea6fc3d3238da9454e951"
+GOLDEN = "845585e6dd3439ad361f7e66217d485100733fc07a6080acf25eeec1ede36e47"
 """The digest of the state after `scenario`."""
 
 

@@ -31,6 +31,7 @@ from typing import Final
 
 from msgspec import structs
 
+from dwcp.wire.audit import TrailChange
 from dwcp.wire.operations import (
     Failure,
     LeaseGrantRequest,
@@ -317,6 +318,8 @@ class Leases:
         self._keys.end_revision()
         self._records.remove(LEASE + signed(id_))
         self._count(lease.owner, -1)
+        if not keys:
+            self._keys.changed.append(TrailChange(self._keys.revision, cause))
         for change in self._keys.changed[earlier:]:
             change.operation = cause
             change.lease = id_

@@ -182,7 +182,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         _by_keys,
         txn.check_put,
         adds_data=True,
-        audit=lambda one, _: {"key": clamped(one.key), "lease": one.lease, "outcome": NO_CHANGE},
+        audit=lambda one, _: {"key": clamped(one.key), "lease": one.lease},
     ),
     wire.RangeRequest: OperationRules(
         lambda s, one, size, _: Ranges(s.keys).read(one, size), _by_keys, txn.check_key
