@@ -6,6 +6,7 @@
     maintenance.py the messages about backups and certificates
     monitor.py    polls the members, and updates the connected browsers
     keys.py       browses, edits and watches keys, with the rights of the signed-in user
+    authors.py    who changed a key and when, from the audit trail
     documents.py  documents that several browser windows edit together
     users.py      who is signed in; clients, users and roles with their rights
     evidence.py   proofs that members lied, for the browser to check

@@ -40,6 +40,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.decoders import json_decoder_of
 from dwcp_console import keys
 from dwcp_console.actions import Action
+from dwcp_console.authors import authors_of
 from dwcp_console.documents import DocumentEdit, document_names
 from dwcp_console.evidence import proofs
 from dwcp_console.guard import HEADERS, end_session, page_headers, refusal, set_session
@@ -112,6 +113,7 @@ class Console:
         get("/api/maintenance", self._maintenance)
         get("/api/keys", self._keys)
         get("/api/key", self._key)
+        get("/api/authors", self._authors)
         get("/api/value", self._value)
         get("/api/watch", self._watch)
         get("/api/leases", self._leases)
@@ -227,6 +229,10 @@ class Console:
         return _json(
             await keys.entry(await self._backend(request), _bytes(request.query.get("key", "")))
         )
+
+    async def _authors(self, request: web.Request) -> web.Response:
+        key = _bytes(request.query.get("key", ""))
+        return _json(await authors_of(await self._backend(request), key))
 
     async def _value(self, request: web.Request) -> web.Response:
         key = _bytes(request.query.get("key", ""))

@@ -48,6 +48,7 @@ class UserSession(Struct, frozen=True, rename="camel"):
     client: str
     signs_in: bool
     admin: bool
+    audit: bool
     rights: tuple[Right, ...] | None
 
 
@@ -58,6 +59,7 @@ async def session_of(backend: Backend) -> UserSession:
     own = await backend.client.rights(timeout_ms=backend.timeout_ms)
     rights = _client_rights(own)
     admin = own.admin
+    audit = own.audit
     user = backend.rights.user()
     name = None if backend.rights.client_name else user  # else the page shows the client
     if name is not None and backend.accounts is not None:
@@ -66,9 +68,10 @@ async def session_of(backend: Backend) -> UserSession:
             roles = accounts.user(name).roles
             rights = rights_of(one for role in roles for one in accounts.role(role))
             admin = False
+            audit = False
     # Each site has its own namespace.
     cluster = record.cluster if record.has_sites else f"{record.namespace}/{record.cluster}"
-    return UserSession(cluster, name or "", client, user is not None, admin, rights)
+    return UserSession(cluster, name or "", client, user is not None, admin, audit, rights)
 
 
 def rights_of(grants: Iterable[Grant]) -> tuple[Right, ...]:
@@ -82,6 +85,7 @@ class ClientRow(Struct, frozen=True, rename="camel"):
     name: str
     key: str
     admin: bool
+    audit: bool
     rights: tuple[Right, ...] | None
 
 
@@ -145,7 +149,9 @@ async def users(backend: Backend) -> Users:
 
 
 def _client(client: ClientIdentity, rights: ClientRights) -> ClientRow:
-    return ClientRow(client.name, client.key.hex(), rights.admin, _client_rights(rights))
+    return ClientRow(
+        client.name, client.key.hex(), rights.admin, rights.audit, _client_rights(rights)
+    )
 
 
 def _client_rights(rights: ClientRights) -> tuple[Right, ...] | None:

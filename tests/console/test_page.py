@@ -134,6 +134,7 @@ def test_keys_are_browsed_edited_and_watched(
     value.fill("blue")
     page.get_by_role("button", name="Save").click()
     expect(history).to_have_text([re.compile("blue"), re.compile("green"), re.compile("blau")])
+    expect(history).to_have_text([re.compile(r"20\d\d, [\d:]{8} · client default")] * 3)
     axe(page)
     picture(page, "console-data")
 

@@ -75,7 +75,8 @@ NEEDS: Final = {
         Cluster="MemberList",
         Maintenance="Status Alarm",  # changing an alarm needs root
         Auth="UserGet RoleGet",
-        Console="session clusters keys key value watch leases edit revoke document documents",
+        Console="session clusters keys key value authors watch leases edit revoke "
+        "document documents",
     ),
     **_methods(
         Need.ROOT,

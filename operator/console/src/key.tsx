@@ -1,12 +1,12 @@
 // One key: create it, edit it, and look at its history.
 
 import { useEffect, useMemo, useRef, useState } from "preact/hooks";
-import { call, useLatest } from "./api";
-import { base64Of, brief, bytesOf, count, hexOf, keyBytes, keyText, shown, size, textOf } from "./format";
+import { call, useLatest, useLoaded } from "./api";
+import { base64Of, brief, bytesOf, clock, count, day, hexOf, keyBytes, keyText, shown, size, textOf } from "./format";
 import { Loading, Notice, Panel } from "./parts";
 import { may } from "./rights";
 import { go } from "./route";
-import type { Entry, Row, Session } from "./types";
+import type { Author, Entry, Row, Session } from "./types";
 
 const BINARY_BYTES_MAX = 16_384;
 
@@ -105,7 +105,7 @@ function OldKey(props: { hex: string; session: Session | null; close: () => void
       {problem && <Notice>{problem}</Notice>}
       {!(entry && props.session) && !problem && <Loading />}
       {entry && props.session && <Editor entry={entry} draft={draft} type={type} writable={writable} reload={reload} />}
-      {entry && props.session && <History entry={entry} restore={writable ? type : null} />}
+      {entry && props.session && <History entry={entry} audit={props.session.audit} restore={writable ? type : null} />}
     </Panel>
   );
 }
@@ -213,7 +213,16 @@ function Binary({ value }: { value: string }) {
   );
 }
 
-function History({ entry, restore }: { entry: Entry; restore: ((text: string) => void) | null }) {
+type Restore = ((text: string) => void) | null;
+
+function History({ entry, audit, restore }: { entry: Entry; audit: boolean; restore: Restore }) {
+  // A request of its own, because the editor should not wait while a long audit trail is read.
+  const authors = useLoaded<Record<number, Author | null>>(audit ? `authors?key=${hexOf(bytesOf(entry.key))}` : null);
+  const newest = entry.history[0]?.revision;
+  const first = useRef(newest);
+  useEffect(() => {
+    if (newest !== first.current) authors.reload();
+  }, [newest]);
   return (
     <section class="history" aria-labelledby="history">
       <h3 id="history">History</h3>
@@ -221,10 +230,12 @@ function History({ entry, restore }: { entry: Entry; restore: ((text: string) =>
         {entry.value !== null && `Version ${count(entry.version)}, created at revision ${count(entry.createRevision)}. `}
         {entry.lease && `Ends with lease ${entry.lease}. `}
         {entry.history.length > 0 && "Each line begins with its revision."}
+        {entry.history.length > 0 && audit && " Clients sign their changes. Times and users are not verified."}
       </p>
+      {authors.problem && <Notice>Cannot show who made these changes. {authors.problem}</Notice>}
       <ol>
         {entry.history.map((change) => (
-          <Version key={change.revision} entry={entry} row={change} restore={change.revision === entry.modRevision ? null : restore} />
+          <Version key={change.revision} entry={entry} row={change} author={authors.value?.[change.revision]} restore={change.revision === entry.modRevision ? null : restore} />
         ))}
       </ol>
       <p class="hint">
@@ -235,7 +246,7 @@ function History({ entry, restore }: { entry: Entry; restore: ((text: string) =>
 }
 
 /** A line of the history. A long value is loaded when the user needs it. */
-function Version({ entry, row, restore }: { entry: Entry; row: Row; restore: ((text: string) => void) | null }) {
+function Version({ entry, row, author, restore }: { entry: Entry; row: Row; author: Author | null | undefined; restore: Restore }) {
   const [loaded, setLoaded] = useState<Row | null>(null);
   const [problem, setProblem] = useState<string | null>(null);
   const known = loaded ?? row;
@@ -270,6 +281,21 @@ function Version({ entry, row, restore }: { entry: Entry; row: Row; restore: ((t
           </button>
         )}
       </span>
+      {author === null && <small class="author">The cluster’s audit trail no longer has this change.</small>}
+      {author && <Byline author={author} />}
     </li>
+  );
+}
+
+function Byline({ author }: { author: Author }) {
+  // A lying leader can name a time that no Date holds.
+  const isDate = !Number.isNaN(new Date(author.atMs).getTime());
+  return (
+    <small class="author">
+      {isDate ? `${day(author.atMs)}, ${clock(author.atMs)}` : "Invalid time"}
+      {author.owner && ` · lease of ${author.owner} ${author.client ? "revoked" : "expired"}`}
+      {author.client && <> · client <b>{author.client}</b></>}
+      {author.user && <> · user <bdi>{author.user}</bdi></>}
+    </small>
   );
 }

@@ -132,6 +132,7 @@ export interface Session {
   client: string;
   signsIn: boolean;
   admin: boolean;
+  audit: boolean;
   rights: Right[] | null;
 }
 
@@ -165,6 +166,13 @@ export interface Entry {
   compacted: number;
 }
 
+export interface Author {
+  client: string;
+  user: string;
+  owner: string;
+  atMs: number;
+}
+
 export interface Lease {
   id: string;
   ttlS: number;
@@ -176,7 +184,7 @@ export interface Lease {
 
 export interface Everybody {
   adminKey: string;
-  clients: { name: string; key: string; admin: boolean; rights: Right[] | null }[];
+  clients: { name: string; key: string; admin: boolean; audit: boolean; rights: Right[] | null }[];
   enabled: boolean;
   inFile: boolean;
   problem: string;

@@ -16,6 +16,7 @@ export function Users({ session }: { session: Session }) {
         <p class="hint">
           You {session.user && <>are signed in as <b>{session.user}</b>, and </>}act as the client <b>{session.client}</b>.{" "}
           {session.admin ? "You are an administrator." : "Only administrators can see the rights of others."}
+          {session.audit && " You may see who changed each key."}
         </p>
         <Rights rights={session.rights} linked />
         <p class="hint">
@@ -60,6 +61,7 @@ function Clients({ all }: { all: Everybody }) {
             <th scope="row">
               {client.name}
               {client.admin && <small>administrator</small>}
+              {client.audit && <small>auditor</small>}
             </th>
             <td>
               <Rights rights={client.rights} />

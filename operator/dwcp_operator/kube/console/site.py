@@ -171,7 +171,9 @@ class KubeSite:
         user, cluster = self._user(request), request.query.get("cluster", "")
         backend = await self._find_backend(request) if cluster else None
         if backend is None:
-            return UserSession(cluster, user.name, "", signs_in=True, admin=False, rights=())
+            return UserSession(
+                cluster, user.name, "", signs_in=True, admin=False, audit=False, rights=()
+            )
         return msgspec.structs.replace(await session_of(backend), user=user.name, signs_in=True)
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
