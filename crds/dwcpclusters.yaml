@@ -6276,6 +6276,20 @@ spec:
                         type: string
                         default: ''
                         maxLength: 1024
+                      acceptUnproven:
+                        description: 'Restore the backup although the old cluster''s records in this namespace
+                          show that it rests on former members'' keys. Set it only if you are sure that
+                          nobody has replaced the backup. This field is ignored in a local cluster. Default:
+                          false.'
+                        type: boolean
+                        default: false
+                      machine:
+                        description: The state machine that may be imported to check the backup, as MODULE:CLASS.
+                          You need it only if neither spec.machine nor spec.policy names it, as at a site
+                          that has no policy yet.
+                        type: string
+                        pattern: ^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$
+                        maxLength: 253
               site:
                 description: 'This site, in a cluster of several sites. Absent: this operator runs all
                   members.'

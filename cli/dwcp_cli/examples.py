@@ -16,7 +16,7 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "status": ["--watch", "--data ./staging -o yaml"],
     "top": ["--data ./staging"],
     "put": ["greeting hello", "workers/a busy --lease 694d7a1c", "bill/7 paid --receipt 7.receipt"],
-    "verify": ["7.receipt --genesis $GENESIS_HASH", "7.receipt --anchor anchor.json"],
+    "verify": ["7.receipt --data ./client", "7.receipt --anchor anchor.json"],
     "get": [
         "greeting",
         "greeting --rev 2 --print-value-only",

@@ -23,7 +23,7 @@ from dwcp.results import DocumentList
 from dwcp.txn import Condition
 from dwcp.watch import Watch
 from dwcp.wire.documents.names import DocumentListRequest, DocumentNames
-from dwcp.wire.epoch_chain import CertifiedRecord
+from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord, SignedGenesis
 from dwcp.wire.rights import (
     NO_RIGHTS,
@@ -522,6 +522,11 @@ class Client(Calls):
     def record(self) -> EpochRecord:
         """The newest verified epoch record. It names the current members and clients."""
         return self._driver.record
+
+
+def chain_of(client: Client) -> RecordChain:
+    """The epoch records that a client has verified. Do not change them."""
+    return client._driver.chain
 
 
 def client_of(

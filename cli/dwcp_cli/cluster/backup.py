@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 import re
 import sys
 import time
-from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
@@ -17,7 +17,9 @@ from typing import Final
 import click
 from msgspec.structs import replace
 
+from dwcp.directory import EPOCHS_FILE
 from dwcp.errors import BadCluster
+from dwcp.trusted_history import TrustedHistory, weakest
 from dwcp_cli.cluster.lifecycle import up
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
@@ -37,35 +39,41 @@ from dwcp_cli.common.options import (
     data_option,
     timeout_option,
 )
-from dwcp_cli.common.output import RESULT, output_format, row_text, say, show, warn
+from dwcp_cli.common.output import RESULT, row_text, say, show, warn
 from dwcp_cli.common.progress import progress
+from dwcp_cli.common.trust import (
+    ACCEPT_UNPROVEN,
+    ANCHOR,
+    GENESIS_HASH,
+    MACHINES,
+    VERDICT_HELP,
+    conclude,
+    exit_on_backup_errors,
+    load_trusted,
+)
 from dwcp_cli.servers.gateway import HostPort
-from dwcp_operator.admin.directory import load_genesis
 from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.backups import encryption
 from dwcp_operator.backups.catalog import Catalog, time_text
 from dwcp_operator.backups.download import NotTakenError
-from dwcp_operator.backups.errors import ETCD_SNAPSHOT_ADVICE, BackupError
+from dwcp_operator.backups.errors import (
+    ETCD_SNAPSHOT_ADVICE,
+    BackupError,
+    RefutedBackupError,
+)
 from dwcp_operator.backups.storage import S3_SCHEME, open_storage
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
 from dwcp_runtime.os_errors import explain
 
 _FILE: Final = click.Path(path_type=Path, dir_okay=False)
+_TRUST_ADVICE: Final = (
+    f"The genesis hash was printed when the backup was taken. {ETCD_SNAPSHOT_ADVICE}"
+)
 
 _data = data_option(help="The local cluster's directory, or a client's mounted Secret.")
 
 
-def _hash(text: str) -> bytes:
-    with suppress(ValueError):
-        if len(digest := bytes.fromhex(text)) == 32:
-            return digest
-    raise click.BadParameter(f"{text!r} is not a hash of 64 hex digits")
-
-
-GENESIS_HASH: Final = click.option(
-    "--genesis", type=_hash, metavar="HASH", help="The genesis hash that you trust."
-)
 _sources = click.argument("names", metavar="SOURCE...", nargs=-1, required=True)
 KEY_FILE: Final = click.option("--key-file", type=_FILE, help="The encryption key, from `keygen`.")
 TIME: Final = click.DateTime(["%Y-%m-%dT%H:%M:%S%z", "%Y-%m-%dT%H:%M:%S.%f%z"])
@@ -238,10 +246,12 @@ def list_(location: str) -> None:
             _show(row)
 
 
-@backup.command()
+@backup.command(epilog=VERDICT_HELP)
 @click.argument("source")
 @_data
 @GENESIS_HASH
+@ANCHOR
+@MACHINES
 @KEY_FILE
 @click.option(
     "--max-age",
@@ -254,19 +264,48 @@ def verify(
     source: str,
     data_dir: Path,
     genesis: bytes | None,
+    anchor: Path | None,
+    machines: tuple[str, ...],
     key_file: Path | None,
     max_age_s: float | None,
 ) -> None:
-    """Check the backups in SOURCE with a trial restore. Needs no cluster."""
-    from dwcp_operator.backups.replay import verify_all
+    """Check the backups in SOURCE with a trial restore. Needs no cluster.
 
-    genesis = genesis or genesis_hash_in(data_dir)
+    Backups become unproven as members and keys are replaced. With --max-age, that is no failure if
+    a recent backup is proven, or was written before the records in --data last changed.
+    """
+    from dwcp_operator.backups.verification import verify_all
+
+    trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
-        problems = verify_all(source, encryption.read_key(key_file), genesis, max_age_s, _show)
-    if problems:
-        fail(EXIT_REFUSED, "\nError: ".join(problems))
-    if output_format() == "table":
-        say("Valid: every backup above can be restored.")
+        verification = verify_all(source, encryption.read_key(key_file), trusted, _show)
+    for error in verification.errors:
+        if isinstance(error, RefutedBackupError):
+            click.echo(f"{explain(error)}.", err=True)
+        else:
+            print_error(error)
+    chains = verification.restorable
+    if max_age_s is not None:
+        chains = [chain for chain in chains if chain.is_recent(max_age_s)]
+        if not chains:
+            fail(EXIT_REFUSED, f"no good backup was written in the last {max_age_s:.0f} s")
+    if verification.errors:
+        sys.exit(EXIT_REFUSED)
+    finding = weakest(chain.finding for chain in chains)
+    if max_age_s is None:
+        conclude(trusted.proven("every backup above") if finding.is_proven else finding)
+    elif any(chain.finding.is_proven for chain in chains):
+        conclude(trusted.proven("a recent backup"))
+    elif finding.needs_consent and _has_newer_records(data_dir, chains[-1].written_s):
+        # No backup has been due since. This excuse ends --max-age after the change.
+        warn(f"{finding}. The records have changed since it was written: take a new backup")
+    else:
+        conclude(finding)
+
+
+def _has_newer_records(data_dir: Path, written_s: float) -> bool:
+    records = data_dir / EPOCHS_FILE
+    return records.exists() and records.stat().st_mtime >= written_s
 
 
 @backup.command()
@@ -275,6 +314,9 @@ def verify(
 @_at
 @_data
 @GENESIS_HASH
+@ANCHOR
+@MACHINES
+@ACCEPT_UNPROVEN
 @KEY_FILE
 @RESULT
 def export(
@@ -283,7 +325,11 @@ def export(
     at: datetime | None,
     data_dir: Path,
     genesis: bytes | None,
+    anchor: Path | None,
+    machines: tuple[str, ...],
     key_file: Path | None,
+    *,
+    accepts_unproven: bool,
 ) -> None:
     """Check SOURCE, and write one file from which `dwcp up` can restore a cluster.
 
@@ -292,11 +338,13 @@ def export(
     """
     from dwcp_operator.backups.sources import Sources
 
-    genesis = genesis or genesis_hash_in(data_dir)
+    trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
     if file.exists():
         fail(EXIT_REFUSED, f"{file} exists: name a new file with --to")
-    with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError):
-        verified = Sources(genesis, warn, encryption.read_key(key_file), at).assemble(names, file)
+    with exit_on(EXIT_REFUSED, OSError, AdminError), exit_on_backup_errors():
+        key = encryption.read_key(key_file)
+        sources = Sources(trusted, warn, key, at, accepts_unproven=accepts_unproven)
+        verified = sources.assemble(names, file)
         ignore_backups(file.parent)
     _show(verified.row(str(file), file.stat().st_size))
 
@@ -306,8 +354,11 @@ def export(
 @NEW_DIR
 @click.option("-f", "--file", type=EXISTING_FILE, help="The new cluster's manifest.")
 @_at
-@data_option(callback=None, help="The old cluster's or a client's directory, instead of --genesis.")
+@data_option(callback=None, help="The old cluster's or a client's directory.")
 @GENESIS_HASH
+@ANCHOR
+@MACHINES
+@ACCEPT_UNPROVEN
 @KEY_FILE
 @RESULT
 def restore(
@@ -317,7 +368,11 @@ def restore(
     at: datetime | None,
     data_dir: Path,
     genesis: bytes | None,
+    anchor: Path | None,
+    machines: tuple[str, ...],
     key_file: Path | None,
+    *,
+    accepts_unproven: bool,
     **start: object,
 ) -> None:
     """Check SOURCE, and start a new local cluster from it, in the background.
@@ -334,11 +389,18 @@ def restore(
 
     with exit_on(EXIT_BAD_INPUT, ManifestError):
         wanted = None if file is None else load_manifest(file)
-    genesis = genesis or genesis_hash_in(data_dir)
-    with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError), progress("checking the backup"):
-        sources = Sources(genesis, warn, encryption.read_key(key_file), at)
+    trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
+    with (
+        exit_on(EXIT_REFUSED, OSError, AdminError),
+        exit_on_backup_errors(),
+        progress("checking the backup"),
+    ):
+        key = encryption.read_key(key_file)
+        sources = Sources(trusted, warn, key, at, accepts_unproven=accepts_unproven)
         verified = prepare_restore(sources, source, new_dir, wanted)
     when = time_text(verified.wall_ms / 1000)
+    if verified.finding.is_proven:
+        say(f"{verified.finding}.")
     say(f"Restoring revision {verified.revision}, written at {when}, into {new_dir}.")
     if verified.warning:
         warn(verified.warning)
@@ -361,7 +423,10 @@ def restore(
 @backup.command()
 @_sources
 @click.option("--compare", multiple=True, metavar="SOURCE", help="Fail if this one has more data.")
+@data_option(default=None, show_default=False, callback=None, help="The old cluster's records.")
 @GENESIS_HASH
+@MACHINES
+@ACCEPT_UNPROVEN
 @_at
 @KEY_FILE
 @click.option("--listen", type=HostPort(), default="127.0.0.1:7430", show_default=True)
@@ -383,37 +448,36 @@ def serve(
     revision: int | None,
     origin_port: int,
     tls: Path,
+    *,
+    data_dir: Path | None,
+    machines: tuple[str, ...],
+    accepts_unproven: bool,
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it.
 
     It joins sources as `export` does. A SOURCE can also be the https URL of another such server.
-    Without --genesis, they may belong to any one cluster.
+    Without --genesis or --data, they may belong to any one cluster.
     """
     from dwcp_operator.backups.server import serve_backup
     from dwcp_operator.backups.sources import Sources
     from dwcp_runtime.certificates import TlsFiles
 
-    with exit_on(EXIT_REFUSED, BackupError, OSError, AdminError), TemporaryDirectory() as scratch:
-        sources = Sources(genesis, warn, encryption.read_key(key_file), at, revision, tls)
+    with exit_on(EXIT_NO_CLUSTER, BadCluster):
+        trusted = TrustedHistory.load(genesis, data_dir=data_dir).with_machines(machines)
+    with (
+        exit_on(EXIT_REFUSED, OSError, AdminError),
+        exit_on_backup_errors(),
+        TemporaryDirectory() as scratch,
+    ):
+        key = encryption.read_key(key_file)
+        sources = Sources(trusted, warn, key, at, revision, tls, accepts_unproven=accepts_unproven)
         verified = sources.assemble(names, file := Path(scratch, "backup"))
+        compared = dataclasses.replace(sources, accepts_unproven=True)  # their data is not used
         for name in compare:
-            verified.check_contains(sources.assemble([name], Path(scratch, "own")))
+            verified.check_contains(compared.assemble([name], Path(scratch, "own")))
         origin = replace(verified.origin, loss=verified.loss)
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
         asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
-
-
-def genesis_hash_in(data_dir: Path) -> bytes:
-    """The hash of the genesis in `--data`, for a command that also has `--genesis`."""
-    source = click.get_current_context().get_parameter_source("data_dir")
-    if source is click.core.ParameterSource.DEFAULT and not data_dir.exists():
-        raise click.UsageError(
-            "name the cluster whose backup you trust: give its hash with --genesis, as it was "
-            "printed when the backup was taken, or its directory with --data. "
-            f"{ETCD_SNAPSHOT_ADVICE}"
-        )
-    with exit_on_admin_errors():
-        return load_genesis(data_dir).record.hash()
 
 
 def _print_removed(url: str) -> None:

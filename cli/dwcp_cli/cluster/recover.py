@@ -23,6 +23,11 @@ from dwcp_cli.common.options import (
 )
 from dwcp_cli.common.output import RESULT, show, warn
 from dwcp_cli.common.progress import progress
+from dwcp_cli.common.trust import (
+    ACCEPT_UNPROVEN,
+    MACHINES,
+    exit_on_backup_errors,
+)
 
 
 @click.command()
@@ -36,6 +41,8 @@ from dwcp_cli.common.progress import progress
 )
 @SKIP_COMMANDS
 @click.option("--backup", type=EXISTING_FILE, help="At a site: the backup that all sites use.")
+@MACHINES
+@ACCEPT_UNPROVEN
 @timeout_option(60.0, "How long one entry may take.")
 @RESULT
 @exit_on_admin_errors()
@@ -46,6 +53,9 @@ def recover(
     skip_commands_from: int | None,
     backup: Path | None,
     timeout_s: float,
+    *,
+    machines: tuple[str, ...],
+    accepts_unproven: bool,
 ) -> None:
     """Recover a cluster that has permanently lost its quorum, from its members' volumes.
 
@@ -56,7 +66,6 @@ def recover(
     A site needs --backup. It needs --lose-above only if its own volumes have more than the backup.
     """
     from dwcp.directory import data_flag
-    from dwcp_operator.backups.errors import BackupError
     from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery
     from dwcp_operator.backups.volumes import Volumes
     from dwcp_operator.local.control import wanted_key_files
@@ -68,11 +77,21 @@ def recover(
         data_dir / "members", lose_above, timeout_s, "--lose-above", warn, skip_commands_from
     )
     with (
-        exit_on(EXIT_REFUSED, BackupError, OSError),
+        exit_on(EXIT_REFUSED, OSError),
+        exit_on_backup_errors(),
         exit_on(EXIT_NO_ANSWER, QuorumAliveError),
         progress("reading the members' volumes"),
     ):
-        verified, manifest = prepare_recovery(data_dir, new_dir, volumes, backup, client_keys)
+        verified, manifest = prepare_recovery(
+            data_dir,
+            new_dir,
+            volumes,
+            backup,
+            client_keys,
+            machines=machines,
+            accepts_unproven=accepts_unproven,
+        )
     warn(verified.loss)
     start = f"Start the new cluster with `dwcp up {data_flag(new_dir)} -f {quote(str(manifest))}`"
-    show({"index": verified.origin.index, "directory": str(new_dir), "loss": verified.loss}, start)
+    row = {"index": verified.origin.index, "directory": str(new_dir), "loss": verified.loss}
+    show(row | {"verdict": verified.finding.verdict.value}, start)

@@ -49,7 +49,7 @@ _ESCAPES: Final = {
 
 def output_format() -> str:
     """What the running command's `-o` says: table, json or yaml."""
-    return str(click.get_current_context().meta[__name__])
+    return str(click.get_current_context().meta.get(__name__, "table"))
 
 
 def show(data: object, text: str | bytes | None = None, *, indent: int | None = None) -> None:

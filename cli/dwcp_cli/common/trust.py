@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -14,9 +15,10 @@ from dwcp.errors import BadCluster
 from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, Verdict
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import decode_genesis
-from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, EXIT_UNPROVEN, exit_on
+from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, EXIT_UNPROVEN, exit_on, fail
 from dwcp_cli.common.options import EXISTING_FILE
 from dwcp_cli.common.output import output_format, show
+from dwcp_runtime.os_errors import explain
 
 VERDICT_HELP: Final = (
     "Exit codes: 0 proven; 1 refuted, or it cannot be checked; 2 wrong usage; 3 what you trust "
@@ -41,6 +43,19 @@ GENESIS_HASH: Final = click.option(
 )
 ANCHOR: Final = click.option(
     "--anchor", type=EXISTING_FILE, help="A file from `dwcp admin anchor`."
+)
+MACHINES: Final = click.option(
+    "--machine",
+    "machines",
+    multiple=True,
+    metavar="MODULE:CLASS",
+    help="Allow importing this state machine, if no trusted record names it.",
+)
+ACCEPT_UNPROVEN: Final = click.option(
+    "--accept-unproven",
+    "accepts_unproven",
+    is_flag=True,
+    help="Use a backup that rests on former members' keys, instead of exiting with 8.",
 )
 
 
@@ -96,7 +111,26 @@ def conclude(finding: Finding) -> None:
 
 def refute(reason: object) -> NoReturn:
     """Report that a file is refuted, and exit."""
+    _stop(Finding(Verdict.REFUTED, str(reason)))
+
+
+@contextmanager
+def exit_on_backup_errors() -> Iterator[None]:
+    """Exit with the verdict, or else with an error, if the block raises a BackupError."""
+    from dwcp_operator.backups.errors import BackupError, RefutedBackupError, UnprovenBackupError
+
+    try:
+        yield
+    except RefutedBackupError as error:
+        refute(error.reason)
+    except UnprovenBackupError as error:
+        _stop(Finding(Verdict.UNPROVEN, error.reason))
+    except BackupError as error:
+        fail(EXIT_REFUSED, error)
+
+
+def _stop(finding: Finding) -> NoReturn:
     if output_format() != "table":
-        show({"verdict": Verdict.REFUTED.value, "reason": str(reason)})
-    click.echo(f"{Finding(Verdict.REFUTED, str(reason))}.", err=True)
-    raise SystemExit(EXIT_REFUSED)
+        show({"verdict": finding.verdict.value, "reason": finding.reason})
+    click.echo(f"{explain(finding)}.", err=True)
+    raise SystemExit(EXIT_CODES[finding.verdict])

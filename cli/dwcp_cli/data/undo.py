@@ -19,8 +19,11 @@ from dwcp_cli.common.exit_codes import EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.options import SOURCE, timeout_option
 from dwcp_cli.common.output import RESULT, cell_text, output_format, say, show, warn
 from dwcp_cli.common.progress import progress
+from dwcp_cli.common.trust import (
+    ACCEPT_UNPROVEN,
+    exit_on_backup_errors,
+)
 from dwcp_cli.data.keys import Source, with_client
-from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.undo.apply import Undo
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import LEFT_ALONE, TO_WRITE, Plan, State, open_plan
@@ -29,7 +32,7 @@ from dwcp_operator.undo.sources import Backup, Revisions, Target, WithClient, fi
 EXIT_KEYS_LEFT: Final = 6
 EXIT_HELP: Final = (
     "Exit codes: 0 done; 1 refused or not confirmed; 2 wrong usage; 3 no cluster in DIR; 4 or 5 no "
-    "answer, so run it again; 6 done, except for the keys that it reports."
+    "answer, so run it again; 6 done, except for the keys that it reports; 8 unproven backup."
 )
 KEYS_SHOWN_MAX: Final = 10
 _HEADINGS: Final = {
@@ -62,13 +65,15 @@ def _revisions(text: str) -> Revisions:
     "--at", type=TIME, metavar="TIME", help="With --from: a point in time in the backups."
 )
 @KEY_FILE
+@ACCEPT_UNPROVEN
 @click.option("--overwrite", is_flag=True, help="Also undo keys that have changed since.")
 @click.option("--without-lease", is_flag=True, help="Also put back keys whose lease has ended.")
 @click.option("--yes", is_flag=True, help="Do not ask before writing.")
 @SOURCE
 @RESULT
 @timeout_option(60.0, "How long to wait for each answer.")
-@exit_on(EXIT_REFUSED, UndoError, BackupError)
+@exit_on(EXIT_REFUSED, UndoError)
+@exit_on_backup_errors()
 def undo(
     revisions: Revisions | None,
     *,
@@ -76,6 +81,7 @@ def undo(
     backup: str | None,
     at: datetime | None,
     key_file: Path | None,
+    accepts_unproven: bool,
     overwrite: bool,
     without_lease: bool,
     yes: bool,
@@ -89,7 +95,7 @@ def undo(
     """
     if prefix == b"":  # most likely, a variable of the shell is not set
         raise click.UsageError("--prefix cannot be empty. For all keys, leave it out")
-    old_values = _choose_source(revisions, backup, at, key_file)
+    old_values = _choose_source(revisions, backup, at, key_file, accepts_unproven=accepts_unproven)
     connected: WithClient = partial(with_client, source, timeout_s)
     prefix = prefix or b""
     target = connected(partial(find_target, prefix=prefix))
@@ -114,10 +120,15 @@ def undo(
 
 
 def _choose_source(
-    revisions: Revisions | None, backup: str | None, at: datetime | None, key_file: Path | None
+    revisions: Revisions | None,
+    backup: str | None,
+    at: datetime | None,
+    key_file: Path | None,
+    *,
+    accepts_unproven: bool,
 ) -> Revisions | Backup:
     if backup and not revisions:
-        return Backup(backup, at, key_file, warn)
+        return Backup(backup, at, key_file, warn, accepts_unproven)
     if backup is None and (at or key_file):
         raise click.UsageError(
             "--at and --key-file need --from. Without a backup, give a revision: the audit shows "

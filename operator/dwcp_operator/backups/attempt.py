@@ -1,8 +1,8 @@
 """Takes one backup: downloads it, verifies it, stores it, and only then deletes old ones.
 
 An incremental backup is verified together with its chain, as read from the storage. So each
-success shows that a restore works. If the chain cannot be continued, a full backup starts a new
-one.
+success shows that a restore works. If the chain cannot be continued, or is no longer proven
+because its signers have left, a full backup starts a new one.
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections import defaultdict
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,11 +24,17 @@ from dwcp.directory import trust_in
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import http_session
-from dwcp.wire.quorum import down_max, liars
+from dwcp.trusted_history import TrustedHistory
+from dwcp.wire.epoch_chain import RecordChain
+from dwcp.wire.quorum import down_max
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key, sites_of
 from dwcp_console.maintenance import LAST_BACKUP_FILE
-from dwcp_operator.admin.directory import Warn, load_admin_key, load_genesis, load_records
+from dwcp_operator.admin.directory import (
+    Warn,
+    load_admin_key,
+    load_chain,
+)
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
 from dwcp_operator.backups import documents, download
@@ -74,17 +79,18 @@ class Attempt:
         warn: Warn,
     ) -> None:
         self._began_s = time.monotonic()
-        self._genesis = load_genesis(data_dir).record
+        known = load_chain(data_dir, warn)
+        self._genesis = known.genesis
         self._name = self._genesis.cluster + (f"_{series}" if series else "")
-        self._known = load_records(data_dir, warn)
+        self._known = known.certified
+        self._trusted = TrustedHistory.of(known)
         self._trust = trust_in(data_dir)
         self._data_dir, self._permit_file = data_dir, permit_file
         self._catalog = catalog
         self._warn = warn
         self.file = scratch / "download"
         self._record = self._genesis
-        newest = self._known[-1].record if self._known else self._genesis
-        self._quota_bytes = newest.settings.quota_bytes
+        self._quota_bytes = known.current.settings.quota_bytes
         self._stored_index = 0
         self._has_quorum = True
         self._other_sites: dict[bytes, Path] = {}
@@ -114,7 +120,7 @@ class Attempt:
             row = self._take(policy.incremental, timeout_s)
             self._note_for_console(row)
         else:
-            verified = volumes.take(self._genesis, self.file)
+            verified = volumes.take(self._genesis, self._trusted, self.file)
             row = self._store(self._catalog.next_name(self._name, time.time()), verified)
         if policy.keep or policy.keep_days:
             self._prune(policy.keep or 1, policy.keep_days, on_removed)
@@ -139,10 +145,13 @@ class Attempt:
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
             with suppress(BackupError, NotTakenError, OSError):  # tried again and reported below
-                return self._extend(chains[-1])
+                verified = self._fetch(chains[-1])
+                if verified.finding.is_proven:
+                    return self._extend(chains[-1], verified)
         row = self._full(timeout_s)
         try:
-            self._extend(chains[-1])  # the old chain then covers the time until the new one
+            # The old chain then covers the time until the new one.
+            self._extend(chains[-1], self._fetch(chains[-1]))
         except (BackupError, NotTakenError, BadCluster, OSError) as error:
             self._warnings.append(f"the log archive has a gap before this backup: {error}")
         return row
@@ -162,8 +171,8 @@ class Attempt:
         verified = self.download(timeout_s)
         return self._store(self._catalog.next_name(self._name, time.time()), verified)
 
-    def _extend(self, chain: Chain) -> dict[str, object]:
-        return self._store(chain.name(max(chain.files) + 1), self._fetch(chain))
+    def _extend(self, chain: Chain, verified: Verified) -> dict[str, object]:
+        return self._store(chain.name(max(chain.files) + 1), verified)
 
     def _store(self, name: str, verified: Verified) -> dict[str, object]:
         self._catalog.add(name, self.file)
@@ -183,39 +192,56 @@ class Attempt:
 
         In this order, the state has the frontier of each image, and the epoch of each edit.
         """
-        replay: Replay | None = self._replay(chain)
+        if chain is not None:  # the stored files are checked against the newest records too
+            asyncio.run(self._follow())
+        epoch = self._record.epoch
+        replay = None if chain is None else self._replay(chain)
         record, files, members, index_min = asyncio.run(self._members())
-        witnesses = Witnesses(record)
-        index_min = max(index_min, self._stored_index)
+        if record.epoch != epoch:
+            replay = None
+        index_min = max(index_min, self._stored_index, record.start_index)
         problems = []
         for member in members:
             replay = replay or self._replay(chain)
-            document_lists, used_bytes = replay.document_lists, replay.importer.used_bytes
             try:
                 asyncio.run(self._download(member, None if chain is None else replay.index))
-                replay.take(member.name, pieces_of(self.file))
             except NotTakenError as error:
                 problems.append(str(error))
                 continue
+            try:
+                return self._verify(replay, member, files, index_min, is_full=chain is None)
             except BackupError as error:
                 problems.append(str(error))
-            else:
-                problem = witnesses.log_problem(replay)
-                # A liar can send a valid but old backup, which would lack the latest writes.
-                if replay.index < index_min or replay.is_cut:
-                    problem = f"it lacks the entries after {replay.index}"
-                elif replay.document_lists != document_lists:
-                    problem = "its state has documents in it"
-                elif self._is_padded(replay.importer.used_bytes - used_bytes):
-                    problem = "it is much larger than its content"
-                # A site gets the state only from its own member, which is as safe as this process.
-                elif problem is None and chain is None and not record.has_sites:
-                    problem = witnesses.state_problem(replay, member)
-                if problem is None:
-                    return self._add_documents(replay, files)
-                problems.append(f"{member.name}: {problem}")
             replay = None
         raise NotTakenError(f"no member sent a valid backup: {'; '.join(problems)}. {_USE_VOLUMES}")
+
+    def _verify(
+        self,
+        replay: Replay,
+        sender: Member,
+        files: dict[bytes, Path],
+        index_min: int,
+        *,
+        is_full: bool,
+    ) -> Verified:
+        """Check a download, and add the documents in `files` to it. Raises BackupError."""
+        document_lists = replay.document_lists
+        used_bytes = replay.importer.used_bytes
+        replay.take(sender.name, pieces_of(self.file))
+        # A liar can send a valid but old backup, which would lack the latest writes.
+        if replay.index < index_min or replay.is_cut:
+            raise BackupError(f"{sender.name}: it lacks the entries after {replay.index}")
+        if replay.importer.documents.chain.current.epoch < self._record.epoch:
+            raise BackupError(f"{sender.name}: its log does not reach epoch {self._record.epoch}")
+        if replay.document_lists != document_lists:
+            raise BackupError(f"{sender.name}: its state has documents in it")
+        if self._is_padded(replay.importer.used_bytes - used_bytes):
+            raise BackupError(f"{sender.name}: it is much larger than its content")
+        verified = self._add_documents(replay, files)
+        # A site gets the state only from its own member, which is as safe as this process.
+        if is_full and not self._record.has_sites and not verified.finding.is_proven:
+            raise BackupError(f"{sender.name}: {verified.finding}")
+        return verified
 
     def _is_padded(self, used_bytes: int) -> bool:
         """True if a member has filled its valid download with bytes that a restore ignores."""
@@ -224,19 +250,17 @@ class Attempt:
     def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
         parts = documents.joined_parts(files.items(), replay, self._other_sites.items())
         documents.insert(parts, self.file)
-        try:
-            replay.take("the members' documents", map(framed, (*parts, replay.end)))
-        except BackupError as error:
-            raise NotTakenError(str(error)) from None
+        replay.take("the members' documents", map(framed, (*parts, replay.end)))
         return replay.finish()
 
     def _replay(self, chain: Chain | None) -> Replay:
         if chain is None:
-            return Replay(self._genesis.hash())
+            return Replay(self._trusted)
         ends_s = self._began_s + CHAIN_S_MAX + self._quota_bytes / 1024**2
-        return Replay(self._genesis.hash(), ends_s=ends_s).read(self._catalog, chain)
+        return Replay(self._trusted, ends_s=ends_s).read(self._catalog, chain)
 
-    async def _members(self) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
+    async def _follow(self) -> RecordChain:
+        """Fetch the newest records, and trust them as a client does."""
         async with http_session() as http:
             try:
                 records = await fetch_chain(
@@ -244,7 +268,14 @@ class Attempt:
                 )
             except NoAnswerError:
                 raise BadCluster(f"the cluster cannot be reached. {_USE_VOLUMES}") from None
-            record = self._record = records.current
+        self._record = records.current
+        self._trusted = TrustedHistory.of(records)
+        return records
+
+    async def _members(self) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
+        records = await self._follow()
+        record = records.current
+        async with http_session() as http:
             folder, sources = self.file.parent, self._sources(record)
             # They are asked first, so that our own members have their edits by then.
             others = [member for member in record.members if member not in sources]
@@ -301,39 +332,3 @@ class Attempt:
                 on_removed(self._catalog.storage.url(name))
         except OSError as error:
             self._warnings.append(f"old backups were not deleted: {error}")
-
-
-class Witnesses:
-    """Counts the members of `record`, the newest one, that confirm a backup during one attempt.
-
-    A backup is valid if a quorum of any of its epochs has certified it. That is not enough when the
-    sender is not trusted: it could leave out later records, and use keys that have since been
-    stolen, or more liars than an early, small epoch tolerates.
-    """
-
-    def __init__(self, record: EpochRecord) -> None:
-        self._record = record
-        self._keys: defaultdict[tuple[bytes, bytes], set[bytes]] = defaultdict(set)
-
-    def log_problem(self, replay: Replay) -> str | None:
-        """Why the newest record does not prove the backup's entries; None if it does."""
-        if replay.importer.is_proven_since(self._record, replay.end):
-            return None
-        return f"its log does not reach epoch {self._record.epoch}"
-
-    def state_problem(self, replay: Replay, sender: Member) -> str | None:
-        """Why the state in a full backup is not confirmed yet; None if it is.
-
-        A checkpoint of an earlier epoch needs f+1 current members that signed it or sent it.
-        """
-        record, certificate = self._record, replay.importer.checkpoint
-        if certificate is None or certificate.header.epoch >= record.epoch:
-            return None
-        voters = replay.importer.record(certificate.header.epoch).members
-        keys = self._keys[certificate.header.hash(), certificate.state]
-        keys |= {sender.identity, *(voters[vote.member].identity for vote in certificate.votes)}
-        count = sum(member.identity in keys for member in record.members)
-        # Of f+1 current members, at least one is honest, whichever old keys were stolen.
-        if count > liars(len(record.members), record.trust):
-            return None
-        return f"its state is from an earlier epoch, and only {count} current members confirm it"

@@ -1,4 +1,4 @@
-"""The error of backups. Storage that cannot be reached raises OSError instead."""
+"""The errors of backups. Storage that cannot be reached raises OSError instead."""
 
 from __future__ import annotations
 
@@ -12,3 +12,19 @@ ETCD_SNAPSHOT_ADVICE: Final = (
 
 class BackupError(Exception):
     """A backup is missing or not valid, or the key is wrong. Trying again will not help."""
+
+
+class RefutedBackupError(BackupError):
+    """A backup is damaged or forged, or belongs to another cluster."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"Refuted: {reason}")
+        self.reason = reason
+
+
+class UnprovenBackupError(BackupError):
+    """A backup rests on former members' keys, and the user has not accepted that."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"Unproven: {reason}")
+        self.reason = reason

@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +16,7 @@ from msgspec.structs import asdict
 
 from dwcp import system
 from dwcp.directory import data_flag
+from dwcp.trusted_history import TrustedHistory
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Verified
 from dwcp_operator.backups.restored_spec import missing_settings, spec_of
@@ -25,6 +27,7 @@ from dwcp_operator.resource.applicability import Environment
 from dwcp_operator.resource.cluster import API_VERSION, APPLIED_ANNOTATION, KIND, DWCPCluster
 from dwcp_operator.resource.pods import MachineSpec
 from dwcp_operator.resource.sites import HOW_TO
+from dwcp_replica.store.machine import UnnamedMachineError
 from dwcp_runtime.files import replace_file
 from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
@@ -46,6 +49,7 @@ def prepare_restore(
         )
     if wanted is not None:
         _check_manifest(wanted, sources.warn)
+        sources = replace(sources, trusted=sources.trusted.with_machines(wanted.spec.machine_names))
     with claim(new_dir) as draft:
         verified = sources.assemble([name], draft)
         record = verified.record
@@ -65,8 +69,7 @@ def prepare_restore(
             # `commit` replaces this field. The user's file must not look like a change of it.
             metadata["annotations"] = {APPLIED_ANNOTATION: json.dumps(spec.manifest())}
         tree = {"metadata": metadata, "spec": spec.manifest()}
-        ignore_data_directory(new_dir)
-        commit(draft, verified, tree, new_dir / "manifest.yaml")
+        commit(draft, verified, sources.trusted, tree, new_dir / "manifest.yaml")
     return verified
 
 
@@ -82,14 +85,33 @@ def _check_manifest(wanted: DWCPCluster, warn: Callable[[str], None]) -> None:
 
 
 def commit(
-    draft: Path, verified: Verified, tree: dict[str, Any], manifest: Path, loss: str = ""
+    draft: Path,
+    verified: Verified,
+    trusted: TrustedHistory,
+    tree: dict[str, Any],
+    manifest: Path,
+    loss: str = "",
 ) -> None:
     """Keep the draft from `claim`, and write `tree` as a manifest that starts from it."""
+    machine = _machine_of(verified, trusted)
+    ignore_data_directory(draft.parent.parent)
     file = draft.replace(draft.parent.with_name(BACKUP_FILE)).absolute()
     backup = {"file": str(file), "genesisHash": verified.origin.genesis.hex(), "acceptedLoss": loss}
+    if machine is not None:
+        backup["machine"] = machine
     tree["spec"]["bootstrap"] = {"backup": backup}
     text = yaml.safe_dump({"apiVersion": API_VERSION, "kind": KIND, **tree}, sort_keys=False)
     replace_file(manifest, text.encode())
+
+
+def _machine_of(verified: Verified, trusted: TrustedHistory) -> str | None:
+    """The backup's state machine. Members import what their manifest names. Raises BackupError."""
+    settings = (verified.origin.machine, verified.record.settings.machine)
+    names = [machine.name for machine in settings if machine is not None]
+    for name in names:
+        if name not in trusted.machines(verified.importer.record(0)):
+            raise BackupError(f"the backup cannot be restored: {UnnamedMachineError(name)}")
+    return names[0] if names else None
 
 
 @contextmanager

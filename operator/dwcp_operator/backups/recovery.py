@@ -24,6 +24,7 @@ from dwcp.identity import Ed25519Signer, KeyFileError
 from dwcp.net.http import http_session
 from dwcp.net.member_client import ask_statuses, clients_of, follow_chain
 from dwcp.net.tls import pinned
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import quorum
 from dwcp_operator.admin.directory import load_admin_key, load_chain
@@ -49,6 +50,9 @@ def prepare_recovery(
     volumes: Volumes,
     shared: Path | None,
     client_keys: Iterable[Path],
+    *,
+    machines: Iterable[str] = (),
+    accepts_unproven: bool = False,
 ) -> tuple[Verified, Path]:
     """Write a backup and the old keys to `new_dir`. Returns the backup and the new manifest.
 
@@ -71,29 +75,41 @@ def prepare_recovery(
     manifest = (
         Path(f"{new_dir.absolute()}.recovered.yaml") if has_sites else new_dir / "manifest.yaml"
     )
+    trusted = TrustedHistory.of(chain).with_machines(machines)
     with claim(new_dir) as draft:
         if shared is None:
-            verified = volumes.take(chain.genesis, draft)
+            verified = volumes.take(chain.genesis, trusted, draft)
+            verified.check_consent(volumes.warn, accepts_unproven=accepts_unproven)
         else:
-            verified = Sources(chain.genesis.hash(), volumes.warn).assemble([str(shared)], draft)
+            sources = Sources(trusted, volumes.warn, accepts_unproven=accepts_unproven)
+            verified = sources.assemble([str(shared)], draft)
         index = verified.origin.index
         problem = verified.loss
         if shared is not None and volumes.until is None:
-            problem = _compare(verified, volumes, chain, draft.with_name("own"))
+            problem = _compare(verified, volumes, chain, trusted, draft.with_name("own"))
         if problem and volumes.until != index:
             again = f"To accept the loss, run it again with --lose-above {index}"
             raise BackupError(f"{problem}. Nothing was changed. {again}")
         ignore_data_directory(new_dir)
         _copy_client_keys(data_dir, new_dir, client_keys, chain)
         _copy_owner_key(data_dir, new_dir, "site.key" if has_sites else "admin.key")
-        commit(draft, verified, _manifest(data_dir, has_sites=has_sites), manifest, verified.loss)
+        commit(
+            draft,
+            verified,
+            trusted,
+            _manifest(data_dir, has_sites=has_sites),
+            manifest,
+            verified.loss,
+        )
     return verified, manifest
 
 
-def _compare(shared: Verified, volumes: Volumes, chain: RecordChain, file: Path) -> str:
+def _compare(
+    shared: Verified, volumes: Volumes, chain: RecordChain, trusted: TrustedHistory, file: Path
+) -> str:
     """What this site would lose with the shared backup, or why that is not known."""
     try:
-        shared.check_contains(volumes.take(chain.genesis, file), chain)
+        shared.check_contains(volumes.take(chain.genesis, trusted, file), chain)
     except BackupError as error:
         return str(error)
     return ""

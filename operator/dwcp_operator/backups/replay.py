@@ -20,19 +20,19 @@ from pathlib import Path
 from typing import BinaryIO, Final, Self
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.trusted_history import Finding, RefutedError, TrustedHistory
 from dwcp.wire.chain import Certificate
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord, Origin
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_operator.backups.catalog import Catalog, Chain, time_text
-from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.errors import BackupError, RefutedBackupError, UnprovenBackupError
 from dwcp_operator.backups.first_revision import first_revision
 from dwcp_operator.backups.time_cut import TimeCut
 from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.backup.documents import holdings_of, time_of
-from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
 from dwcp_replica.store.backup.state import Importer, batch_of
 from dwcp_runtime.wire.backup import (
     BackupDamagedError,
@@ -44,12 +44,11 @@ from dwcp_runtime.wire.backup import (
     BackupPart,
     BackupWitnesses,
     DocumentPart,
+    OtherBackupFormatError,
     framed,
     parts_of,
 )
 from dwcp_runtime.wire.log import Batch, Entry
-
-CLOCK_SKEW_S_MAX: Final = 300
 
 LOSS_LENGTH_MAX: Final = 1024
 LINKS_PER_PART: Final = 4096
@@ -60,6 +59,7 @@ class Verified:
     """What a backup restores. `wall_ms` is the leader's clock in its last entry.
 
     The members read the documents at `documents_ms`. `warning` says what may be missing.
+    `finding` says whether the user's records prove the backup.
     """
 
     origin: Origin
@@ -69,8 +69,8 @@ class Verified:
     documents: int
     documents_ms: int
     warning: str
+    finding: Finding = field(compare=False)
     importer: Importer = field(compare=False)
-    end: BackupEnd = field(compare=False)
 
     @property
     def loss(self) -> str:
@@ -78,19 +78,28 @@ class Verified:
         log = f"entries up to {self.origin.index} are recovered; any later writes are lost"
         return "; ".join(filter(None, (log, self.warning)))[:LOSS_LENGTH_MAX]
 
-    def log_problem(
+    def check_consent(self, warn: Callable[[str], None], *, accepts_unproven: bool) -> None:
+        """Call this before the data is used. Raises UnprovenBackupError."""
+        if self.finding.needs_consent and not accepts_unproven:
+            raise UnprovenBackupError(
+                f"{self.finding.reason}. If you are sure that nobody has replaced the backup, add "
+                "--accept-unproven, or set spec.bootstrap.backup.acceptUnproven on Kubernetes"
+            )
+        if not self.finding.is_proven:
+            warn(str(self.finding))
+
+    def lacking(
         self, other: Origin, chain: RecordChain, checkpoint: Certificate | None
     ) -> str | None:
         """Why this backup does not contain another one's log. The arguments describe that one."""
         ours = self.origin
-        # The keys of former members, such as a founder's, can sign other records, another state or
-        # a longer log. An entry's hash covers neither records nor state, so it may be the true one.
-        since = next(r for r in chain.records if r.configuration == chain.current.configuration)
-        is_known = ours.record == other.record or self.record == chain.record(ours.epoch)
-        if not is_known and self.importer.documents.chain.record(since.epoch) != since:
-            return f"lacks or contradicts the records up to epoch {since.epoch}"
-        if since.has_sites and not self._is_state_confirmed(since, checkpoint):
-            return f"has a state that only former members have signed, before epoch {since.epoch}"
+        theirs = TrustedHistory.of(chain)
+        try:
+            theirs.check_chain(self.importer.documents.chain)
+        except RefutedError:
+            return f"contradicts the records up to epoch {chain.current.epoch}"
+        if self._has_doubtful_state(theirs, checkpoint):
+            return "has a state that only former members have signed, according to the records"
         if ours.index < other.index:
             return f"ends at entry {ours.index} instead of {other.index}"
         skipped_from = ours.commands_skipped_from
@@ -98,21 +107,27 @@ class Verified:
             return f"lacks the machine's commands from entry {skipped_from}"
         if (ours.genesis, ours.entry) == (other.genesis, other.entry):
             return None
-        if ours.index > other.index and self.importer.is_proven_since(since, self.end):
+        if ours.index > other.index and self._has_log_of(theirs):
             return None
-        return f"does not continue entry {other.index} and epoch {since.epoch}"
+        return f"does not continue entry {other.index} and epoch {chain.current.epoch}"
 
-    def _is_state_confirmed(self, record: EpochRecord, other: Certificate | None) -> bool:
-        """False if the checkpoint is from before `record`, and may be the work of old keys."""
+    def _has_doubtful_state(self, theirs: TrustedHistory, other: Certificate | None) -> bool:
         ours = self.importer.checkpoint
-        if ours is None or ours.header.epoch >= record.epoch:
+        if ours is None or (other is not None and other.state == ours.state):
+            return False
+        return theirs.judge("the state", self.importer.signers.state).needs_consent
+
+    def _has_log_of(self, theirs: TrustedHistory) -> bool:
+        last = self.importer.last_header
+        assert last is not None, "the log is longer than another one"
+        try:
+            theirs.check_entry(last)
+        except RefutedError:
+            return False
+        keys = self.importer.signers.log
+        if not keys or theirs.names_entry(last.index, last.hash()):
             return True
-        voters = self.importer.record(ours.header.epoch).members
-        keys = {voters[vote.member].identity for vote in ours.votes}
-        count = sum(member.identity in keys for member in record.members)
-        return count > liars(len(record.members)) or (
-            other is not None and other.state == ours.state
-        )
+        return not theirs.judge("the log", keys).needs_consent
 
     def check_contains(self, own: Verified, known: RecordChain | None = None) -> None:
         """Raise BackupError unless this backup has all writes and edits of a site's own.
@@ -121,7 +136,7 @@ class Verified:
         """
         held = own.importer.documents
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
-        log = self.log_problem(own.origin, chain, own.importer.checkpoint)
+        log = self.lacking(own.origin, chain, own.importer.checkpoint)
         edits = self.importer.documents.lacking(holdings_of(held.store))
         # Report both. A user who agrees to lose one entry must know if documents are lost too.
         if problem := " and ".join(filter(None, (log, edits))):
@@ -142,6 +157,7 @@ class Verified:
             "documents": self.documents,
             "documentsTime": time_text(self.documents_ms / 1000),
             "bytes": size_bytes,
+            "verdict": self.finding.verdict.value,
             **({"warning": self.warning} if self.warning else {}),
         }
 
@@ -150,7 +166,7 @@ class Replay:
     """Restores files, up to the time `at_ms`, and writes what it uses to `out`.
 
     With `starts_cluster`, the origin has a first revision that was never used: `revision`, if
-    that is given and high enough. Without a `genesis`, the backup of any cluster is accepted.
+    that is given and high enough. The files are checked against `trusted`.
 
     Methods raise BackupError, also once the monotonic clock passes `ends_s`. After an error the
     object cannot be used again.
@@ -158,7 +174,7 @@ class Replay:
 
     def __init__(
         self,
-        genesis: bytes | None,
+        trusted: TrustedHistory,
         at_ms: int | None = None,
         out: BinaryIO | None = None,
         ends_s: float = math.inf,
@@ -172,11 +188,11 @@ class Replay:
         def jump(last: int) -> int:
             return first_revision(last, revision) if starts_cluster else last + 1
 
-        self.importer = Importer(records, Ed25519Verifier(), jump)
+        self.importer = Importer(records, Ed25519Verifier(), trusted, jump)
         self._skips_documents = False
         self.document_lists = 0
         """How often the files so far have listed the documents."""
-        self._genesis = genesis
+        self._trusted = trusted
         self._at_ms = at_ms
         self._cut = None if at_ms is None else TimeCut(at_ms)
         self._out = out
@@ -210,15 +226,17 @@ class Replay:
         before = self.document_lists
         self.take(label, pieces)
         if self.document_lists == before:
-            raise BackupError(f"{label}: the documents are missing")
+            raise RefutedBackupError(f"{label}: the documents are missing")
 
     def take(self, label: str, pieces: Iterable[bytes]) -> None:
         """Restore one file. `label` names it in errors."""
         try:
             for part in parts_of(pieces):
                 self.take_part(part)
-        except (BackupError, BackupFaultError, BackupDamagedError, DiskFull) as error:
+        except (BackupError, UncheckableError, OtherBackupFormatError, DiskFull) as error:
             raise BackupError(f"{label}: {error}") from None
+        except (BackupFaultError, BackupDamagedError) as error:
+            raise RefutedBackupError(f"{label}: {error}") from None
 
     def take_part(self, part: BackupPart) -> None:
         """Restore one part of a file. Also raises BackupFaultError."""
@@ -241,8 +259,8 @@ class Replay:
             len(importer.images),
             importer.documents.at_ms or 0,
             importer.warning,
+            importer.signers.judge(self._trusted),
             importer,
-            self.end,
         )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:
@@ -252,13 +270,6 @@ class Replay:
             yield from self._leave_out(self._cut.take_undecided())
         match part:
             case BackupHead():
-                # Anybody can create a cluster, and sign a backup that is valid for its genesis.
-                genesis = part.genesis.record.hash()
-                if self._genesis is not None and genesis != self._genesis:
-                    raise BackupError(
-                        f"it belongs to the cluster with genesis {genesis.hex()}, "
-                        f"not to {self._genesis.hex()}"
-                    )
                 if part.checkpoint is not None:  # fail before the state is read
                     self._begin_after(batch_of(Entry(part.checkpoint.header, part.body)))
                 yield part
@@ -322,30 +333,6 @@ class Replay:
             self._out.write(framed(part))
 
 
-def verify_all(
-    source: str,
-    key: bytes | None,
-    genesis: bytes,
-    max_age_s: float | None,
-    on_verified: Callable[[dict[str, object]], None],
-) -> list[str]:
-    """Verify every chain in `source`, and return the problems. Raises BackupError, OSError."""
-    catalog, chains, _ = Catalog.find(source, key)
-    problems, newest_s = [], 0.0
-    for chain in chains:
-        try:
-            verified = Replay(genesis).read(catalog, chain).finish()
-        except BackupError as error:
-            problems.append(str(error))
-            continue
-        if chain.last.written_s <= time.time() + CLOCK_SKEW_S_MAX:  # or it would stay new for long
-            newest_s = max(newest_s, chain.last.written_s)
-        on_verified(verified.row(catalog.storage.url(chain.last.name), chain.size_bytes))
-    if max_age_s is not None and time.time() - newest_s > max_age_s:
-        problems.append(f"no good backup was written in the last {max_age_s:.0f} s")
-    return problems
-
-
 def keep_newest(
     backups: Iterable[tuple[str, Verified]], draft: Path, file: Path
 ) -> Verified | None:
@@ -360,6 +347,6 @@ def keep_newest(
             best, best_name, highest = one, name, position
             draft.replace(file)
     for name, log in logs.items():
-        if best is not None and (problem := best.log_problem(*log)):
+        if best is not None and (problem := best.lacking(*log)):
             raise BackupError(f"{best_name} {problem} of {name}: leave out the one you distrust")
     return best

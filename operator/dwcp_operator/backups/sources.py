@@ -17,11 +17,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from dwcp.keys import key_range
+from dwcp.trusted_history import RefutedError, TrustedHistory
 from dwcp.wire.operations import KeyValue
 from dwcp_operator.admin.directory import Warn, load_genesis
 from dwcp_operator.backups import documents
 from dwcp_operator.backups.catalog import Catalog, time_text
-from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.errors import BackupError, RefutedBackupError
 from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_replica.durable.rekey import MEMBER
@@ -32,23 +33,32 @@ from dwcp_runtime.wire.backup import framed
 
 @dataclass(frozen=True, slots=True)
 class Sources:
-    """Reads sources of the cluster with the hash `genesis`, or else of any one cluster.
+    """Reads sources of one cluster, and checks them against `trusted`.
 
     `key` and `at` apply to stored backups, and the certificates in `tls` to URLs. `revision` is the
-    first revision, if sites have agreed on one.
+    first revision, if sites have agreed on one. `accepts_unproven` is the user's consent to data
+    that rests on former members' keys.
     """
 
-    genesis: bytes | None
+    trusted: TrustedHistory
     warn: Warn
     key: bytes | None = None
     at: datetime | None = None
     revision: int | None = None
     tls: Path | None = None
+    accepts_unproven: bool = False
 
     def assemble(self, names: Sequence[str], path: Path) -> Verified:
         """Write one verified, unencrypted backup. Raises AdminError, BackupError, OSError."""
-        if len(names) == 1:
-            return self._read(names[0], path)
+        verified = self._read(names[0], path) if len(names) == 1 else self._join(names, path)
+        try:
+            verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
+        except BackupError:
+            path.unlink()
+            raise
+        return verified
+
+    def _join(self, names: Sequence[str], path: Path) -> Verified:
         files: list[tuple[bytes, Path]] = []  # the documents of all would not fit into memory
 
         def read_all(draft: Path) -> Iterator[tuple[str, Verified]]:
@@ -74,7 +84,8 @@ class Sources:
 
     def read_keys(self, name: str, prefixes: Sequence[bytes]) -> Iterator[KeyValue]:
         """Verify a stored backup, then yield the keys of prefixes. Raises BackupError, OSError."""
-        replay, _ = self._read_stored(name, None)  # its state lasts as long as `replay` does
+        replay, verified = self._read_stored(name, None)  # the state lasts as long as `replay` does
+        verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
         keys = replay.importer.flush().key_store.keys
         for prefix in prefixes:
             yield from keys.current(*key_range(None, b"", prefix))
@@ -82,7 +93,7 @@ class Sources:
     @contextmanager
     def _replay(self, path: Path | None, at_ms: int | None = None) -> Iterator[Replay]:
         with nullcontext() if path is None else replacing(path) as out:
-            yield Replay(self.genesis, at_ms, out, starts_cluster=True, revision=self.revision)
+            yield Replay(self.trusted, at_ms, out, starts_cluster=True, revision=self.revision)
 
     def _read(self, name: str, path: Path) -> Verified:
         if self.tls is not None and name.startswith("https://"):
@@ -99,7 +110,12 @@ class Sources:
     def _backup_of(self, volume: Path) -> Iterator[bytes]:
         with TemporaryDirectory() as scratch:
             file, genesis = Path(scratch, "backup"), load_genesis(volume).record
-            Volumes(volume, None, ENTRY_S_MAX, "--until", self.warn).take(genesis, file)
+            volumes = Volumes(volume, None, ENTRY_S_MAX, "--until", self.warn)
+            try:
+                self.trusted.check_genesis(genesis)
+            except RefutedError as error:
+                raise RefutedBackupError(f"{volume}: {error}") from None
+            volumes.take(genesis, self.trusted, file)
             yield from pieces_of(file)
 
     def _read_stored(self, name: str, path: Path | None) -> tuple[Replay, Verified]:
@@ -114,5 +130,7 @@ class Sources:
                 with self._replay(path, at_ms) as replay:
                     return replay, replay.read(catalog, chain).finish()
             except BackupError as error:
+                if at is None:
+                    raise
                 problems.append(str(error))
         raise BackupError("; ".join(problems))

@@ -9,13 +9,14 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from dwcp.crdt import Rules
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
@@ -27,7 +28,7 @@ from dwcp_replica.store.backup.documents import Holding, document_parts, holding
 from dwcp_replica.store.backup.errors import BackupFaultError
 from dwcp_replica.store.failed_steps import MachineError
 from dwcp_runtime.files import replacing
-from dwcp_runtime.wire.backup import BackupEntries, BackupLinks, BackupPart
+from dwcp_runtime.wire.backup import BackupEntries, BackupHead, BackupLinks, BackupPart
 
 ENTRY_S_MAX: Final = 60.0
 
@@ -64,11 +65,13 @@ class Volumes:
     skip_commands_from: int | None = None
     _stuck: _StuckError | None = None
     _held: list[tuple[list[Holding], Signer]] | None = None
+    _volumes: dict[bytes, Path] = field(default_factory=dict)
+    _states: dict[bytes, bytes] = field(default_factory=dict)
 
-    def take(self, genesis: EpochRecord, file: Path) -> Verified:
+    def take(self, genesis: EpochRecord, trusted: TrustedHistory, file: Path) -> Verified:
         """Write the newest backup of any volume to `file`. Raises BackupError, OSError."""
         draft = file.with_name(f"{file.name}.tmp")
-        best = keep_newest(self._read_all(genesis, draft), draft, file)
+        best = keep_newest(self._read_all(genesis, trusted, draft), draft, file)
         draft.unlink(missing_ok=True)
         stuck = self._stuck
         # The stuck volume holds entries that the best one lacks. Don't drop them silently.
@@ -105,7 +108,9 @@ class Volumes:
             f"{self.option} {stuck.index - 1}"
         )
 
-    def _read_all(self, genesis: EpochRecord, draft: Path) -> Iterator[tuple[str, Verified]]:
+    def _read_all(
+        self, genesis: EpochRecord, trusted: TrustedHistory, draft: Path
+    ) -> Iterator[tuple[str, Verified]]:
         revisions: dict[int, int] = {}
         for volume in volumes_in(self.path):
             if not has_key(volume):
@@ -113,7 +118,7 @@ class Volumes:
                 continue
             try:
                 with replacing(draft) as out:
-                    verified = self._read(volume, genesis, out)
+                    verified = self._read(volume, genesis, trusted, out)
                 # With skipped commands, each volume's own marks say when the store was full.
                 revision = revisions.setdefault(verified.origin.index, verified.revision)
                 if revision != verified.revision:
@@ -128,8 +133,10 @@ class Volumes:
             except Exception as error:  # noqa: BLE001 - a liar's volume must not block the others
                 self.warn(f"{volume} is not used: {str(error) or 'it is damaged'}")
 
-    def _read(self, volume: Path, genesis: EpochRecord, out: BinaryIO) -> Verified:
-        replay = Replay(genesis.hash(), out=out)
+    def _read(
+        self, volume: Path, genesis: EpochRecord, trusted: TrustedHistory, out: BinaryIO
+    ) -> Verified:
+        replay = Replay(trusted, out=out)
         with closing(backup_of(volume, genesis, self.skip_commands_from)) as parts:
             log: list[BackupPart] = []
             for part in parts:
@@ -147,28 +154,45 @@ class Volumes:
                 f"it has a checkpoint at entry {replay.index}, and cannot go back further: use "
                 f"{self.option} {replay.index} or higher"
             )
-        for part in self._documents(replay):
+        for part in self._documents(replay, trusted):
             replay.take_part(part)
         return replay.finish()
 
-    def _documents(self, replay: Replay) -> Iterator[BackupPart]:
+    def _documents(self, replay: Replay, trusted: TrustedHistory) -> Iterator[BackupPart]:
         """Join the documents of all volumes, also of those whose state cannot be used."""
         documents = replay.importer.documents
         if self._held is None:
             self._held = list(self._read_documents(documents.rules))
         sources = [(signer.public_key, holdings.copy) for holdings, signer in self._held]
         joined = holdings_of(union(sources, replay))
+        voters = replay.importer.signers.state
+        if voters and not self._states and not trusted.judge("the state", voters).is_proven:
+            self._read_states(documents.chain.genesis)  # only then, because it copies each volume
         # The members do not run, so we sign for them, and only what could be verified.
         genesis, now_ms = documents.rules.genesis, int(time.time() * 1000)
-        signed = (witness_of(joined, genesis, signer, now_ms) for _, signer in self._held)
+        signed = (
+            witness_of(joined, genesis, signer, now_ms, self._states.get(signer.public_key, b""))
+            for _, signer in self._held
+        )
         witnesses = list(filter(documents.is_witness, signed))
         for_all = (replace(one, versions=one.versions * len(witnesses)) for one in joined)
         return document_parts(witnesses, for_all)
 
+    def _read_states(self, genesis: EpochRecord) -> None:
+        """Note each volume's checkpoint by its key. A key must confirm no other state."""
+        for key, volume in self._volumes.items():
+            # `_read_all` reports a volume that cannot be read.
+            with suppress(Exception), closing(backup_of(volume, genesis, None)) as parts:
+                head = next(parts)
+                if isinstance(head, BackupHead) and head.checkpoint is not None:
+                    self._states[key] = head.checkpoint.state
+
     def _read_documents(self, rules: Rules) -> Iterator[tuple[list[Holding], Signer]]:
         for volume in filter(has_key, volumes_in(self.path)):
             try:
-                yield documents_of(volume, rules)
+                holdings, signer = documents_of(volume, rules)
+                self._volumes[signer.public_key] = volume
+                yield holdings, signer
             except Exception as error:  # noqa: BLE001 - a liar's volume must not block the others
                 self.warn(f"the documents of {volume} are not used: {error}")
 

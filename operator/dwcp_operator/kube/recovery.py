@@ -21,7 +21,7 @@ from dwcp_operator.kube.member_state import (
     termination_message,
 )
 from dwcp_operator.kube.objects import backup
-from dwcp_operator.kube.objects.names import SERVE_PORT, Object
+from dwcp_operator.kube.objects.names import MANAGER, MANAGER_LABEL, SERVE_PORT, Object
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.retained import records_in
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours
@@ -36,11 +36,12 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
         return  # an old member may still write to its volume
     records = records_in(await writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map))
     last = snapshot.sources if records is None else {m.name for m in records[-1].members}
+    records_map = old.genesis_map if records and subject.recovered_from else None
     pods = {}
     for claim in map(old.claim, sorted(snapshot.sources & last)):
         pod = await writer.api.get(POD, subject.namespace, subject.reader(claim))
         if pod is None or not is_ours(subject, pod):
-            pod = await writer.create_pod(backup.reader_pod(subject, claim, settings))
+            pod = await writer.create_pod(backup.reader_pod(subject, claim, settings, records_map))
         pods[claim] = pod
     if not pods and subject.first_backup is None:
         raise ActionError(
@@ -49,8 +50,19 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
         )
     urls = [await _url(writer, claim, pod) for claim, pod in pods.items()]
     if all(urls):
-        genesis = records[0].hash().hex() if records else None
-        await writer.create_pod(backup.restore_pod(subject, settings, urls, genesis))
+        if source := subject.first_backup:
+            records_map = await _records_map_of(writer, subject.namespace, source.genesis_hash)
+        await writer.create_pod(backup.restore_pod(subject, settings, urls, records_map))
+
+
+async def _records_map_of(writer: Writer, namespace: str, genesis_hash: str) -> str | None:
+    """The ConfigMap with the newest records of the cluster that was backed up, if there is one."""
+    epochs: dict[str, int] = {}
+    for kept in await writer.api.list(CONFIG_MAP, namespace, {MANAGER_LABEL: MANAGER}):
+        records = records_in(kept)
+        if records and records[0].hash() == bytes.fromhex(genesis_hash):
+            epochs[kept["metadata"]["name"]] = records[-1].epoch
+    return max(epochs, key=lambda name: epochs[name], default=None)
 
 
 async def follow_readers(writer: Writer, snapshot: KubeSnapshot, server_pod: Object) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.records import Origin
 from dwcp_operator.admin.errors import AdminError
 from dwcp_operator.backups.errors import BackupError
@@ -24,9 +25,10 @@ def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     source, agreed = spec.restore, spec.policy.origin if spec.policy else None
     assert source is not None, "the cluster starts from a backup"
     assert source.file is not None, "a local cluster refuses all other sources"
-    genesis, revision = bytes.fromhex(source.genesis_hash), agreed.revision if agreed else None
+    trusted = TrustedHistory(bytes.fromhex(source.genesis_hash), machines=spec.machine_names)
+    sources = Sources(trusted, _log.warning, revision=agreed.revision if agreed else None)
     try:
-        verified = Sources(genesis, _log.warning, revision=revision).assemble([source.file], copy)
+        verified = sources.assemble([source.file], copy)
     except (AdminError, BackupError, OSError) as error:
         advice = "Check spec.bootstrap.backup. If it is encrypted, use `dwcp backup export` first"
         raise RefusedChangeError(f"{explain(error)}. {advice}") from None

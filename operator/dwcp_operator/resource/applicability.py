@@ -294,6 +294,8 @@ FIELDS: Final[Mapping[str, tuple[Restriction, ...]]] = {
     "spec.bootstrap.backup.time": (ONLY_FROM_A_FILE,),
     "spec.bootstrap.backup.genesisHash": AS_PARENT,
     "spec.bootstrap.backup.acceptedLoss": AS_PARENT,
+    "spec.bootstrap.backup.acceptUnproven": (KUBERNETES_ONLY,),
+    "spec.bootstrap.backup.machine": AS_PARENT,
     "spec.site": (NOT_IN_TESTS,),
     "spec.site.name": AS_PARENT,
     "spec.site.address": AS_PARENT,

@@ -52,6 +52,7 @@ from dwcp_operator.resource.fields import (
 from dwcp_operator.resource.metadata import ExtraMetadata
 from dwcp_operator.resource.modes import Modes
 from dwcp_operator.resource.pods import (
+    MachineName,
     MachineSpec,
     Monitoring,
     Placement,
@@ -161,6 +162,12 @@ class BackupSource(BackupStore):
     accepted_loss: Annotated[str, Field(max_length=1024)] = ""
     """If the old cluster has permanently lost its quorum, describe the data loss that you accept.
     The new cluster's genesis records this text."""
+    accept_unproven: bool = False
+    """Restore the backup although the old cluster's records in this namespace show that it rests on
+    former members' keys. Set it only if you are sure that nobody has replaced the backup."""
+    machine: MachineName | None = None
+    """The state machine that may be imported to check the backup, as MODULE:CLASS. You need it only
+    if neither spec.machine nor spec.policy names it, as at a site that has no policy yet."""
 
     @field_validator("file")
     @classmethod
@@ -306,6 +313,15 @@ class ClusterSpec(Model):
             append_only=tuple(sorted(set(self.append_only or ()))),
             log_retention_bytes=rules.size_bytes(self.log_retention or "0") or 0,
         )
+
+    @property
+    def machine_names(self) -> list[str]:
+        """The state machines that this spec allows a restore to import."""
+        machine = self.policy.machine if self.policy else self.machine
+        names = [] if machine is None else [machine.name]
+        if self.restore is not None and self.restore.machine is not None:
+            names.append(self.restore.machine)
+        return names
 
     @property
     def job_image(self) -> str | None:

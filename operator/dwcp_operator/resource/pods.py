@@ -157,12 +157,15 @@ def _problem(name: str) -> str | None:
     return None if is_valid else "is not MODULE:CLASS, such as ledger:Ledger"
 
 
+MachineName = Annotated[
+    str, Field(max_length=253, json_schema_extra={"pattern": MACHINE_NAME}), checked(_problem)
+]
+
+
 class MachineSpec(Model):
     """A state machine of your own (docs/how-to/state-machine.md)."""
 
-    name: Annotated[
-        str, Field(max_length=253, json_schema_extra={"pattern": MACHINE_NAME}), checked(_problem)
-    ]
+    name: MachineName
     """Its module and class, such as ledger:Ledger. It cannot change once the members use it."""
     version: Annotated[int, Field(ge=1, le=2**53)]
     """The version that executes new commands. It cannot be lowered once the members use it."""

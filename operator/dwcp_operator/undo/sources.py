@@ -12,9 +12,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from dwcp.client import Client
+from dwcp.client import Client, chain_of
 from dwcp.keys import key_range
 from dwcp.rights import denied, keys_text, refusal
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.operations import ChangesRequest, ChangesResponse, Failure, KeyChange
 from dwcp.wire.signing import digest
 from dwcp_operator.admin.directory import Warn
@@ -31,7 +32,7 @@ WithClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
 class Target:
     """The cluster and the prefixes that an undo may change. `revision` was current at its start."""
 
-    genesis: bytes
+    trusted: TrustedHistory
     prefixes: tuple[bytes, ...]
     revision: int
 
@@ -40,7 +41,7 @@ class Target:
 
     def plan_name(self, source: Revisions | Backup) -> str:
         """A name that only the same request to the same cluster gets."""
-        request = msgspec.msgpack.encode((self.genesis, self.prefixes, str(source)))
+        request = msgspec.msgpack.encode((self.trusted.genesis, self.prefixes, str(source)))
         return digest("undo", request)[:16].hex()
 
 
@@ -54,7 +55,7 @@ async def find_target(client: Client, prefix: bytes) -> Target:
     if not prefixes:
         raise denied(f"to read {keys_text(*key_range(None, b'', prefix))}", client.record)
     store = await client.store_status()
-    return Target(client.genesis.hash(), prefixes, store.header.revision)
+    return Target(TrustedHistory.of(chain_of(client)), prefixes, store.header.revision)
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +115,7 @@ class Backup:
     at: datetime | None
     key_file: Path | None
     warn: Warn
+    accepts_unproven: bool = False
 
     def __str__(self) -> str:
         name = self.name if self.name.startswith(S3_SCHEME) else str(Path(self.name).resolve())
@@ -127,7 +129,13 @@ class Backup:
         """
         from dwcp_operator.backups.sources import Sources  # it imports most of a replica
 
-        sources = Sources(target.genesis, self.warn, read_key(self.key_file), self.at)
+        sources = Sources(
+            target.trusted,
+            self.warn,
+            read_key(self.key_file),
+            self.at,
+            accepts_unproven=self.accepts_unproven,
+        )
         file_version = self._file_version()
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)

@@ -110,7 +110,7 @@ class BackupHandler:
             raise RequestError(403, "permit", problem)
         trust(request)
         try:
-            holdings, witness = await documents.holdings()
+            holdings, witness = await documents.holdings(self._saved_state())
         except DocumentsBusyError:
             raise RequestError(503, "busy", "this replica's documents are busy") from None
         parts = document_parts((witness,), holdings)
@@ -131,7 +131,7 @@ class BackupHandler:
             # A caller that replays a permit and never reads would keep that site out forever.
             async with asyncio.timeout(self._host.limits.witness_s_max) as limit:
                 await take_turn(request, 0, documents.count() * _LIST_DOCUMENT_S)
-                holdings, witness = await documents.holdings(site)
+                holdings, witness = await documents.holdings(self._saved_state(), site)
                 versions = (Holding(one.name, one.versions, None, ()) for one in holdings)
                 parts = itertools.chain(document_parts((witness,), versions), (BackupEnd(None),))
                 return await _send(request, parts, limit)
@@ -143,6 +143,15 @@ class BackupHandler:
             raise RequestError(503, "busy", "this replica's documents are busy") from None
         finally:
             self._asking_sites.remove(site)
+
+    def _saved_state(self) -> bytes:
+        """The digest of the checkpoint with which a backup would begin, or no bytes."""
+        if (snapshot := self._host.backup()) is None:
+            return b""
+        outline, view = snapshot
+        if view is not None:
+            view.close()
+        return b"" if outline.checkpoint is None else outline.checkpoint.state
 
     async def _send_log(
         self,

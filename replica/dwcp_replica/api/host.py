@@ -159,10 +159,12 @@ class DocumentService(Protocol):
         """The number of documents."""
         ...
 
-    async def holdings(self, site: str | None = None) -> tuple[list[Holding], Witness]:
+    async def holdings(
+        self, state: bytes, site: str | None = None
+    ) -> tuple[list[Holding], Witness]:
         """A copy of all documents for a backup, and this member's signature on their list.
 
-        If another `site` asks, the work is done in its turn.
+        The signature covers `state` too. If another `site` asks, the work is done in its turn.
         """
         ...
 

@@ -23,6 +23,7 @@ from dwcp.crdt.document import Dump
 from dwcp.documents.errors import DocumentFileError
 from dwcp.documents.file import DocumentFile
 from dwcp.identity import Ed25519Verifier
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import DiskFull
@@ -93,10 +94,14 @@ def _import_backup(
 ) -> None:
     origin = signed.origin
     assert origin is not None, "the genesis names a backup"
+    # The origin can be compared only at the end. Until then, the file must not choose any code.
+    machines = (origin.machine, signed.record.settings.machine)
+    names = [machine.name for machine in machines if machine is not None]
+    trusted = TrustedHistory(origin.genesis, machines=names)
     shutil.rmtree(directory.state_path, ignore_errors=True)  # an earlier attempt is incomplete
     state = StateDirectory.open(directory.state_path)
     try:
-        importer = Importer(state.records, Ed25519Verifier(), lambda _: origin.revision)
+        importer = Importer(state.records, Ed25519Verifier(), trusted, lambda _: origin.revision)
         for part in parts_of(pieces):
             importer.take(part)
         # A valid backup is not enough. It must be the one that the genesis names, or the server

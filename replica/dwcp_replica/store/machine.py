@@ -43,10 +43,21 @@ _decode_latest: Callable[[bytes], tuple[MachineSetting, bytes]] = decoder(
 )
 
 
+class UnnamedMachineError(MachineError):
+    """Only a backup names this machine, so its code is not imported."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"it needs the state machine {name!a}, which only the backup names. Importing a module "
+            "runs its code. If this is your machine, name it with --machine, or in a manifest "
+            "with spec.bootstrap.backup.machine"
+        )
+
+
 def load_machine(setting: MachineSetting) -> type[public.Machine]:
     """Import the class, which must have this version. Raises MachineError.
 
-    An import runs code, so the setting must come from a verified record or from the user.
+    An import runs code, so the setting must come from a trusted record or from the user.
     """
     module, _, name = setting.name.partition(":")
     try:
@@ -177,6 +188,8 @@ class MachineRunner:
         self._answer_bytes_max = answer_bytes_max
         self.running: public.Moment | None = None
         """The moment of the command that is being executed."""
+        self.importable: frozenset[str] | None = None
+        """While a backup supplies the records: the only machines that may be imported."""
 
     def latest(self) -> tuple[MachineSetting | None, bytes]:
         """The machine that executed the last command, and the hash of all results so far."""
@@ -196,7 +209,10 @@ class MachineRunner:
         The machine shares the quota of `keys`. After an exception, nothing has changed.
         `salt` is unknown to other clients, so they cannot guess this command from their checksums.
         """
-        kind, records = load_machine(setting), self.records
+        if self.importable is not None and setting.name not in self.importable:
+            raise UnnamedMachineError(setting.name)
+        kind = load_machine(setting)
+        records = self.records
         (latest, results), before_bytes = self.latest(), records.size_bytes
         migrated = _StoredRecords(records)
         records.mark()

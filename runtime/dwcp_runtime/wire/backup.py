@@ -17,8 +17,8 @@ sends its state and its documents separately, each with a BackupEnd.
 
 A backup that was cut at a point in time has BackupLinks between its last entry and BackupEnd.
 
-A backup can be verified without trusting whoever made or stored it. The reader only needs the hash
-of the cluster's genesis:
+A backup can be verified without trusting whoever made or stored it. Its signatures lead back to
+the cluster's genesis:
 
 - All members signed the genesis.
 - A quorum of the previous epoch's members signed each epoch record.
@@ -27,6 +27,8 @@ of the cluster's genesis:
   epoch.
 - Authors sign the operations of documents, and the state contains the digests of their images.
 - Members sign which versions of which documents they have.
+
+Former members' keys can make all these signatures too: see dwcp/trusted_history.py.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp.wire.chain import Certificate, EntryHeader, StateDigest
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
 from dwcp.wire.epoch_chain import PackedRecords
@@ -143,17 +145,19 @@ class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):
 class Witness(Struct, frozen=True, array_like=True):
     """A member's statement of all documents that it had at `at_ms` (Unix milliseconds).
 
-    `inventory` is the digest of their names and versions.
+    `inventory` is the digest of their names and versions. `state` is the digest of the member's
+    saved checkpoint, or empty.
     """
 
     key: PublicKey
     at_ms: Annotated[int, Meta(ge=0, le=2**47)]
     inventory: Hash
     sig: Signature
+    state: StateDigest = b""
 
     def signing_bytes(self, genesis: bytes) -> bytes:
         """The bytes that the member signs. `genesis` is the hash of the genesis record."""
-        payload = self.at_ms.to_bytes(8, "big") + self.inventory
+        payload = self.at_ms.to_bytes(8, "big") + self.inventory + self.state
         return Scope(genesis, ZERO_HASH).signing_bytes("backup-witness", payload)
 
 
@@ -234,6 +238,10 @@ class BackupDamagedError(Exception):
     """The bytes are not a complete, valid backup. The message says what is wrong."""
 
 
+class OtherBackupFormatError(BackupDamagedError):
+    """Another version of DWCP has written the backup."""
+
+
 def framed(part: BackupPart) -> bytes:
     """Encode a part with its length in front."""
     body = _encoder.encode(part)
@@ -273,7 +281,7 @@ def parts_of(pieces: Iterable[bytes]) -> Iterator[BackupPart]:
 
 def _decoded(body: bytes) -> BackupPart:
     if body.startswith(_HEAD, 1) and not body.startswith(_HEAD + _encoder.encode(FORMAT), 1):
-        raise BackupDamagedError(OTHER_FORMAT)
+        raise OtherBackupFormatError(OTHER_FORMAT)
     try:
         return _decode(body)
     except msgspec.DecodeError as error:

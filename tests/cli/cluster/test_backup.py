@@ -83,7 +83,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         dwcp("put", "--data", old, "key7", "is not in the backup")
         verified = json.loads(dwcp("backup", "verify", backup, "--data", old, "-o", "json"))
         assert (verified["revision"], verified["documents"]) == (4, 1)
-        assert "Valid: " in dwcp("backup", "verify", backup, "--data", old)
+        assert "Proven: " in dwcp("backup", "verify", backup, "--data", old)
         assert "not to 0000" in dwcp("backup", "verify", backup, "--genesis", "0" * 64, code=1)
         output = dwcp("recover", "--data", old, "--to", third, code=4)
         assert "which is a quorum" in output

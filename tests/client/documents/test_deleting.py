@@ -16,6 +16,7 @@ from dwcp.directory import GENESIS_FILE
 from dwcp.documents._sync import synchronizer
 from dwcp.documents.errors import DocumentFileFull
 from dwcp.driver import driver_of
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp_operator.backups.sources import Sources
 from dwcp_replica.api import documents as documents_api
@@ -161,7 +162,9 @@ async def test_a_chain_of_backups_restores_no_deleted_document(tmp_path: Path) -
         await driver_of(ann).execute((DocumentCreateRequest("late and reused"),), None)
         (row,) = await asyncio.to_thread(rows, *create)
         assert not row.get("warning")
-    origin = Sources(None, print).assemble([row["file"]], tmp_path / "backup").origin
+    origin = (
+        Sources(TrustedHistory(None), print).assemble([row["file"]], tmp_path / "backup").origin
+    )
     new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
     new.client, new.operator.clients = old.keys[0], old.keys
     async with new:

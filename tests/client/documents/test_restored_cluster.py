@@ -11,6 +11,7 @@ import pytest
 from dwcp import Client
 from dwcp.crdt import Document
 from dwcp.directory import GENESIS_FILE
+from dwcp.trusted_history import TrustedHistory
 from dwcp_operator.backups.sources import Sources
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
@@ -40,7 +41,9 @@ async def test_unconfirmed_edits_are_repeated_and_confirmed_ones_stay_undone(
         typed(ann.doc("notes"), " offline")
         typed(ann.doc("draft"), "new")
 
-    origin = Sources(None, print).assemble([row["file"]], tmp_path / "backup").origin
+    origin = (
+        Sources(TrustedHistory(None), print).assemble([row["file"]], tmp_path / "backup").origin
+    )
     new = from_backup(tmp_path / "new", tmp_path / "backup", origin)
     new.client, new.operator.clients = old.keys[0], old.keys
     async with new:

@@ -17,6 +17,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 from dwcp.identity import Ed25519Signer
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import scope_of
 from dwcp_operator.backups.catalog import Catalog, time_text
@@ -186,7 +187,9 @@ def test_old_backups_are_reported(history: History, catalog: Catalog, tmp_path: 
 
 def test_verifying_a_chain_stops_at_the_time_limit(history: History, catalog: Catalog) -> None:
     with pytest.raises(BackupError, match="too long"):
-        Replay(history.genesis.record.hash(), ends_s=0).read(catalog, catalog.chains()[0])
+        Replay(TrustedHistory(history.genesis.record.hash()), ends_s=0).read(
+            catalog, catalog.chains()[0]
+        )
 
 
 @pytest.mark.parametrize(

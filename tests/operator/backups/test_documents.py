@@ -14,6 +14,7 @@ from dwcp.crdt import Document, Operation, Rules
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.columns import Column
 from dwcp.crdt.image import Image, ObjectImage
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
 from dwcp.wire.epoch_chain import PackedRecords, RecordChain
@@ -90,7 +91,7 @@ def state(agreed: str = "", stamp_ms: int = 1) -> list[BackupPart]:
 
 
 def replayed(*parts: BackupPart) -> Replay:
-    replay = Replay(GENESIS)
+    replay = Replay(TrustedHistory(GENESIS))
     replay.take("the file", map(framed, (*parts, END)))
     return replay
 
@@ -127,7 +128,7 @@ def restore(
     parts: Iterable[BackupPart], at_ms: int | None = None
 ) -> tuple[dict[str, str], Verified]:
     """The text of each document in the restored cluster."""
-    replay = Replay(GENESIS, at_ms, io.BytesIO())
+    replay = Replay(TrustedHistory(GENESIS), at_ms, io.BytesIO())
     replay.take_stored("the file", map(framed, (*parts, END)))
     verified, texts = replay.finish(), {}
     for name, image in replay.importer.images.items():
@@ -345,7 +346,9 @@ def backup_by(folder: Path, member: int, before: list[BackupPart], *documents: D
 
 
 def assemble(*names: str) -> Verified:
-    return Sources(GENESIS, print).assemble(names, Path(names[0]).with_name("joined"))
+    return Sources(TrustedHistory(GENESIS), print).assemble(
+        names, Path(names[0]).with_name("joined")
+    )
 
 
 @pytest.mark.parametrize("agreed", ["", "ab"])

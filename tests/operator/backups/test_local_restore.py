@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 from msgspec.structs import replace
 
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.records import ClientIdentity, ModePolicy
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp_cli import group
@@ -48,7 +49,9 @@ def fail_to_restore(tmp_path: Path, message: str) -> None:
     source = tmp_path / "cut.dwcpbackup"
     source.touch()
     with pytest.raises(BackupError, match=message):
-        prepare_restore(Sources(GENESIS.hash(), print), str(source), tmp_path / "new", None)
+        prepare_restore(
+            Sources(TrustedHistory(GENESIS.hash()), print), str(source), tmp_path / "new", None
+        )
 
 
 def test_a_restore_deletes_the_draft_of_a_killed_one_but_not_of_a_running_one(

@@ -21,6 +21,7 @@ from dwcp import Client, errors
 from dwcp.crdt import Document
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
 from dwcp.wire.epoch_chain import records_file
@@ -105,7 +106,7 @@ class World(Tasks):
             WithRetention(p.name, p.data, p.token_file, restore=source) for p in self.places
         ]
         if backup is not None:
-            sources = Sources(bytes.fromhex(genesis), print)
+            sources = Sources(TrustedHistory(bytes.fromhex(genesis)), print)
             self.operator.origin = sources.assemble([source], root / "backup").origin
         self.raw: RawClient
 
@@ -269,7 +270,9 @@ async def test_everything_survives_new_members_a_restore_and_a_recovery(tmp_path
             await world.stop(place)
 
     volumes = Volumes(world.root / "members", None, 60, "--lose-above", pytest.fail)
-    genesis = volumes.take(world.genesis.record, file).origin.genesis.hex()
+    genesis = volumes.take(
+        world.genesis.record, TrustedHistory(world.genesis.record.hash()), file
+    ).origin.genesis.hex()
     async with started(tmp_path / "recovered", file, genesis) as world:
         await check(world, expected)
         await check_new_history(world, expected)

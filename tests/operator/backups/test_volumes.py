@@ -12,6 +12,7 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from dwcp import Client
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.records import EpochRecord, Origin, scope_of
 from dwcp.wire.signing import Signer
 from dwcp_operator.admin.directory import Warn
@@ -65,8 +66,10 @@ async def stopped(tmp_path_factory: pytest.TempPathFactory) -> Stopped:
 def take(
     folder: Path, genesis: EpochRecord, file: Path, last: int | None = None, warn: Warn = print
 ) -> Verified:
-    taken = Volumes(folder, last, 60, "--until", warn).take(genesis, file)
-    replay = Replay(genesis.hash())
+    taken = Volumes(folder, last, 60, "--until", warn).take(
+        genesis, TrustedHistory(genesis.hash()), file
+    )
+    replay = Replay(TrustedHistory(genesis.hash()))
     replay.take("the file", [file.read_bytes()])
     assert replay.finish() == taken
     return taken
@@ -133,12 +136,15 @@ def test_one_volume_gives_the_same_first_state_each_time_it_is_read(
 ) -> None:
     """A recovery's server may restart after the genesis has fixed the state."""
     folder, genesis = stopped
-    sources, names = Sources(None, print, revision=10**13), [str(volumes_in(folder)[1])]
+    sources, names = (
+        Sources(TrustedHistory(None), print, revision=10**13),
+        [str(volumes_in(folder)[1])],
+    )
     first, second = (sources.assemble(names, tmp_path / name) for name in "ab")
     assert first.origin == second.origin
     assert (first.origin.genesis, first.revision) == (genesis.hash(), PUTS + 1)
     with pytest.raises(BackupError, match="not to 0000"):
-        Sources(bytes(32), print).assemble(names, tmp_path / "c")
+        Sources(TrustedHistory(bytes(32)), print).assemble(names, tmp_path / "c")
 
 
 @pytest.mark.slow
@@ -173,7 +179,7 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
         urls = [serve(reader, name, "member")[0] for name in ("behind", "liar")]
         assert "lacks edits of the document 'notes'" in refusal("liar")
         assert "the backup ends at entry" in refusal("behind")
-        url, origin = serve(restore_pod(subject(), SETTINGS, urls, genesis), "joined", "server")
+        url, origin = serve(restore_pod(subject(), SETTINGS, urls), "joined", "server")
         assert origin.documents_bytes > 0
         assert "from only 2 of 4 members" in origin.loss
         tls = mounted(held, "member", tmp_path / "tls")

@@ -10,6 +10,7 @@ import pytest
 import pytest_asyncio
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import SignedGenesis
@@ -65,7 +66,7 @@ def test_a_backup_proves_everything_that_was_acknowledged(backups: Backups) -> N
 
 
 def test_a_backup_has_the_audit_trail_and_a_restore_drops_it(backups: Backups) -> None:
-    importer = Importer(records := MemoryRecords(), Ed25519Verifier())
+    importer = Importer(records := MemoryRecords(), Ed25519Verifier(), TrustedHistory(None))
     *parts, end = parts_of([backups[1]])
     for part in parts:
         importer.take(part)
@@ -83,7 +84,7 @@ async def test_a_backup_has_the_gateways_accounts(tmp_path: Path) -> None:
         await write(cluster, client, 0, 20)  # until a checkpoint has them
         data = await take(cluster, cluster.places[0])
     records = MemoryRecords()
-    importer = Importer(records, Ed25519Verifier())
+    importer = Importer(records, Ed25519Verifier(), TrustedHistory(None))
     for part in parts_of([data]):
         importer.take(part)
     accounts, _ = KeyStore(records).execute(AccountsGetRequest(), 1000)

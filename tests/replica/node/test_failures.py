@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from dwcp import Client, errors
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import BusyReply, decode_results
 from dwcp.wire.operations import PutResponse, RangeRequest
@@ -120,12 +121,19 @@ async def test_a_failed_operation_stays_failed_after_the_bug_is_fixed(tmp_path: 
             await cluster.stop(place)
         world.fix_all()
         assert (imported(backup).origin, imported(backup).revision) == (origin, 1)
-        replay = Replay(cluster.genesis.record.hash())
+        replay = Replay(TrustedHistory(cluster.genesis.record.hash()))
         replay.take("full", [full])
         replay.take("increment", [increment])
         assert replay.finish().revision == 1
         volumes = Volumes(tmp_path, None, 60.0, "--until", warn=print)
-        assert volumes.take(cluster.genesis.record, tmp_path / "backup").revision == 1
+        assert (
+            volumes.take(
+                cluster.genesis.record,
+                TrustedHistory(cluster.genesis.record.hash()),
+                tmp_path / "backup",
+            ).revision
+            == 1
+        )
         await world.start(*early)
         await world.start(late)
         await world.assert_never_written()

@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp import Client, Refused
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.operations import Command
 from dwcp.wire.records import MachineSetting, Settings
 from dwcp_operator.backups.errors import BackupError
@@ -136,7 +137,7 @@ async def test_backups_that_span_an_update_need_the_same_code(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def replayed(*files: bytes) -> Replay:
-        replay = Replay(genesis.hash())
+        replay = Replay(TrustedHistory(genesis.hash()))
         for data in files:
             replay.take("file", [data])
         return replay
@@ -161,10 +162,16 @@ async def test_backups_that_span_an_update_need_the_same_code(
                 with pytest.raises(BackupError, match=says):
                     replayed(*files)
             with pytest.raises(BackupError, match=says):
-                Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(genesis, file)
+                Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(
+                    genesis, TrustedHistory(genesis.hash()), file
+                )
 
     assert replayed(empty, incremental).finish().origin.machine == BANK_2
-    origin = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(genesis, file).origin
+    origin = (
+        Volumes(tmp_path / "old", None, 60, "--until", pytest.fail)
+        .take(genesis, TrustedHistory(genesis.hash()), file)
+        .origin
+    )
     async with from_backup(tmp_path / "new", file, origin) as cluster:
         await cluster.http.all_up(cluster.places)
         older = await cluster.operator.make_genesis(cluster.places, Settings(machine=BANK_1))
@@ -191,9 +198,9 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
     volumes = Volumes(tmp_path / "old", None, 60, "--until", warnings.append)
     monkeypatch.setattr(Bank, "fee", 1)
     with pytest.raises(BackupError, match="other results"):
-        volumes.take(genesis, tmp_path / "backup")
+        volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
     (others[0].data / "results").unlink()
-    volumes.take(genesis, tmp_path / "backup")
+    volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
     assert "other results" in warnings[-2]
     assert "--skip-commands-from" in warnings[-1]
 
@@ -207,16 +214,20 @@ async def test_only_a_members_key_can_leave_commands_out_and_never_silently(tmp_
             await cluster.stop(place)
 
     file = tmp_path / "backup"
-    whole = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(genesis, file)
-    skipping = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail, 1).take(genesis, file)
+    whole = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail).take(
+        genesis, TrustedHistory(genesis.hash()), file
+    )
+    skipping = Volumes(tmp_path / "old", None, 60, "--until", pytest.fail, 1).take(
+        genesis, TrustedHistory(genesis.hash()), file
+    )
     assert "commands from entry 1 on are left out" in skipping.warning
     with pytest.raises(BackupError, match="lacks the machine's commands"):
         skipping.check_contains(whole)
 
-    replay = Replay(genesis.hash())
+    replay = Replay(TrustedHistory(genesis.hash()))
     replay.take("a download", [file.read_bytes()])
     assert replay.is_cut
     head, *rest = parts_of([file.read_bytes()])
     forged = replace(head, skipped=replace(head.skipped, first_index=2))
     with pytest.raises(BackupError, match="no member's key has signed"):
-        Replay(genesis.hash()).take("forged", map(framed, (forged, *rest)))
+        Replay(TrustedHistory(genesis.hash())).take("forged", map(framed, (forged, *rest)))

@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.store.backup.state import Importer
@@ -38,7 +39,7 @@ async def take(
 
 
 def imported(data: bytes) -> Importer:
-    importer = Importer(MemoryRecords(), Ed25519Verifier())
+    importer = Importer(MemoryRecords(), Ed25519Verifier(), TrustedHistory(None))
     for part in parts_of([data]):
         importer.take(part)
     assert importer.origin is not None

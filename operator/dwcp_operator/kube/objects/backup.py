@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dwcp_operator.kube.objects import restore_keys
+from dwcp_operator.kube.objects.genesis import RECORD, RECORDS
 from dwcp_operator.kube.objects.names import (
     ALL_FAMILIES,
     MANAGER,
@@ -51,6 +52,7 @@ _PERMIT: Final = "/run/dwcp"
 _KEY: Final = "/etc/dwcp-key"
 _MEMBERS: Final = "/members"
 _SCRATCH: Final = "/scratch"
+_ACCEPT_UNPROVEN: Final = "--accept-unproven"
 _RESULT: Final = "/dev/termination-log"
 
 
@@ -139,33 +141,53 @@ def server_metadata(subject: Subject, name: str) -> Object:
     return {**subject.metadata(name), "labels": labels | {MANAGER_LABEL: MANAGER}}
 
 
-def reader_pod(subject: Subject, claim: str, settings: PodSettings) -> Object:
+def reader_pod(
+    subject: Subject, claim: str, settings: PodSettings, records_map: str | None = None
+) -> Object:
     """The Pod that serves an old member's volume as a backup, only to the restore Pod."""
-    body = _server(subject, subject.reader(claim), [_VOLUME], restore_keys.MEMBER, settings)
+    arguments = [_VOLUME, _ACCEPT_UNPROVEN]  # the restore Pod judges all volumes together
+    body = _server(subject, subject.reader(claim), arguments, restore_keys.MEMBER, settings)
+    _add_records(body, records_map)
     mount(body, claim_volume("backup", claim), _VOLUME)
     return _as_job(body, subject)
 
 
 def restore_pod(
-    subject: Subject, settings: PodSettings, readers: Sequence[str] = (), genesis: str | None = None
+    subject: Subject,
+    settings: PodSettings,
+    readers: Sequence[str] = (),
+    records_map: str | None = None,
 ) -> Object:
     """The Pod that serves the first state to the members, after checking it.
 
     That is the backup in spec.bootstrap, which must contain all that the URLs `readers` serve.
-    Without such a backup, those are joined, and must have the hash `genesis` if it is known.
+    Without such a backup, those are joined. `records_map` is the old cluster's genesis
+    ConfigMap, if it still exists.
     """
     arguments = list(readers)
     if source := subject.first_backup:
         arguments = [f"{_location(source)}/{(source.file or '').lstrip('/')}"]
         arguments += [*(f"--compare={url}" for url in readers), *revision_option(subject)]
         arguments += ["--at", source.time] if source.time else []
-        genesis = source.genesis_hash
-    arguments += ["--genesis", genesis] if genesis else []
+        arguments += ["--genesis", source.genesis_hash]
+    # Without a backup, the user has chosen the last members' own volumes, and they are compared.
+    if source is None or source.accept_unproven:
+        arguments.append(_ACCEPT_UNPROVEN)
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
+    _add_records(body, records_map)
     body["metadata"]["annotations"] = {SPEC_HASH: restore_hash(subject)}
     if source:
         _add_store(body, source)
     return _as_job(body, subject)
+
+
+def _add_records(pod: Object, records_map: str | None) -> None:
+    """Make a Pod check its sources against the records in a genesis ConfigMap."""
+    if records_map is None:
+        return
+    items = [{"key": RECORD, "path": GENESIS}, {"key": RECORDS, "path": EPOCHS}]
+    files = {"name": records_map, "items": items, "optional": True}  # epoch 0 has no records
+    mount(pod, {"name": "records", "configMap": files}, _CLIENT, "--data", _CLIENT)
 
 
 def _server(
@@ -174,6 +196,7 @@ def _server(
     """A Pod that runs `dwcp backup serve`."""
     arguments = ["backup", "serve", *arguments, "--listen", f":{SERVE_PORT}"]
     arguments += [f"--origin-port={ORIGIN_PORT}", "--tls", restore_keys.DIRECTORY]
+    arguments += [f"--machine={machine}" for machine in subject.cluster.spec.machine_names]
     body = _pod(subject, server_metadata(subject, name), arguments, settings)
     mount(body, restore_keys.volume(subject, side), restore_keys.DIRECTORY)
     container = body["spec"]["containers"][0]
@@ -187,6 +210,7 @@ def restore_hash(subject: Subject) -> str:
     fields = {"bootstrap", "job_pod_template", "resources"}
     text = subject.cluster.spec.model_dump_json(include=fields, exclude_defaults=True)
     text += subject.cluster.spec.job_image or ""
+    text += "".join(subject.cluster.spec.machine_names)
     return hashlib.sha256(f"{text}{revision_option(subject)}".encode()).hexdigest()[:16]
 
 

@@ -289,13 +289,16 @@ class DocumentThread:
         """See DocumentService."""
         return len(self.member.store)
 
-    async def holdings(self, site: str | None = None) -> tuple[list[Holding], Witness]:
+    async def holdings(
+        self, state: bytes, site: str | None = None
+    ) -> tuple[list[Holding], Witness]:
         """See DocumentService."""
 
         async def copy() -> tuple[list[Holding], Witness]:
             member, now_ms = self.member, int(time.time() * 1000)
             holdings = holdings_of(member.store)
-            return holdings, witness_of(holdings, member.genesis.hash(), member.signer, now_ms)
+            witness = witness_of(holdings, member.genesis.hash(), member.signer, now_ms, state)
+            return holdings, witness
 
         return await self._run_in_turn(("site", site) if site else _BACKUPS, copy)
 

@@ -86,10 +86,12 @@ def inventory_of(versions: Iterable[tuple[str, HeldVersion | None]]) -> bytes:
     return inventory
 
 
-def witness_of(holdings: Sequence[Holding], genesis: bytes, signer: Signer, at_ms: int) -> Witness:
+def witness_of(
+    holdings: Sequence[Holding], genesis: bytes, signer: Signer, at_ms: int, state: bytes = b""
+) -> Witness:
     """Sign that these are all documents of a member, at a time in Unix milliseconds."""
     inventory = inventory_of((one.name, one.versions[0]) for one in holdings)
-    unsigned = Witness(signer.public_key, at_ms, inventory, bytes(SIGNATURE_BYTES))
+    unsigned = Witness(signer.public_key, at_ms, inventory, bytes(SIGNATURE_BYTES), state)
     return msgspec.structs.replace(unsigned, sig=signer.sign(unsigned.signing_bytes(genesis)))
 
 
@@ -172,6 +174,7 @@ class DocumentImporter:
     - `at_ms`: when the members read the newest documents, or None if there were none so far
     - `warning`: why these may lack confirmed edits, or ""
     - `witnessed`: by key, the witnesses of the newest documents, and the versions that they signed
+    - `image_signers`: for each image that the state does not name, the witnesses that have it
     """
 
     def __init__(self, chain: RecordChain, verifier: Verifier) -> None:
@@ -184,6 +187,7 @@ class DocumentImporter:
         self.at_ms: int | None = None
         self.warning = ""
         self.witnessed: dict[bytes, tuple[Witness, Versions]] = {}
+        self.image_signers: set[frozenset[bytes]] = set()
 
     def follow_epochs(self) -> None:
         """Accept the authors of all epochs that the backup has so far."""
@@ -255,7 +259,11 @@ class DocumentImporter:
         ]
         # An image has no signatures of authors. Only its digest proves it.
         is_proven = frontier.image == image
-        is_proven |= self.is_attested(key for key, held in versions if held.image == image)
+        holders = frozenset(key for key, held in versions if held.image == image)
+        if not is_proven and self.is_attested(holders):
+            is_proven = True
+            if holding.image is not None:
+                self.image_signers.add(holders)
         if holding.image is not None:
             if not is_proven:
                 raise BackupFaultError(f"document {name!r} has an image that is not the agreed one")

@@ -24,6 +24,7 @@ from typing import Any, Final
 import msgspec
 
 from dwcp.crdt import OperationRefused
+from dwcp.trusted_history import RefutedError, TrustedHistory
 from dwcp.wire.chain import Certificate, EntryHeader
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.epoch_chain import RecordChain
@@ -40,10 +41,11 @@ from dwcp.wire.signing import ZERO_HASH, Verifier
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
-from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
+from dwcp_replica.store.backup.signers import BackupSigners, signers_of
 from dwcp_replica.store.failed_steps import FAILED, MachineError, OverruledError
 from dwcp_replica.store.layout import TRAIL, after
-from dwcp_replica.store.machine import ResultMarks
+from dwcp_replica.store.machine import ResultMarks, UnnamedMachineError
 from dwcp_replica.store.modes import MODES
 from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, View
 from dwcp_replica.store.store import ROOT, Root, Store
@@ -145,14 +147,23 @@ class Importer:
     `jump` returns the new cluster's first revision, given the backup's last one. `images` are the
     restored documents by name. A restart before `settle` finds an incomplete state, and the restore
     has to begin again.
+
+    Records and entries that contradict `trusted` are refused before they are used, and only its
+    state machines are imported. `signers` tells whether it proves the rest.
     """
 
     def __init__(
         self,
         records: StateRecords,
         verifier: Verifier,
+        trusted: TrustedHistory,
         jump: Callable[[int], int] = lambda revision: revision + 1,
     ) -> None:
+        self._trusted = trusted
+        self.signers = BackupSigners()
+        self.last_header: EntryHeader | None = None
+        self._named_index = 0
+        """The highest entry so far whose hash is in a trusted record."""
         self._jump = jump
         self._documents: DocumentImporter | None = None
         self.images: dict[str, bytes] = {}
@@ -218,19 +229,6 @@ class Importer:
             losses.append(self.documents.warning)
         return "; ".join(losses)
 
-    def is_proven_since(self, record: EpochRecord, end: BackupEnd) -> bool:
-        """True if this epoch record or a later one proves the last entry.
-
-        If `end` has a certificate, call `prove(end)` first.
-        """
-        if self._chain is None or self._chain.record(record.epoch) != record:
-            return False
-        headers = [one.header for one in (end.certificate, self.checkpoint) if one is not None]
-        proven = {(one.index, one.hash()) for one in headers if one.epoch >= record.epoch}
-        later = (one for one in self._chain.records if one.epoch >= record.epoch)
-        proven |= {(one.start_index, one.start_hash) for one in later}
-        return (self._index, self._top) in proven
-
     def take(self, part: BackupPart) -> None:
         """Process the next part.
 
@@ -239,6 +237,12 @@ class Importer:
         """
         if isinstance(part, BackupWitnesses) or not isinstance(part, DocumentPart):
             self._end_documents()
+        try:
+            self._take(part)
+        except RefutedError as error:
+            raise BackupFaultError(str(error)) from None
+
+    def _take(self, part: BackupPart) -> None:
         match part:
             case BackupHead():
                 self._begin(part)
@@ -253,6 +257,7 @@ class Importer:
                 self.flush()
                 self._cut = self._cut or (self._index, self._top)
                 for header in headers:
+                    self._trusted.check_entry(header)
                     self._link(header)
             case BackupEnd():
                 self._end(part)
@@ -276,9 +281,8 @@ class Importer:
         if self._head is not None:
             raise BackupFaultError("the backup has two heads")
         if head.format != FORMAT:
-            raise BackupFaultError(OTHER_FORMAT)
-        # All trust comes from the genesis: it names the keys that certify the next record, and so
-        # on. The caller compares its hash with the expected one.
+            raise UncheckableError(OTHER_FORMAT)
+        self._trusted.check_genesis(head.genesis.record)
         problem = check_genesis(head.genesis, self._verifier)
         if problem is None and not is_complete(head.genesis):
             problem = "not all members have signed its genesis"
@@ -308,6 +312,7 @@ class Importer:
                 f"it has a checkpoint at entry {self._index}, so only later commands can be skipped"
             )
         self._results.skipped_from = skipped.first_index
+        self.signers.skipped_commands = {skipped.key}
 
     def _check_checkpoint(self, head: BackupHead) -> None:
         certificate = head.checkpoint
@@ -320,7 +325,9 @@ class Importer:
             raise BackupFaultError("no quorum of members has certified the backup's state")
         if batch_digest(head.body) != header.batch:
             raise BackupFaultError("the checkpoint's entry is not the one that was certified")
-        self._top, self._index = header.hash(), header.index
+        self._trusted.check_entry(header)
+        self.signers.state = signers_of(certificate, self.record(header.epoch))
+        self._advance(header)
 
     def record(self, epoch: int) -> EpochRecord:
         """The backup's record of an epoch. Raises BackupFaultError."""
@@ -336,19 +343,28 @@ class Importer:
 
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
-            raise BackupFaultError("this is an incremental backup: use `dwcp backup export` first")
+            raise UncheckableError("this is an incremental backup: use `dwcp backup export` first")
         if self._results.skipped_from is not None:  # its marks would not be signed
             raise BackupFaultError("nothing can follow a backup that leaves out commands")
         if (problem := self._chain.extend(head.records.unpacked())) is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
+        self._trusted.check_chain(self._chain)
         if problem := version_problem(self._chain.current.version):
-            raise BackupFaultError(problem)
+            raise UncheckableError(problem)
         self.documents.follow_epochs()
         self._results.expect(head.results)
 
     def _end_documents(self) -> None:
-        if self._documents is not None and self._documents.is_reading:
-            self._documents.check(self.frontiers)
+        documents = self._documents
+        if documents is None or not documents.is_reading:
+            return
+        frontiers = self.frontiers
+        documents.check(frontiers)
+        self.signers.images = documents.image_signers
+        self.signers.document_list = set(documents.witnessed) if frontiers else set()
+        for witness, _ in documents.witnessed.values():
+            if self.checkpoint is not None and witness.state == self.checkpoint.state:
+                self.signers.state.add(witness.key)
 
     def _save_some(self, size_bytes: int, commit: Callable[[], bool]) -> None:
         """Write changes to the disk now and then, so that a large state need not fit in memory."""
@@ -390,6 +406,7 @@ class Importer:
             self._store = Store(
                 self._chain.genesis, records=_WithoutTarget(self._records), results=self._results
             )
+            self._store.machine.importable = self._trusted.machines(self._chain.genesis)
             if self._store.applied_index != self._index:
                 raise BackupFaultError("the backup's state belongs to another log index")
         return self._store
@@ -436,9 +453,17 @@ class Importer:
         # keeps an entry from being changed, added or left out.
         if (header.index, header.prev) != (self._index + 1, self._top):
             raise BackupFaultError(f"entry {header.index} does not follow entry {self._index}")
-        self._top, self._index = header.hash(), header.index
+        self._advance(header)
+
+    def _advance(self, header: EntryHeader) -> None:
+        self.last_header = header
+        self._top = header.hash()
+        self._index = header.index
+        if self._trusted.names_entry(self._index, self._top):
+            self._named_index = self._index
 
     def _queue(self, entry: Entry) -> None:
+        self._trusted.check_entry(entry.header)
         self.look_ahead(entry)
         self._ahead.append(entry)
         self._ahead_bytes += len(entry.body)
@@ -463,9 +488,11 @@ class Importer:
         try:
             store.apply(header.index, batch_of(entry))
         except OverruledError as error:
-            raise BackupFaultError(f"{error}: use the version that made the backup") from None
+            raise UncheckableError(f"{error}: use the version that made the backup") from None
+        except UnnamedMachineError as error:
+            raise UncheckableError(str(error)) from None
         except MachineError as error:
-            raise BackupFaultError(str(error)) from error
+            raise UncheckableError(str(error)) from error
         self.documents.log(store.key_store.take_documents())
         if header.index % REBALANCE_EVERY == 0:
             store.digest()  # this also writes everything to the records that was still in memory
@@ -476,6 +503,7 @@ class Importer:
         """Check that all entries so far are final. More may follow. Raises BackupFaultError."""
         self._end_documents()
         self.flush()
+        keys = self._other_signers_of_last_entry()
         if end.certificate is not None:
             header = end.certificate.header
             membership = self._membership(header.epoch)
@@ -486,8 +514,23 @@ class Importer:
                 decides and membership.is_valid_certificate(end.certificate)
             ):
                 raise BackupFaultError(f"nothing proves that entry {self._index} is final")
-        elif not self.is_proven_since(self.record(0), end):
+            keys |= signers_of(end.certificate, membership.record)
+        elif self._index and not keys:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
+        is_named = self.index <= self._named_index
+        self.signers.log = set() if is_named else keys
+
+    def _other_signers_of_last_entry(self) -> set[bytes]:
+        """The keys that have certified it as the checkpoint, or as the start of an epoch."""
+        keys: set[bytes] = set()
+        if (checkpoint := self.checkpoint) is not None and checkpoint.header.hash() == self._top:
+            keys |= signers_of(checkpoint, self.record(checkpoint.header.epoch))
+        chain = self.documents.chain
+        for before, certified in zip(chain.records, chain.certified, strict=False):
+            record = certified.record
+            if (record.start_index, record.start_hash) == (self._index, self._top):
+                keys.update(before.members[vote.member].identity for vote in certified.votes)
+        return keys
 
     def _end(self, end: BackupEnd) -> None:
         self.prove(end)
@@ -495,7 +538,7 @@ class Importer:
         store, record = self._checked_store(), self._chain.current
         index, top = self._cut or (self._index, self._top)
         if pending := store.failed.state.pending:  # it may have been acknowledged
-            raise BackupFaultError(
+            raise UncheckableError(
                 f"a part of entry {pending[0][0][0]} fails here, and the backup does not show that "
                 "it failed on the members: use a later backup or another version, or end the "
                 "backup before this entry"

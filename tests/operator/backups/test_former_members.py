@@ -11,17 +11,19 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
+from dwcp.trusted_history import Finding, TrustedHistory, verified_chain
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords, records_file
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy, Site, SiteList, Sites
 from dwcp_cli.cluster.backup import create
-from dwcp_operator.backups.attempt import Witnesses
 from dwcp_operator.backups.download import make_permit
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.sources import Sources
+from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.store.backup.documents import document_parts, witness_of
+from dwcp_replica.store.backup.signers import BackupSigners
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.backup import (
     FORMAT,
@@ -79,17 +81,21 @@ class Forgery:
         return file
 
     def backup(self, stamp_ms: int, *records: CertifiedRecord) -> Replay:
-        replay = Replay(self.keys.genesis.hash())
+        replay = Replay(TrustedHistory(self.keys.genesis.hash()))
         for part in self.parts(stamp_ms, *records):
             replay.take_part(part)
         return replay
 
 
-def test_the_sender_cannot_leave_out_the_newest_record() -> None:
+def judged(forgery: Forgery, parts: list[BackupPart]) -> Finding:
+    replay = Replay(TrustedHistory.of(verified_chain(forgery.keys.genesis, [forgery.certified])))
+    replay.take("the file", map(framed, parts))
+    return replay.finish().finding
+
+
+def test_leaving_out_the_newest_record_does_not_help() -> None:
     forgery = Forgery()
-    witnesses = Witnesses(forgery.newest)
-    assert witnesses.log_problem(forgery.backup(1)) is not None
-    assert witnesses.log_problem(forgery.backup(1, forgery.certified)) is None
+    assert judged(forgery, forgery.parts(666)).needs_consent
 
 
 def test_old_keys_cannot_certify_another_log() -> None:
@@ -97,21 +103,38 @@ def test_old_keys_cannot_certify_another_log() -> None:
     header = replace(forgery.header, term=5)
     sig = forgery.keys.signers[0].sign(header.signing_bytes(forgery.keys.scope))
     forgery.header = replace(header, sig=sig)
-    assert Witnesses(forgery.newest).log_problem(forgery.backup(1, forgery.certified)) is not None
+    with pytest.raises(BackupError, match="its entry 1 contradicts"):
+        judged(forgery, forgery.parts(1, forgery.certified))
 
 
 def test_a_checkpoint_of_former_members_needs_f_plus_one_current_members() -> None:
+    forgery = Forgery((4, 5))  # of the three voters, only the last one is still a member
+    keys = forgery.keys
+    true_state = forgery.parts(1)[0].checkpoint.state
+
+    def is_proven(stamp_ms: int, witness: int) -> bool:
+        head, records, *_, end = forgery.parts(stamp_ms, forgery.certified)
+        signed = witness_of([], keys.genesis.hash(), keys.signers[witness], 1, true_state)
+        return judged(forgery, [head, records, *document_parts([signed], []), end]).is_proven
+
+    assert [is_proven(1, witness) for witness in range(4)] == [False, False, False, True]
+    assert not is_proven(666, 3)
+
+
+@pytest.mark.parametrize("part", ["log", "state", "document_list", "images", "skipped_commands"])
+def test_one_part_by_former_members_makes_a_backup_unproven(part: str) -> None:
     forgery = Forgery()
-    witnesses, (liar, first, second, _) = Witnesses(forgery.newest), forgery.newest.members
-    forged, true = (forgery.backup(stamp_ms, forgery.certified) for stamp_ms in (666, 1))
-    for sender in (liar, liar, forgery.keys.genesis.members[0]):
-        assert witnesses.state_problem(forged, sender) is not None
-    assert witnesses.state_problem(true, first) is not None
-    assert witnesses.state_problem(true, second) is None
+    trusted = TrustedHistory.of(verified_chain(forgery.keys.genesis, [forgery.certified]))
+    for record in (forgery.keys.genesis, forgery.newest):
+        keys = frozenset(member.identity for member in record.members)
+        signers = BackupSigners(**{part: {keys} if part == "images" else keys})
+        assert signers.judge(trusted).is_proven == (record is forgery.newest)
 
 
 def assemble(*files: Path) -> Verified:
-    return Sources(None, print).assemble(list(map(str, files)), files[0].with_name("joined"))
+    return Sources(TrustedHistory(None), print).assemble(
+        list(map(str, files)), files[0].with_name("joined")
+    )
 
 
 @pytest.mark.parametrize(
@@ -162,4 +185,7 @@ async def test_an_idle_cluster_is_backed_up_after_all_members_were_replaced(tmp_
         result = await asyncio.to_thread(CliRunner().invoke, create, command)
         assert result.exit_code == 0, result.output
         row = json.loads(result.stdout)
-        assert (row["epoch"], row["revision"]) == (1, 13)
+        assert (row["epoch"], row["revision"], row["verdict"]) == (1, 13, "proven")
+    trusted = TrustedHistory.of(client.records)
+    volumes = Volumes(tmp_path, None, 60, "--until", print)
+    assert volumes.take(cluster.genesis.record, trusted, data / "recovered").finding.is_proven
