@@ -36,6 +36,9 @@ from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord, decode_genesis
 
+SHARED_VERIFIER: Final = Ed25519Verifier()
+"""A directory and each file repeat the same records. With one cache, they are verified once."""
+
 _decode_anchor: Final = json_decoder_of(AnchorFile)
 _decode_record: Final = decoder_of(EpochRecord)
 
@@ -290,7 +293,7 @@ def verified_chain(genesis: EpochRecord, records: Sequence[CertifiedRecord]) -> 
     """The chain of exactly these records. It is valid, but not yet trusted. Raises RefutedError."""
     if genesis.epoch:
         raise RefutedError("the epoch records do not begin with a genesis")
-    chain = RecordChain(genesis, Ed25519Verifier(), keeps_all=True)
+    chain = RecordChain(genesis, SHARED_VERIFIER, keeps_all=True)
     fault = chain.extend(records)
     # `extend` skips a record of a known epoch without checking it.
     if fault or chain.certified != list(records):

@@ -12,6 +12,7 @@ from dwcp.directory import EPOCHS_FILE, GENESIS_FILE, no_cluster, stored_records
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp.net.tls import Trust
+from dwcp.trusted_history import SHARED_VERIFIER
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis
 from dwcp_operator.admin.errors import AdminError, NoClusterError
@@ -73,7 +74,7 @@ def load_records(data_dir: Path, warn: Warn) -> tuple[CertifiedRecord, ...]:
 
 def load_chain(data_dir: Path, warn: Warn) -> RecordChain:
     """The genesis and the saved epoch records, as far as they are valid. Raises AdminError."""
-    chain = RecordChain(load_genesis(data_dir).record, Ed25519Verifier())
+    chain = RecordChain(load_genesis(data_dir).record, SHARED_VERIFIER)
     if fault := chain.extend(load_records(data_dir, warn)):
         warn(f"the epoch records in {data_dir} are not valid: {fault}")
     return chain

@@ -14,10 +14,10 @@ from typing import Final
 
 import aiohttp
 
-from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import http_session
 from dwcp.net.member_client import clients_of, follow_chain
 from dwcp.net.tls import Trust, pinned
+from dwcp.trusted_history import SHARED_VERIFIER
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.admin.directory import (
@@ -53,7 +53,7 @@ async def fetch_chain(
     warn: Warn = _log.warning,
 ) -> RecordChain:
     """Fetch and verify the epoch records up to the newest one. Raises NoAnswerError."""
-    chain = RecordChain(genesis, Ed25519Verifier())
+    chain = RecordChain(genesis, SHARED_VERIFIER)
     if (fault := chain.extend(known)) is not None:
         warn(f"the stored epoch records are not valid: {fault}")
     connect = partial(clients_of, http, trust=trust)

@@ -19,8 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final, Self
 
-from dwcp.identity import Ed25519Verifier
-from dwcp.trusted_history import Finding, RefutedError, TrustedHistory
+from dwcp.trusted_history import SHARED_VERIFIER, Finding, RefutedError, TrustedHistory
 from dwcp.wire.chain import Certificate
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Origin
@@ -188,7 +187,7 @@ class Replay:
         def jump(last: int) -> int:
             return first_revision(last, revision) if starts_cluster else last + 1
 
-        self.importer = Importer(records, Ed25519Verifier(), trusted, jump)
+        self.importer = Importer(records, SHARED_VERIFIER, trusted, jump)
         self._skips_documents = False
         self.document_lists = 0
         """How often the files so far have listed the documents."""
