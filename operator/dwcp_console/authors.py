@@ -12,8 +12,6 @@ from dwcp_gateway.auth.rights import deny
 from dwcp_gateway.backend import Backend
 from dwcp_runtime.trail import rows_of_key
 
-_ON_KEYS = ("put", "delete", "lease_revoke", "lease_expire")
-
 
 class Author(Struct, frozen=True, rename="camel"):
     """Who made a change. `user` is the client's claim, and `at_ms` the leader's.
@@ -36,13 +34,8 @@ async def authors_of(backend: Backend, key: bytes) -> dict[int, Author | None]:
     revisions = [change.kv.mod_revision for change in history.changes]
     if not revisions:
         return {}
-    rows = await rows_of_key(backend.client, key, min(revisions))
-    # The row of a document has a key too, and the revision of somebody else's change.
-    found = {
-        change.revision: _author(request, change)
-        for request, change in rows
-        if change.operation in _ON_KEYS
-    }
+    rows = await rows_of_key(backend.client, key, revisions)
+    found = {change.revision: _author(request, change) for request, change in rows}
     return {revision: found.get(revision) for revision in revisions}
 
 

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from typing import Final
 
 import msgspec
@@ -15,7 +14,8 @@ from dwcp.wire.audit import OK, Record, Row, TrailPage, TrailRequest, row_order
 
 PAGES_MAX: Final = 256
 """Over twice the largest trail. Writers that are faster than a reader must not keep it forever."""
-KEY_ROWS_MAX: Final = 1000
+_ON_KEYS: Final = ("put", "delete", "lease_revoke", "lease_expire")
+"""The row of a document has a key too, but the revision of somebody else's change."""
 
 _decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
 
@@ -37,11 +37,15 @@ async def trail_pages(client: Client, request: TrailRequest) -> AsyncIterator[Tr
         request = replace(request, position=page.position)
 
 
-async def rows_of_key(client: Client, key: bytes, from_revision: int) -> list[Row]:
-    """The newest changes of a key that the trail still has, oldest first. Raises DWCPError."""
-    rows: deque[Row] = deque(maxlen=KEY_ROWS_MAX)
-    async for page in trail_pages(client, TrailRequest(key=key, from_revision=from_revision)):
+async def rows_of_key(client: Client, key: bytes, revisions: Collection[int]) -> list[Row]:
+    """The changes of a key at these revisions, if the trail still has them. Raises DWCPError."""
+    rows: list[Row] = []
+    pages = trail_pages(client, TrailRequest(key=key, from_revision=min(revisions)))
+    async for page in pages:
         for request, change in rows_in(page.records):
-            if change.outcome == OK and change.revision >= from_revision and change.concerns(key):
+            is_change = change.outcome == OK and change.operation in _ON_KEYS
+            if is_change and change.revision in revisions and change.concerns(key):
                 rows.append((request, change))
-    return list(rows)
+        if page.position.revision > max(revisions):
+            break
+    return rows

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.rights import ALL_RIGHTS
-from dwcp_replica.store import trail
+from dwcp_replica.store import trail, trail_pages
 from support.gateway.guarded import HttpCaller, cluster
 from support.gateway.json_api import b64
 
@@ -41,6 +41,21 @@ async def test_only_those_who_may_audit_see_the_authors(tmp_path: Path, *, file:
         await authors(gateway, b"web/a", status=401)
         members.loopback.set_client("app", rights=replace(ALL_RIGHTS, audit=False))
         await authors(gateway, b"web/a", root, status=403)
+
+
+async def test_an_old_key_does_not_cost_the_whole_trail(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(trail_pages, "PAGE_BYTES", 1000)
+    async with cluster(tmp_path) as members:
+        gateway = await members.gateway()
+        for key in (b"a", *[bytes(1000)] * 50):
+            await members.admin.put(key, "")
+        meter = members.loopback.nodes[0].store.key_store.meter
+        before = meter.used
+        (author,) = await authors(gateway, b"a")
+        assert author["client"] == "app"
+        assert meter.used - before < 300
 
 
 async def test_a_document_does_not_lend_its_author_to_a_key(tmp_path: Path) -> None:
