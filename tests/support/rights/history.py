@@ -22,6 +22,7 @@ from dwcp import Client, Ed25519Signer
 from dwcp.directory import read_directory
 from dwcp.rights import DENIED
 from dwcp.wire import operations as wire
+from dwcp.wire.audit import ArchiveListRequest
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.local.layout import Layout, apply, read_supervisor
 from dwcp_operator.local.processes import find_supervisor
@@ -43,6 +44,7 @@ PROBES: dict[Probe, Any] = {
     **{("read", key): wire.RangeRequest(key.encode()) for key in KEYS},
     **{("write", key): wire.PutRequest(key.encode()) for key in KEYS},
     ("admin", ""): wire.AlarmRequest("GET"),
+    ("audit", ""): ArchiveListRequest(),
 }
 EDITS = ("add", "change", "rotate", "rotate all", "rotate and widen", "revoke")
 ACCIDENTS = ("nothing", "thief", "crash", "restore", "recover")
@@ -133,6 +135,8 @@ class History:
     def _allowed(self, entry: Entry) -> set[Probe]:
         """What an entry of spec.clients allows, computed without the product's code."""
         allowed = {("admin", "")} if entry.get("admin") and not self._has_sites else set()
+        if entry.get("audit"):
+            allowed.add(("audit", ""))
         for key in KEYS:
             if key.startswith(tuple(entry.get("read", ()))):
                 allowed.add(("read", key))
@@ -182,6 +186,7 @@ class History:
             "read": self._random.sample(PREFIXES, self._random.randrange(3)),
             "write": self._random.sample(PREFIXES, self._random.randrange(3)),
             "admin": not self._has_sites and self._random.random() < 0.3,
+            "audit": self._random.random() < 0.3,
         }
 
     # --- accidents -------------------------------------------------------------------------------

@@ -7,6 +7,7 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
+from dwcp.wire import audit
 from dwcp.wire import operations as op
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
 from dwcp.wire.codes import Code
@@ -192,6 +193,14 @@ NEEDS_A_RIGHT = (
     op.Command(b"word"),
     HandOverRequest(bytes([1]) * 32),
 )
+ARCHIVE_ID = bytes(audit.ARCHIVE_ID_BYTES)
+NEEDS_AUDIT = (
+    audit.TrailRequest(),
+    audit.ArchiveListRequest(),
+    audit.ArchivePrepareRequest(ARCHIVE_ID),
+    audit.ArchiveCommitRequest(ARCHIVE_ID, bytes(32)),
+    audit.ArchiveForgetRequest(ARCHIVE_ID),
+)
 OPEN_TO_ALL = (StatusRequest, StrategiesGetRequest, op.OpenSession, op.CloseSession)
 FILTERED = (AccountsGetRequest, DocumentListRequest)
 
@@ -208,7 +217,7 @@ def log_in_which_bob_has_no_rights() -> MemberLog:
 
 
 def test_the_lists_above_have_every_operation_of_clients() -> None:
-    listed = {*map(type, NEEDS_A_RIGHT), *OPEN_TO_ALL, *FILTERED}
+    listed = {*map(type, NEEDS_A_RIGHT + NEEDS_AUDIT), *OPEN_TO_ALL, *FILTERED}
     assert listed == set(get_args(op.Operation)) - set(op.MEMBER_KINDS)
 
 
@@ -217,6 +226,19 @@ def test_a_client_that_is_given_no_rights_is_refused(operation: op.Operation) ->
     log = log_in_which_bob_has_no_rights()
     assert log.client(operation, BOB.public_key) == PERMISSION_DENIED
     assert not isinstance(log.client(operation), Failure | op.EnvelopeFailure)
+
+
+def test_an_auditor_may_do_nothing_else_and_no_other_right_audits() -> None:
+    log = log_in_which_bob_has_no_rights()
+    log.store.enter(with_client(log.store.record, "bob", rights=ClientRights(audit=True)))
+    assert isinstance(log.client(audit.TrailRequest(), BOB.public_key), audit.TrailPage)
+    assert "hashes" not in repr(log.client(AccountsGetRequest(), BOB.public_key))
+    for operation in NEEDS_A_RIGHT:
+        assert log.client(operation, BOB.public_key) == PERMISSION_DENIED
+    others = ClientRights(read=("",), write=("",), admin=True)
+    log.store.enter(with_client(log.store.record, "bob", rights=others))
+    for request in NEEDS_AUDIT:
+        assert log.client(request, BOB.public_key) == PERMISSION_DENIED
 
 
 def test_a_client_that_is_given_no_rights_sees_no_documents_and_no_users() -> None:
