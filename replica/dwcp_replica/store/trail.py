@@ -12,13 +12,12 @@ lease, and could then push out what the owner did.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from heapq import merge
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from dwcp.wire import operations as wire
-from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, Row, TrailChange, row_order
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, TrailChange
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import reads_only
 from dwcp.wire.records import EpochRecord
@@ -28,7 +27,7 @@ from dwcp_replica.store.kv.mvcc import AUDITED_KEYS_MAX, PUT_DONE
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import FROM_KEY, clamped
-from dwcp_replica.store.trail_logs import Point, Share, read_logs, read_rows
+from dwcp_replica.store.trail_logs import Share
 from dwcp_runtime.wire.volume import trail_bytes
 
 _ROW_UNITS: Final = 4
@@ -40,7 +39,7 @@ _Result = TypeVar("_Result")
 
 
 class Trail:
-    """Writes and reads the trail."""
+    """Writes the trail. trail_pages.py reads it."""
 
     def __init__(self, tables: Tables) -> None:
         self._keys = tables.keys
@@ -65,8 +64,6 @@ class Trail:
             self._current.add(_expiry_names(self._access.of(key).owner))
         self._bytes_max = trail_bytes(record.settings.quota_bytes)
         self._shares.clear()
-
-    # --- writing ---------------------------------------------------------------------------------
 
     def record(self, request: Request, step: Callable[[], _Result]) -> _Result:
         """Run a step, and store what it notes."""
@@ -174,18 +171,6 @@ class Trail:
         if kind not in self._shares:
             self._shares[kind] = Share(self._records, kind, self._bytes_max[kind], self._current)
         self._shares[kind].append(log, request, changes)
-
-    # --- reading ---------------------------------------------------------------------------------
-
-    def rows(self) -> Iterator[Row]:
-        """All stored changes and attempts, in the order of their execution."""
-        logs = read_logs(self._records).items()
-        rows = (read_rows(self._records, log, extent.first) for log, extent in logs)
-        return merge(*rows, key=row_order)
-
-    def complete_after(self) -> dict[Log, Point]:
-        """The newest dropped row of each log that has dropped any."""
-        return {log: extent.lost for log, extent in read_logs(self._records).items() if extent.lost}
 
 
 def _expiry_names(owner: bytes) -> tuple[str, str]:

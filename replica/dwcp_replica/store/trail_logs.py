@@ -23,14 +23,14 @@ compared only to drop a block or to start a log.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterator
+from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from dwcp.wire.audit import Log, Request, Row, TrailChange
+from dwcp.wire.audit import Log, Request, TrailChange
 from dwcp_replica.store.layout import TRAIL, after, decoder, encode, number
 from dwcp_replica.store.records import ReadableRecords, WritableRecords
 
@@ -65,7 +65,6 @@ class Extent(Struct, frozen=True, array_like=True, gc=False):
     lost: Point | None = None
 
 
-decode_block: Final = decoder(list[tuple[Request, list[TrailChange]]])
 _split_block: Final = decoder(list[Raw])
 _decode_record: Final = decoder(tuple[Request, list[TrailChange]])
 _decode_log: Final = decoder(tuple[Log, Extent])
@@ -88,14 +87,6 @@ def block_from(records: ReadableRecords, log: Log, offset: int) -> int | None:
     """Where the first block begins that is not before an offset, if there is one."""
     key = next(records.keys(_block_key(log, offset), after(TRAIL + _name(log))), None)
     return None if key is None else int.from_bytes(key[-8:], "big")
-
-
-def read_rows(records: ReadableRecords, log: Log, offset: int) -> Iterator[Row]:
-    """The rows of a log, from the block at an offset on."""
-    while block := read_block(records, log, offset):
-        offset += len(block)
-        for request, changes in decode_block(block):
-            yield from ((request, change) for change in changes)
 
 
 # --- writing --------------------------------------------------------------------------------------

@@ -32,6 +32,7 @@ from support.client_changes import read_write
 from support.gateway.guarded import cluster
 from support.gateway.json_api import b64
 from support.replica.wait import until
+from support.store.trail import stored_rows
 
 KEY = b64("secret/db")
 
@@ -212,7 +213,7 @@ async def test_the_audit_trail_names_the_user_of_each_call(tmp_path: Path) -> No
         puts = (gateway.ok("kv/put", tokens[n], key=b64(f"web/{n}")) for n in [*tokens] * 8)
         await asyncio.gather(*puts)
         await gateway.ok("auth/user/delete", tokens["root"], name="ann")
-        *changes, last = (change for _, change in members.loopback.nodes[0].store.trail.rows())
+        *changes, last = (change for _, change in stored_rows(members.loopback.nodes[0].store))
     written = {(one.user, one.key) for one in changes if one.operation == "put"}
     assert written == {(b"root", b"web/root"), (b"ann", b"web/ann")}
     assert (last.user, last.detail) == (b"root", "authentication on; deleted user ann")

@@ -31,6 +31,7 @@ from dwcp_runtime.wire.backup import (
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.backups import from_backup, imported, keys, permit, take, write
 from support.replica.harness import Tasks
+from support.store.trail import stored_rows
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -70,7 +71,7 @@ def test_a_backup_has_the_audit_trail_and_a_restore_drops_it(backups: Backups) -
     *parts, end = parts_of([backups[1]])
     for part in parts:
         importer.take(part)
-    assert [change.revision for _, change in importer.flush().trail.rows()] == list(range(2, 27))
+    assert [change.revision for _, change in stored_rows(importer.flush())] == list(range(2, 27))
     importer.take(end)
     assert not list(records.keys(TRAIL, after(TRAIL)))
 

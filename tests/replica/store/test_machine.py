@@ -29,6 +29,7 @@ from support.store.driver import GENESIS
 from support.store.failing import Log
 from support.store.machines import BANK_1, BANK_2, TALLY, WHO_AM_I, Bank, with_machine
 from support.store.sites import SitesStore, key_of
+from support.store.trail import stored_rows
 
 APPLY = Bank.apply
 
@@ -71,7 +72,7 @@ def test_a_command_whose_answer_does_not_fit_is_undone(monkeypatch: pytest.Monke
         patch.setattr(Bank, "apply", lambda *given: APPLY(*given) * 9 * 1024**2)
         assert log.run(Command(b"5")) == (failures.COMMAND_ANSWER_TOO_LARGE,)
     assert log.run(Command(b"1")) == (CommandResult(b"1", ANY),)
-    assert [row.outcome for _, row in log.store.trail.rows()] == ["resource_exhausted", "ok"]
+    assert [row.outcome for _, row in stored_rows(log.store)] == ["resource_exhausted", "ok"]
 
 
 def refuse(*arguments: Any) -> None:

@@ -25,7 +25,7 @@ from support.store.failing import Log, fail_to_put, of_member
 from support.store.machines import TALLY
 from support.store.sites import SITES, SitesStore
 from support.store.small_store import MIB, SmallStore
-from support.store.trail import TrailCheck
+from support.store.trail import TrailCheck, newest_dropped, stored_rows
 
 NEVER = (op.Compare(b"none", "VERSION", version=9),)
 
@@ -33,7 +33,7 @@ NEVER = (op.Compare(b"none", "VERSION", version=9),)
 def table(store: Store, fields: str) -> list[tuple[Any, ...]]:
     return [
         tuple(getattr(change if hasattr(change, f) else request, f) for f in fields.split())
-        for request, change in store.trail.rows()
+        for request, change in stored_rows(store)
     ]
 
 
@@ -47,7 +47,7 @@ def test_a_row_says_who_changed_what_and_when() -> None:
     sent = seal(EnvelopeBody(1, 1, 0, operations, users=(b"reader", b"ann")))
     store.apply(2, Batch(NOW_MS, (sent, sent), wall_ms=77))
     assert table(store, "index wall_ms client") == [(2, 77, "alice")] * 2
-    assert [change for _, change in store.trail.rows()] == [
+    assert [change for _, change in stored_rows(store)] == [
         TrailChange(2, "put", b"k", user=b"ann", position=2),
         TrailChange(3, "delete", b"k", position=3),
     ]
@@ -145,7 +145,7 @@ def test_refused_requests_push_out_no_change_and_take_no_quota() -> None:
     size_bytes = log.quota.size_bytes
     for _ in range(5):
         log.run(*[op.PutRequest(bytes(10_000))] * 100)
-    assert list(log.store.trail.complete_after()) == [(ATTEMPTS, "", "alice")]
+    assert list(newest_dropped(log.store)) == [(ATTEMPTS, "", "alice")]
     assert log.quota.size_bytes == size_bytes
 
 
@@ -163,7 +163,7 @@ def test_a_site_that_floods_the_trail_pushes_out_only_its_own_rows() -> None:
             store.apply(store.applied_index + 1, batch)
     assert other.digest() == log.store.digest()
     assert table(other, "site").count(("paris",)) == 2000
-    assert {log[:2] for log in other.trail.complete_after()} == {
+    assert {log[:2] for log in newest_dropped(other)} == {
         (CHANGES, "ohio"),
         (ATTEMPTS, "ohio"),
     }

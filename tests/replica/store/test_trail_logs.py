@@ -22,14 +22,13 @@ from dwcp_replica.store.trail_logs import (
     Share,
     read_block,
     read_logs,
-    read_rows,
 )
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client_changes import with_client
 from support.store import failing
 from support.store.sites import SitesStore, key_of
 from support.store.small_store import MIB
-from support.store.trail import TrailCheck
+from support.store.trail import TrailCheck, newest_dropped, read_rows, stored_rows
 
 LONG = bytes(16_000)
 
@@ -95,12 +94,12 @@ def test_a_client_that_floods_in_every_way_loses_only_its_own_rows() -> None:
 
     let_expire("paris", 1, [b"lock"])
     log.run("paris", op.PutRequest(b"payroll/boss"), *[op.DeleteRangeRequest(b"payroll/boss")] * 2)
-    before = list(log.store.trail.rows())
+    before = list(stored_rows(log.store))
     for lease in range(2, 5):
         let_expire("web", lease, [b"web/%d" % number + LONG for number in range(60)])
         log.run("web", *[op.PutRequest(LONG)] * 60)
-    assert list(log.store.trail.rows())[: len(before)] == before
-    assert set(log.store.trail.complete_after()) == {
+    assert list(stored_rows(log.store))[: len(before)] == before
+    assert set(newest_dropped(log.store)) == {
         (CHANGES, "", "web"),
         (CHANGES, "", "leases of web"),
         (ATTEMPTS, "", "web"),

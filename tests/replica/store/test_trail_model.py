@@ -24,6 +24,7 @@ from support.client_changes import with_client
 from support.store.failing import Log, of_member
 from support.store.machines import TALLY
 from support.store.small_store import SmallStore
+from support.store.trail import stored_rows
 
 SECRET = b"secret"
 KEYS = [bytes([letter]) for letter in b"abcdefghijkl"]
@@ -167,7 +168,7 @@ def test_the_rows_are_those_of_the_model_and_have_no_secret(seed: int) -> None:
             vote = LeaseVote(next(sequences), 1, 9000, expired=((renewal, 1),), halfway=())
             log.apply(of_member(0, vote), of_member(1, vote))
             model.expire(1)
-    rows = list(log.store.trail.rows())
+    rows = list(stored_rows(log.store))
     assert [replace(change, detail="") for _, change in rows] == model.rows
     assert SECRET not in encode(rows)
 
@@ -192,7 +193,7 @@ def test_no_write_hides_at_the_end_of_a_long_refused_transaction(last: Any, end:
     puts = tuple(op.PutRequest(b"k%04d" % number) for number in range(1100))
     nested = [op.TxnRequest((), puts[first : first + 100]) for first in range(0, 1100, 100)]
     log.run(op.TxnRequest((), (*nested, last)))
-    *listed, rest = (change for _, change in log.store.trail.rows())
+    *listed, rest = (change for _, change in stored_rows(log.store))
     assert [change.key for change in listed] == [put.key for put in puts[:1024]]
     assert (rest.key, rest.range_end, rest.count) == (b"k1024", end, 77)
     assert rest.outcome == "permission_denied"

@@ -2,14 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from heapq import merge
 from itertools import islice
 
-from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, Row
+import msgspec
+
+from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Record, Request, Row, row_order
+from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail_logs import Point
+from dwcp_replica.store.trail_logs import Point, read_block, read_logs
 
 ON_KEYS = ("put", "delete", "lease_revoke", "lease_expire")
+
+
+def read_rows(records: ReadableRecords, log: Log, offset: int) -> Iterator[Row]:
+    """The rows of a log, from the block at an offset on."""
+    while block := read_block(records, log, offset):
+        offset += len(block)
+        for request, changes in msgspec.msgpack.decode(block, type=list[Record]):
+            yield from ((request, change) for change in changes)
+
+
+def stored_rows(store: Store) -> list[Row]:
+    """All rows in the trail, in the order of their execution."""
+    records = store.key_store.records
+    logs = (read_rows(records, log, extent.first) for log, extent in read_logs(records).items())
+    return list(merge(*logs, key=row_order))
+
+
+def newest_dropped(store: Store) -> dict[Log, Point]:
+    """The newest dropped row of each log that has dropped any."""
+    logs = read_logs(store.key_store.records)
+    return {log: extent.lost for log, extent in logs.items() if extent.lost}
 
 
 class TrailCheck:
@@ -55,8 +80,8 @@ class TrailCheck:
 
     def is_stored_in(self, store: Store) -> None:
         """Check that each log has the newest rows, and knows whether it has dropped any."""
-        stored = list(store.trail.rows())
-        lost = store.trail.complete_after()
+        stored = list(stored_rows(store))
+        lost = newest_dropped(store)
         for log in set(map(_log, self.rows + stored)):
             heard = [row for row in self.rows if _log(row) == log]
             kept = [row for row in stored if _log(row) == log]

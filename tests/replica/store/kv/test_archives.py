@@ -18,7 +18,7 @@ from dwcp_replica.store.kv.archives import HELD_ARCHIVES_MAX, OVERTAKEN, TOO_MAN
 from dwcp_runtime.trail import rows_in
 from support.audit import ArchivingLedger
 from support.client.members import signer
-from support.store.trail import TrailCheck
+from support.store.trail import TrailCheck, stored_rows
 
 ID = bytes(8)
 PREPARE = audit.ArchivePrepareRequest(ID)
@@ -51,7 +51,7 @@ def test_there_is_a_gap_exactly_if_a_row_is_lost(
             ledger.write(*writes, client=draw.choice(("ann", "bob")))
             if draw.random() < 0.3:
                 change_client(ledger, "bob", name=f"bob{draw.randrange(6)}")
-        stored = list(ledger.store.trail.rows())
+        stored = list(stored_rows(ledger.store))
         lost = [row for row in waiting if row not in stored]
         kept = [row for row in waiting if row in stored]
         prepared = ledger.ask(PREPARE)
@@ -82,7 +82,7 @@ def test_a_request_that_is_larger_than_a_page_is_split() -> None:
     first = ledger.ask(audit.TrailRequest())
     second = ledger.ask(audit.TrailRequest(first.position))
     assert first.position.revision == 1 + first.rows < 91
-    assert rows_in(first.records) + rows_in(second.records) == list(ledger.store.trail.rows())
+    assert rows_in(first.records) + rows_in(second.records) == list(stored_rows(ledger.store))
 
 
 def test_a_reader_skips_older_blocks_and_other_keys() -> None:
