@@ -15,6 +15,8 @@ from click.testing import CliRunner
 
 from dwcp import Client, Key, Put
 from dwcp_cli.group import dwcp
+from dwcp_operator.audit.archiver import Archiver
+from dwcp_operator.audit.location import Location
 from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 from dwcp_torture import local
 from dwcp_torture.schedule import Fault, Schedule, Tally
@@ -63,6 +65,7 @@ async def test_the_audit_matches_the_acknowledged_writes(
     manifest = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "audit"}}
     cluster = Cluster(tmp_path, DWCPCluster.model_validate(manifest | {"spec": {"replicas": 4}}))
     stop, tally = asyncio.Event(), Tally()
+    location = Location(str(tmp_path / "history"), None)
     try:
         await cluster.start()
         async with (
@@ -74,9 +77,10 @@ async def test_the_audit_matches_the_acknowledged_writes(
             schedule = Schedule(cluster, Random(1), tally, print)
             while any(tally.counts.get(name, 0) < times for name, times in FAULTS.items()):
                 await schedule.run(time.monotonic() + 0.1)
+                await Archiver(location).run(one)
             stop.set()
             assert one.liars or two.liars
-        words = ["audit", "--data", str(tmp_path), "-o", "json"]
+        words = ["audit", location.url, "--data", str(tmp_path), "-o", "json"]
         done = await asyncio.to_thread(CliRunner().invoke, dwcp, words, catch_exceptions=False)
         assert not await cluster.unplanned()
     finally:

@@ -23,11 +23,14 @@ from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
+from dwcp.wire.audit import Archive
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
 from dwcp.wire.epoch_chain import records_file
 from dwcp.wire.operations import AlarmRequest
 from dwcp.wire.records import EpochRecord, SignedGenesis
 from dwcp.wire.rights import ClientRights
+from dwcp_operator.audit.archiver import Archiver, find_archives
+from dwcp_operator.audit.location import Location
 from dwcp_operator.backups.sources import Sources
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_replica.node.config import NodeConfig
@@ -56,6 +59,7 @@ KINDS = {
     0x14: (CHANGED, "leases"),
     0x15: (CHANGED, "renewals and owners of leases"),
     0x16: (KEPT, "the keys of leases"),
+    0x17: (CHANGED, "the hashes of audit archives"),
     0x18: (KEPT, "document settings"),
     0x19: (CHANGED, "frontiers of documents"),
     0x1A: (DROPPED, "votes for frontiers"),
@@ -170,6 +174,7 @@ class Expected:
     kept: dict[bytes, bytes]
     revision: int
     leases_used: set[int]
+    archive: Archive
     notes: str = OLD_TEXT
 
 
@@ -190,6 +195,7 @@ async def fill(world: World) -> Expected:
                 typed(client.doc(name), text)
             await client.doc(name).safe()
         await client.execute(AlarmRequest("ACTIVATE", "NOSPACE"))
+        archive = await Archiver(Location(str(world.root / "history"), None)).run(client)
 
     def notes() -> list[Document]:
         return [member.documents.member.store.find("notes") for member in world.members()]
@@ -197,7 +203,7 @@ async def fill(world: World) -> Expected:
     await until(lambda: all(one.image for one in notes()), what="a compacted document", seconds=30)
     kept = world.kept()
     assert {key[0] for key in kept} == {kind for kind, (fate, _) in KINDS.items() if fate == KEPT}
-    return Expected(lease, kept, revision, {lease})
+    return Expected(lease, kept, revision, {lease}, archive)
 
 
 async def check(world: World, expected: Expected) -> None:
@@ -208,6 +214,7 @@ async def check(world: World, expected: Expected) -> None:
         lifetime = await client.lease_time_to_live(expected.lease, keys=True)
         assert (lifetime.granted_ttl_s, tuple(lifetime.keys)) == (3600, (b"leased",))
         await client.lease_keep_alive(expected.lease)
+        assert [found.trees for found in await find_archives(client)] == [expected.archive.trees]
         assert await limited.rights() == RIGHTS
         with pytest.raises(errors.Refused, match="permission denied"):
             await limited.get("key")
