@@ -288,3 +288,28 @@ def test_a_restored_cluster_has_its_settings_and_accepts_its_manifest(
             dwcp("up", "--detach", "-f", manifest(file, **spec, quota=quota), "--data", new.root)
         new.wait("the quota", lambda: new.status()["store"]["quotaBytes"] == 64 << 20)
         assert new.here("get", "k").split() == ["k", "v"]
+
+
+@pytest.mark.slow
+def test_backups_go_on_after_a_rotation_of_keys(cluster: Local, tmp_path: Path) -> None:
+    folder = tmp_path / "backups"
+    folder.mkdir()
+
+    def create() -> dict[str, Any]:
+        return json.loads(
+            cluster.here("backup create", f"--to={folder}", "--incremental=9", "-ojson")
+        )
+
+    cluster.start()
+    cluster.here("put", "bill", "paid")
+    old = shutil.copy(create()["file"], tmp_path)
+    for name in cluster.names()[:3]:
+        cluster.here("admin rotate-key", name)
+    cluster.settle()
+    cluster.here("backup verify", str(folder), "--max-age=1h")
+    cluster.here("del", "bill")
+    assert create()["verdict"] == "proven"
+    assert "Proven: " in cluster.here("backup verify", str(folder), "--max-age=1h")
+    assert "Unproven: " in cluster.refused("undo", f"--from={old}", "--yes", code=8)
+    cluster.here("undo", f"--from={old}", "--yes", "--accept-unproven")
+    assert cluster.here("get", "bill").split() == ["bill", "paid"]

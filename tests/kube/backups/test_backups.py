@@ -70,6 +70,8 @@ def strangers_get_only_the_hashes(cluster: Cluster) -> None:
     cluster.sandbox.wait(f"pod/{pod}", "--for=create", cluster.where)
     cluster.annotate("dwcp.dev/paused=true")  # so that the server stays
     cluster.sandbox.wait(f"pod/{pod}", "--for=condition=Ready", cluster.where)
+    volumes = cluster.sandbox.get(f"pod/{pod}", cluster.where)["spec"]["volumes"]
+    assert "records" in {volume["name"] for volume in volumes}, "those of the old cluster"
     ways = product(("http", "https"), (SERVE_PORT, ORIGIN_PORT), ("backup", "origin"))
     answered = [way for way in ways if cluster.answers(pod, *way)]
     assert answered == [("https", ORIGIN_PORT, "origin")]
