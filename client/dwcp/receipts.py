@@ -18,7 +18,8 @@ from msgspec import Struct
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.errors import BadCluster, BadReceipt
 from dwcp.identity import Ed25519Verifier
-from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, verified_chain
+from dwcp.trust_sources import load_history, verified_chain
+from dwcp.trusted_history import Finding, RefutedError, TrustedHistory
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.envelope import decode_body, decode_results, envelope_signing_bytes
 from dwcp.wire.epoch_chain import RecordChain
@@ -105,7 +106,7 @@ def verify_receipt(
         raise BadCluster(f"{genesis!r} is not a hash of 64 hex digits")
     genesis_hash = None if genesis is None else bytes.fromhex(genesis)
     directory = None if data_dir is None else Path(data_dir)
-    return check_receipt(receipt, TrustedHistory.load(genesis_hash, anchor, directory)).content
+    return check_receipt(receipt, load_history(genesis_hash, anchor, directory)).content
 
 
 def check_receipt(

@@ -9,7 +9,7 @@ from typing import Any
 from click.testing import CliRunner, Result
 from msgspec.structs import replace
 
-from dwcp.trusted_history import verified_chain
+from dwcp.trust_sources import verified_chain
 from dwcp.wire.audit import (
     Archive,
     ArchiveCommitRequest,

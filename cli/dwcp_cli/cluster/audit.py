@@ -19,7 +19,8 @@ import msgspec
 
 from dwcp.directory import verified_genesis
 from dwcp.errors import BadCluster
-from dwcp.trusted_history import RefutedError, TrustedHistory, verified_chain
+from dwcp.trust_sources import load_history, verified_chain
+from dwcp.trusted_history import RefutedError
 from dwcp.wire.audit import TrailPage
 from dwcp_cli.cluster.backup import KEY_FILE
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, exit_on_os_errors
@@ -149,7 +150,7 @@ def find_voucher(
         history.read_receipt(load_trusted(genesis, anchor, source))
     else:
         with exit_on(EXIT_NO_CLUSTER, BadCluster):
-            trusted = TrustedHistory.load(genesis, anchor.read_bytes() if anchor else None)
+            trusted = load_history(genesis, anchor.read_bytes() if anchor else None)
             files = source.client_files()
             chain = verified_chain(verified_genesis(files.genesis), files.records)
         is_same_cluster = trusted.genesis in (None, chain.genesis.hash())

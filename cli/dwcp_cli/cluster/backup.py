@@ -19,7 +19,8 @@ from msgspec.structs import replace
 
 from dwcp.directory import EPOCHS_FILE
 from dwcp.errors import BadCluster
-from dwcp.trusted_history import TrustedHistory, weakest
+from dwcp.trust_sources import load_history
+from dwcp.trusted_history import weakest
 from dwcp_cli.cluster.lifecycle import up
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
@@ -463,7 +464,7 @@ def serve(
     from dwcp_runtime.certificates import TlsFiles
 
     with exit_on(EXIT_NO_CLUSTER, BadCluster):
-        trusted = TrustedHistory.load(genesis, data_dir=data_dir).with_machines(machines)
+        trusted = load_history(genesis, data_dir=data_dir).with_machines(machines)
     with (
         exit_on(EXIT_REFUSED, OSError, AdminError),
         exit_on_backup_errors(),

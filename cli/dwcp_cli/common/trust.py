@@ -12,6 +12,7 @@ import msgspec
 
 from dwcp.directory import GENESIS_FILE
 from dwcp.errors import BadCluster
+from dwcp.trust_sources import load_history, with_anchor
 from dwcp.trusted_history import Finding, RefutedError, TrustedHistory, Verdict
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import decode_genesis
@@ -72,13 +73,13 @@ def load_trusted(
     content = None if anchor is None else anchor.read_bytes()
     with exit_on(EXIT_NO_CLUSTER, BadCluster):
         if source is not click.core.ParameterSource.COMMANDLINE:
-            named = TrustedHistory.load(genesis, content)
+            named = load_history(genesis, content)
             if named.genesis not in (None, _genesis_hash_in(data_dir)):
                 return named
             if not data_dir.exists():
                 message = "name the cluster that you trust with --data, --anchor or --genesis"
                 raise click.UsageError(f"{message}. {advice}" if advice else message)
-        return TrustedHistory.load(genesis, content, data_dir)
+        return load_history(genesis, content, data_dir)
 
 
 def _genesis_hash_in(data_dir: Path) -> bytes | None:
@@ -91,10 +92,10 @@ def _genesis_hash_in(data_dir: Path) -> bytes | None:
 def check_records(chain: RecordChain, known: TrustedHistory, anchor: Path | None) -> TrustedHistory:
     """Exit if the chain or the anchor is refuted. Returns what is trusted with the anchor."""
     try:
-        trusted = known if anchor is None else known.with_anchor(anchor.read_bytes())
+        trusted = known if anchor is None else with_anchor(known, anchor.read_bytes())
         trusted.check_chain(chain)
         if anchor is not None:  # only the chain may show that its key was replaced
-            TrustedHistory.of(chain).with_anchor(anchor.read_bytes())
+            with_anchor(TrustedHistory.of(chain), anchor.read_bytes())
     except RefutedError as error:
         refute(f"the chain of records is not confirmed: {error}")
     return trusted

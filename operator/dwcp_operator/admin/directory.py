@@ -12,7 +12,7 @@ from dwcp.directory import EPOCHS_FILE, GENESIS_FILE, no_cluster, stored_records
 from dwcp.errors import BadCluster
 from dwcp.identity import Ed25519Signer, Ed25519Verifier, KeyFileError
 from dwcp.net.tls import Trust
-from dwcp.trusted_history import SHARED_VERIFIER
+from dwcp.trust_sources import SHARED_VERIFIER
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord, SignedGenesis, check_genesis, decode_genesis
 from dwcp_operator.admin.errors import AdminError, NoClusterError

@@ -17,7 +17,7 @@ import aiohttp
 from dwcp.net.http import http_session
 from dwcp.net.member_client import clients_of, follow_chain
 from dwcp.net.tls import Trust, pinned
-from dwcp.trusted_history import SHARED_VERIFIER
+from dwcp.trust_sources import SHARED_VERIFIER
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_operator.admin.directory import (

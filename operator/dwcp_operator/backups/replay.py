@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Final, Self
 
-from dwcp.trusted_history import SHARED_VERIFIER, Finding, RefutedError, TrustedHistory
+from dwcp.trust_sources import SHARED_VERIFIER
+from dwcp.trusted_history import Finding, RefutedError, TrustedHistory
 from dwcp.wire.chain import Certificate
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord, Origin

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dwcp.directory import EPOCHS_FILE
-from dwcp.trusted_history import TrustedHistory
+from dwcp.trust_sources import load_history
 from dwcp.wire.operations import Command, DeleteRangeRequest, PutRequest
 from dwcp.wire.records import MachineSetting, Settings
 from dwcp_cli.group import dwcp
@@ -148,7 +148,7 @@ def test_a_log_that_misses_the_start_of_a_trusted_epoch_is_refuted(puts: int, re
 
 @pytest.mark.usefixtures("today")
 def test_an_undo_gets_no_key_from_a_doubtful_backup() -> None:
-    sources = Sources(TrustedHistory.load(data_dir=Path(".dwcp")), pytest.fail)
+    sources = Sources(load_history(data_dir=Path(".dwcp")), pytest.fail)
     with pytest.raises(UnprovenBackupError):
         next(sources.read_keys(str(stored(history().log())), [b""]))
     with pytest.raises(RefutedBackupError):

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from dwcp.identity import Ed25519Signer
-from dwcp.trusted_history import verified_chain
+from dwcp.trust_sources import verified_chain
 from dwcp.wire import epoch_chain
 from dwcp.wire.chain import EntryHeader, VoteSig
 from dwcp.wire.epoch_chain import (

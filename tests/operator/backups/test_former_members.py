@@ -11,7 +11,8 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
-from dwcp.trusted_history import Finding, TrustedHistory, verified_chain
+from dwcp.trust_sources import verified_chain
+from dwcp.trusted_history import Finding, TrustedHistory
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords, records_file
 from dwcp.wire.records import EpochRecord

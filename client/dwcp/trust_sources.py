@@ -1,0 +1,80 @@
+"""Reads and verifies the directories and anchors that make up a TrustedHistory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from dwcp.directory import GENESIS_FILE, no_cluster, stored_records
+from dwcp.errors import BadCluster
+from dwcp.identity import Ed25519Verifier
+from dwcp.trusted_history import RefutedError, TrustedHistory
+from dwcp.wire.decoders import decoder_of, json_decoder_of
+from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read_records
+from dwcp.wire.records import EpochRecord, decode_genesis
+
+SHARED_VERIFIER: Final = Ed25519Verifier()
+"""A directory and each file repeat the same records. With one cache, they are verified once."""
+
+_decode_anchor: Final = json_decoder_of(AnchorFile)
+_decode_record: Final = decoder_of(EpochRecord)
+
+
+def load_history(
+    genesis: bytes | None = None, anchor: bytes | None = None, data_dir: Path | None = None
+) -> TrustedHistory:
+    """Trust a genesis hash, an anchor file's content and a directory together.
+
+    Raises BadCluster if one cannot be read, or if they contradict each other.
+    """
+    trusted = TrustedHistory(genesis)
+    try:
+        if data_dir is not None:
+            trusted = trusted.with_chain(_directory_chain(data_dir))
+    except (OSError, msgspec.DecodeError, RefutedError) as error:
+        raise BadCluster(f"{data_dir} cannot be used: {error}") from None
+    try:
+        return trusted if anchor is None else with_anchor(trusted, anchor)
+    except RefutedError as error:
+        raise BadCluster(f"the anchor cannot be used: {error}") from None
+
+
+def with_anchor(known: TrustedHistory, file: bytes) -> TrustedHistory:
+    """Also trust the output of `dwcp admin anchor`. Raises RefutedError."""
+    try:
+        anchor = _decode_anchor(file)
+        genesis = _decode_record(anchor.genesis_record)
+        chain = verified_chain(genesis, read_records(anchor.records))
+    except msgspec.DecodeError as error:
+        raise RefutedError(f"it cannot be read as an anchor: {error}") from None
+    if genesis.hash().hex() != anchor.genesis:
+        raise RefutedError("the anchor was changed: it has the records of another cluster")
+    if fault := chain.anchor_fault(anchor):
+        raise RefutedError(fault)
+    trusted = known.with_chain(chain)
+    if known.newest is not None and known.newest.admin_epoch > anchor.epoch:
+        since = known.newest.admin_epoch
+        raise RefutedError(f"the admin key was replaced in epoch {since}, so get a new anchor")
+    return trusted
+
+
+def verified_chain(genesis: EpochRecord, records: Sequence[CertifiedRecord]) -> RecordChain:
+    """The chain of exactly these records. It is valid, but not yet trusted. Raises RefutedError."""
+    if genesis.epoch:
+        raise RefutedError("the epoch records do not begin with a genesis")
+    chain = RecordChain(genesis, SHARED_VERIFIER, keeps_all=True)
+    fault = chain.extend(records)
+    # `extend` skips a record of a known epoch without checking it.
+    if fault or chain.certified != list(records):
+        raise RefutedError(f"the epoch records are not valid: {fault or 'they are out of order'}")
+    return chain
+
+
+def _directory_chain(data_dir: Path) -> RecordChain:
+    if not (data_dir / GENESIS_FILE).exists():
+        raise BadCluster(no_cluster(data_dir))
+    genesis = decode_genesis((data_dir / GENESIS_FILE).read_bytes())
+    return verified_chain(genesis.record, stored_records(data_dir))
