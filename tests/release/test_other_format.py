@@ -48,6 +48,7 @@ def old_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         shutil.copy(data / name, "client")
     # The commands' examples name these files.
     shutil.copy("colour.receipt", "7.receipt")
+    Path("certificates").mkdir()
     Path("anchor.json").touch()
     Path("proofs.json").touch()
     Path("transfer.txt").write_text("\nget a\n")

@@ -13,6 +13,8 @@ from dwcp.errors import BadReceipt
 from dwcp.receipts import check_receipt
 from dwcp.rights import keys_text
 from dwcp.wire import operations
+from dwcp.wire.records import OTHER_FORMAT
+from dwcp_cli.common.exit_codes import EXIT_REFUSED, fail
 from dwcp_cli.common.options import EXISTING_FILE, data_option
 from dwcp_cli.common.output import RESULT, cell_text, show, warn
 from dwcp_cli.common.trust import ANCHOR, GENESIS_HASH, VERDICT_HELP, conclude, load_trusted, refute
@@ -35,6 +37,8 @@ def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Pat
     try:
         receipt, finding, _ = check_receipt(file.read_bytes(), trusted)
     except BadReceipt as error:
+        if str(error) == OTHER_FORMAT:  # it may well be genuine
+            fail(EXIT_REFUSED, error)
         refute(error)
     if receipt.trust == "Crash":
         warn("this cluster has Crash trust, so any one member could have forged this receipt")

@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import get_args
 
 import pytest
+from click.testing import CliRunner
 from pydantic import BaseModel
 
+from dwcp_cli.group import dwcp
 from dwcp_operator.local.layout import prepare
 from dwcp_operator.resource import cluster
 from dwcp_operator.resource.applicability import (
@@ -79,9 +81,11 @@ def test_local_commands_refuse_a_field_before_they_change_anything(
     with local_cluster(tmp_path / "d") as local:
         for option in ("--dry-run", "--detach"):
             assert message in local.refused("up", "-f", str(file), option)
-        restore = ("backup restore", "backup", "--genesis", HASH, "--to", str(local.root))
+        restore = ("backup", "restore", "backup", "--genesis", HASH, "--to", str(local.root))
         expected = "spec.bootstrap is ignored" if "bootstrap" in spec else message
-        assert expected in local.refused(*restore, "-f", str(file))
+        done = CliRunner().invoke(dwcp, [*restore, "-f", str(file)])
+        assert done.exit_code == 1
+        assert expected in done.stderr
         assert not local.root.exists()
 
         layout, lock = prepare(local.root, load_manifest(manifest("")))
