@@ -96,14 +96,15 @@ def test_answers_survive_wrong_code_an_update_a_restore_and_a_recovery(
         install(tmp_path / "code", 1, 2)
         assert versions_so_far(local) == b"1122"
         local.ok("backup create", "--to", str(tmp_path))
-        genesis = local.status()["genesisHash"]
+        # The genesis does not name the machine, which was added later.
+        trusted = ["--genesis", local.status()["genesisHash"], "--machine", "history:History"]
 
     with local_cluster(tmp_path / "restored") as restored:
-        words = ["backup", "restore", *tmp_path.glob("*.dwcpbackup"), "--genesis", genesis]
+        words = ["backup", "restore", *tmp_path.glob("*.dwcpbackup"), *trusted]
         subprocess.run([*local.command, *words, "--to", restored.root], check=True, timeout=120)
         assert versions_so_far(restored) == b"11222"
     with local_cluster(tmp_path / "undone") as undone:
-        words = ["backup", "restore", chain, "--genesis", genesis, "--at", before_update]
+        words = ["backup", "restore", chain, *trusted, "--at", before_update]
         subprocess.run([*local.command, *words, "--to", undone.root], check=True, timeout=120)
         assert versions_so_far(undone) == b"111"
     with local_cluster(tmp_path / "recovered") as recovered:

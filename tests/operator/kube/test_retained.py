@@ -338,7 +338,7 @@ async def test_a_recovery_waits_for_velero_and_for_volumes_that_may_be_newer(
     for name in claims.split():
         del shop.get(CLAIMS, name)["metadata"]["labels"]["dwcp.dev/cluster"]
     await shop.run(1)
-    assert served(shop)[:4] == [*map(url_of, LAST[1:]), "--genesis"]
+    assert served(shop)[:4] == [*map(url_of, LAST[1:]), "--accept-unproven"]
 
 
 def start_readers(shop: Namespace, *killed: str) -> None:
@@ -362,7 +362,6 @@ def served(shop: Namespace) -> list[str]:
 @pytest.mark.slow
 async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: Namespace) -> None:
     await shop.begin()
-    genesis_hash = status_of(shop.server)["genesisHash"]
     shop.restore()
     shop.create()
     await shop.run(1)
@@ -380,7 +379,12 @@ async def test_a_recovery_outlives_the_operator_the_status_and_the_answer(shop: 
     assert "--restore" in shop.get("pods", "demo-0")["spec"]["containers"][0]["args"]
     start_readers(shop)
     await shop.run(1)
-    assert served(shop)[:6] == [*map(url_of, LAST), "--genesis", genesis_hash]
+    assert served(shop)[:5] == [*map(url_of, LAST), "--accept-unproven"]
+    assert "--data" in served(shop)
+    volumes = {
+        volume["name"]: volume for volume in shop.get("pods", "demo-restore")["spec"]["volumes"]
+    }
+    assert volumes["records"]["configMap"]["name"] == f"demo-{TAG}-genesis"
     shop.get("pods", f"demo-0-{TAG}-aaaaaaaa-read")["status"]["podIP"] = "127.0.1.99"
     await shop.run(3)
     assert "127.0.1.99" in served(shop)[0], "the restore Pod follows a reader's new address"
