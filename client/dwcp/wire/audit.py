@@ -31,6 +31,8 @@ from dwcp.wire.signing import Count, Hash, digest
 
 ARCHIVE_ID_BYTES: Final = 8
 ArchiveId = Annotated[bytes, Meta(min_length=ARCHIVE_ID_BYTES, max_length=ARCHIVE_ID_BYTES)]
+NO_ARCHIVE: Final = "none"
+"""In metrics, this stands for the id of an archive that does not exist yet."""
 
 # --- rows -----------------------------------------------------------------------------------------
 

@@ -23,6 +23,7 @@ from prometheus_client.registry import Collector
 from dwcp.limits import Limit, Owner
 from dwcp.wire.status import PeerView, StoreView
 from dwcp_replica.consensus.modes.reach import Link
+from dwcp_replica.store.trail_backlog import Backlog
 from dwcp_runtime.certificates import TlsMonitor
 from dwcp_runtime.metrics import new_registry
 from dwcp_runtime.refusals import Refusals
@@ -270,6 +271,25 @@ class ReplicaMetrics:
             self._gauge("store_prefix_bytes", "With sites: size of a prefix's keys.", ("prefix",)),
             self._gauge("store_prefix_quota_bytes", "With sites: quota of a prefix.", ("prefix",)),
         )
+        self._unarchived = self._gauge(
+            "audit_unarchived_ratio",
+            "How much of their room the audit rows fill that an archive lacks. Near 1, they are "
+            "dropped. The archive `none` stands for one that has no rows yet.",
+            ("archive",),
+        )
+        self._rows_lost = self._gauge(
+            "audit_rows_lost",
+            "1 if audit rows that an archive lacks were dropped since its last update.",
+            ("archive",),
+        )
+
+    def show_archives(self, backlogs: dict[str, Backlog]) -> None:
+        """Set the gauges of each audit archive, and end the series of former ones."""
+        self._unarchived.clear()
+        self._rows_lost.clear()
+        for archive, backlog in backlogs.items():
+            self._unarchived.labels(archive).set(backlog.ratio)
+            self._rows_lost.labels(archive).set(backlog.has_lost_rows)
 
     def show_prefixes(self, prefixes: dict[str, tuple[int, int]]) -> None:
         """Set the size and the quota of each prefix, and end the series of former ones."""

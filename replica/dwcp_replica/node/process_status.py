@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 
 from msgspec.structs import replace
 
+from dwcp.wire.audit import NO_ARCHIVE, TrailPosition
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import (
@@ -32,6 +33,8 @@ from dwcp_replica.net.roster import Roster
 from dwcp_replica.node.config import NodeConfig
 from dwcp_replica.node.health import Contact, suspicion
 from dwcp_replica.node.running_replica import RunningReplica
+from dwcp_replica.store.store import Store
+from dwcp_replica.store.trail_backlog import Backlog
 
 VERSION: Final = version("dwcp")
 MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
@@ -106,6 +109,19 @@ def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> st
     return "it does not run" if running is None else running.health.illness()
 
 
+def _backlogs(store: Store) -> dict[str, Backlog]:
+    """The backlog of each audit archive, by its label."""
+    if store.is_fetching_state:
+        return {}
+    trail = store.trail.backlogs()
+    # Rows that were dropped before an archive's first part are no gap in it.
+    of_new_archive = Backlog(trail.after(TrailPosition()).ratio, has_lost_rows=False)
+    backlogs = {NO_ARCHIVE: of_new_archive}
+    for archive in store.key_store.archives.all():
+        backlogs[archive.id.hex()] = trail.after(archive.position)
+    return backlogs
+
+
 def refresh(
     metrics: ReplicaMetrics, why_not_voting: str | None, running: RunningReplica | None
 ) -> None:
@@ -136,6 +152,7 @@ def refresh(
     metrics.show_store(running.store.key_store.quota.view())
     if (site_quota := running.store.key_store.quota.sites) is not None:
         metrics.show_prefixes(site_quota.view())
+    metrics.show_archives(_backlogs(running.store))
     metrics.pre_prepare_log_size.set(status.last - status.stable)
     metrics.prepare_log_size.set(status.prepare_log_size)
     metrics.commit_log_size.set(status.commit_log_size)

@@ -27,6 +27,7 @@ from dwcp_replica.store.kv.mvcc import AUDITED_KEYS_MAX, PUT_DONE
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import FROM_KEY, clamped
+from dwcp_replica.store.trail_backlog import Backlogs
 from dwcp_replica.store.trail_logs import Share
 from dwcp_runtime.wire.volume import trail_bytes
 
@@ -171,6 +172,15 @@ class Trail:
         if kind not in self._shares:
             self._shares[kind] = Share(self._records, kind, self._bytes_max[kind], self._current)
         self._shares[kind].append(log, request, changes)
+
+    # --- reading ---------------------------------------------------------------------------------
+
+    def backlogs(self) -> Backlogs:
+        """A view for the metrics. It leaves the caches of the writer alone."""
+        rooms_bytes: dict[Log, int] = {}
+        for kind, bytes_max in enumerate(self._bytes_max):
+            rooms_bytes |= Share(self._records, kind, bytes_max, self._current).rooms_bytes()
+        return Backlogs(self._records, self._bytes_max, rooms_bytes)
 
 
 def _expiry_names(owner: bytes) -> tuple[str, str]:

@@ -109,6 +109,32 @@ class _SiteSizes:
         _, log = max(zip(sizes.values(), sizes, strict=True))
         return log
 
+    def rooms_bytes(self, site_room_bytes: int) -> dict[Log, int]:
+        """The size up to which each log is not the one to shorten."""
+        rivals = [*self.current.values(), sum(self.former.values())]
+        *current_rooms, shared_room = _rooms_bytes(rivals, site_room_bytes)
+        former_rooms = _rooms_bytes(list(self.former.values()), shared_room)
+        return dict(zip([*self.current, *self.former], current_rooms + former_rooms, strict=True))
+
+
+def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
+    """How large each of these can become, if the largest always has to make way."""
+    ascending = sorted(sizes)
+    rooms = {}
+    for size_bytes in set(sizes):
+        others = ascending.copy()
+        others.remove(size_bytes)
+        left_bytes = total_bytes
+        sharers = len(sizes)
+        # The small ones keep what they have, and the rest is shared equally.
+        for other_bytes in others:
+            if other_bytes * sharers >= left_bytes:
+                break
+            left_bytes -= other_bytes
+            sharers -= 1
+        rooms[size_bytes] = max(1, left_bytes // sharers)
+    return [rooms[size_bytes] for size_bytes in sizes]
+
 
 class Share:
     """Writes the logs of one kind. Make a new one for each epoch, and after an undo.
@@ -159,6 +185,15 @@ class Share:
         if self._size_bytes > self._bytes_max:
             # After the quota was lowered, no single request has to delete all the excess.
             self._shrink_to(max(self._bytes_max, self._size_bytes - 2 * len(longer)))
+
+    def rooms_bytes(self) -> dict[Log, int]:
+        """The size at which each log begins to drop rows, if no other log grows."""
+        totals = [sizes.total_bytes() for sizes in self._sites.values()]
+        site_rooms = _rooms_bytes(totals, self._bytes_max)
+        rooms: dict[Log, int] = {}
+        for sizes, room_bytes in zip(self._sites.values(), site_rooms, strict=True):
+            rooms |= sizes.rooms_bytes(room_bytes)
+        return rooms
 
     def _shrink_to(self, size_bytes: int) -> None:
         while self._size_bytes > size_bytes:
