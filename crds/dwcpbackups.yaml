@@ -19,7 +19,7 @@ spec:
     storage: true
     schema:
       openAPIV3Schema:
-        description: A one-time or recurring backup of a cluster.
+        description: A one-time or recurring backup of a cluster, or an archive of its audit trail.
         type: object
         required:
         - spec
@@ -142,6 +142,14 @@ spec:
                       writes to keys.
                     type: integer
                     minimum: 1
+              auditClient:
+                description: Archive the audit trail instead of taking backups, as this client of the
+                  cluster. It must have the right audit and no other. The archive is the folder NAME.audit,
+                  where NAME is the name of this resource.
+                type: string
+                pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
+                maxLength: 63
+                minLength: 1
               suspend:
                 description: Pause the backups.
                 type: boolean
@@ -154,9 +162,16 @@ spec:
             - rule: has(self.claim) != has(self.s3)
               message: spec must have either claim, for a volume, or s3
               reason: FieldValueInvalid
+            - rule: '!has(self.auditClient) || (self.incremental == 0 && self.keep == 7 && self.keepDays
+                == 0 && !has(self.fromVolume))'
+              message: 'spec has auditClient, so it takes no backups and deletes nothing: move incremental,
+                keep, keepDays and fromVolume to another DWCPBackup'
+              reason: FieldValueInvalid
             - rule: self.cluster == oldSelf.cluster && has(self.claim) == has(oldSelf.claim) && (!has(self.claim)
-                || self.claim == oldSelf.claim)
-              message: 'spec.cluster and spec.claim cannot be changed: create another DWCPBackup'
+                || self.claim == oldSelf.claim) && has(self.auditClient) == has(oldSelf.auditClient) &&
+                (!has(self.auditClient) || self.auditClient == oldSelf.auditClient)
+              message: 'spec.auditClient, spec.cluster and spec.claim cannot be changed: create another
+                DWCPBackup'
               reason: FieldValueForbidden
           status:
             description: The observed state of the backups.
@@ -168,15 +183,13 @@ spec:
                 type: integer
                 default: 0
               last:
-                description: The newest backup.
+                description: 'The newest backup, which was checked from the genesis to its last entry.
+                  With spec.auditClient: the last update of the archive.'
                 type: object
                 required:
                 - file
                 - genesisHash
-                - epoch
-                - index
                 - revision
-                - sizeBytes
                 - seconds
                 - time
                 properties:
@@ -198,7 +211,6 @@ spec:
                   documents:
                     description: Number of shared documents.
                     type: integer
-                    default: 0
                   sizeBytes:
                     description: Size of the file.
                     type: integer
@@ -209,6 +221,26 @@ spec:
                     description: When the backup was complete.
                     type: string
                     format: date-time
+                  archive:
+                    description: 'With spec.auditClient: the archive. Then epoch, index, documents and
+                      sizeBytes are absent.'
+                    type: object
+                    required:
+                    - id
+                    - gaps
+                    properties:
+                      id:
+                        description: The archive's id, which is also its label in the members' metrics.
+                        type: string
+                        maxLength: 64
+                      gaps:
+                        description: Number of places where the cluster dropped unarchived rows, or was
+                          restored.
+                        type: integer
+                      gapFoundAt:
+                        description: When the newest gap was found, or the archive had to start again.
+                        type: string
+                        format: date-time
               taken:
                 description: Number of backups so far.
                 type: integer
@@ -226,7 +258,8 @@ spec:
                 type: array
                 default: []
                 items:
-                  description: Complete says whether the last attempt produced a valid backup.
+                  description: Complete says whether the last attempt produced a valid backup, or updated
+                    the archive.
                   type: object
                   required:
                   - type

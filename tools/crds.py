@@ -186,10 +186,20 @@ def backup_schema() -> Schema:
     """The structural schema of a backup."""
     root = _root(DWCPBackup)
     same = f"self.cluster == oldSelf.cluster && {_unchanged(('claim',))}"
-    fixed = "spec.cluster and spec.claim cannot be changed: create another DWCPBackup"
+    same += f" && {_unchanged(('auditClient',))}"
+    fixed = (
+        "spec.auditClient, spec.cluster and spec.claim cannot be changed: create another DWCPBackup"
+    )
+    no_backup_fields = (
+        f"self.incremental == 0 && self.keep == {backups.KEEP_DEFAULT} && self.keepDays == 0"
+        " && !has(self.fromVolume)"
+    )
     root["properties"]["spec"]["x-kubernetes-validations"] = [
         _duration_rule("every", rules.BACKUP_PERIOD),
         _rule("has(self.claim) != has(self.s3)", f"spec {backup_store.ONE_STORE}"),
+        _rule(
+            f"!has(self.auditClient) || ({no_backup_fields})", f"spec {backups.ONLY_FOR_BACKUPS}"
+        ),
         _rule(same, fixed, reason="FieldValueForbidden"),
     ]
     return root

@@ -31,6 +31,7 @@ def test_the_last_backup_is_the_newest_of_this_very_cluster() -> None:
         backup("of-a-deleted-cluster", "demo", "bb", 2),
         backup("of-another-cluster", "other", "cc", 3, failures=1),
         {"metadata": {"name": "new"}, "spec": {"cluster": "demo"}},
+        backup("trail", "demo", "aa", 3) | {"spec": {"cluster": "demo", "auditClient": "archiver"}},
     ]
     shown = maintenance_of(raw, backups)
     assert (shown.backup, shown.failing_backups) == (Backup(DAYS[1], 1, 100), ("weekly",))

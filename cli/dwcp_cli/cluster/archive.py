@@ -73,7 +73,7 @@ def create(
         except (ArchiveError, BackupError, DWCPError, OSError) as error:
             _save(result, {"error": explain(error)[:3000]})
             raise
-        _save(result, row)
+        _save(result, row | {"file": url})
         show(row, row_text(row))
         if row["gaps"]:
             warn("the cluster has dropped rows before they were archived: archive more often")
@@ -166,4 +166,5 @@ def _fields(found: Archive) -> dict[str, object]:
         "rows": found.rows,
         "parts": found.parts,
         "gaps": found.gaps,
+        "restores": len(found.restores),
     }

@@ -99,7 +99,7 @@ def backup(
 ) -> None:
     """Create a DWCPBackup that takes one full backup now.
 
-    By default, it uses the same storage and encryption key as the cluster's other DWCPBackups. It
+    By default, it uses the same storage and encryption key as the cluster's other backups. It
     deletes none of their files.
     """
     if claim and like:
@@ -128,6 +128,8 @@ def _store(cluster: KubeCluster, like: str | None) -> Object:
     else:
         every = cluster.get("dwcpbackups")["items"]
         others = [one for one in every if one["spec"]["cluster"] == cluster.name]
+        # Auditors can read an archive's storage, and must not find the values there.
+        others = [other for other in others if "auditClient" not in other["spec"]]
     if not others:
         advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for S3"
         raise KubeError(EXIT_BAD_INPUT, f"{cluster.name} has no storage for backups yet: {advice}")

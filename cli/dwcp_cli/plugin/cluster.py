@@ -99,6 +99,10 @@ class KubeCluster:
         self.name: str = raw["metadata"]["name"]
         self.namespace: str = raw["metadata"]["namespace"]
         self._client = client
+        self.needs_auditor = False
+        """Use only the Secrets of clients with the right audit."""
+        self.needs_members = True
+        """False if the command only reads the client's files, and does not connect."""
         self._forwards: dict[tuple[str, int], PortForward] = {}
 
     def path(self, resource: str) -> str:
@@ -143,6 +147,8 @@ class KubeCluster:
 
         from dwcp.directory import KeySource
 
+        if not self.needs_members:
+            return self._read_client_files()
         self.require_awake()
         files = self._read_client_files()
         self.check_port_forward()
@@ -162,12 +168,17 @@ class KubeCluster:
 
     def client_secret(self) -> Object:
         """The Secret of the chosen client, or else the first that the user may read."""
-        entries = self.raw["spec"].get("clients", [{"name": "default"}])
+        entries = self.raw["spec"].get("clients", [{"name": "default", "audit": True}])
         clients = [entry["name"] for entry in entries]
         first, *others = clients
         names = {first: f"{self.name}-client"} | {c: f"{self.name}-client-{c}" for c in others}
         if self._client not in (None, *clients):
             raise KubeError(EXIT_BAD_INPUT, f"--client must be one of {', '.join(clients)}")
+        if self.needs_auditor:
+            clients = [entry["name"] for entry in entries if entry.get("audit")]
+        if not clients:
+            advice = "add {name: auditor, audit: true} to spec.clients"
+            raise KubeError(EXIT_REFUSED, f"no client of {self.name} may audit: {advice}")
         refusals = []
         for client in [self._client] if self._client else clients:
             try:

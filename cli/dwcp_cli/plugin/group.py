@@ -39,6 +39,7 @@ SECTIONS: Final[Sections] = {
         "mode": Lazy("changes:mode", "Choose Raft or PBFT, or let the network decide."),
         "hibernate": Lazy("changes:hibernate", "Stop all members, or start them again."),
         "backup": Lazy("changes:backup", "Take a backup now."),
+        "archive": Lazy("audit:archive", "Check and manage the archives of the audit trail."),
     },
     "Connect other programs": {
         "gateway": Lazy("servers:gateway", "Serve etcd's API on a local port, for etcdctl."),
@@ -64,7 +65,11 @@ EXAMPLES: Final = {
     "mode": ["demo Internet"],
     "hibernate": ["on demo", "off demo"],
     "backup": ["demo", "demo --claim backups"],
-    "audit": ["demo --prefix ledger/", "demo s3://backups/demo --key-file backup.key"],
+    "audit": ["demo --prefix ledger/", "demo s3://audit/demo/trail.audit --since 7d"],
+    "archive": ["list demo"],
+    "archive verify": ["demo s3://audit/demo/trail.audit"],
+    "archive list": ["demo"],
+    "archive forget": ["demo 0123456789abcdef --client archiver"],
     "report": ["demo --to bug.tar.gz"],
 }
 

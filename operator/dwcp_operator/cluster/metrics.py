@@ -42,10 +42,16 @@ class OperatorMetrics:
         self.age = self._gauge("last_reconcile_age_seconds", "Time since a round ended")
 
     def _add_figures_for_alerts(self) -> None:
+        backup_labels = ["backup_namespace", "backup_cluster", "backup"]
         self.backup_deadline = self._gauge(
             "backup_deadline_timestamp_seconds",
             "When the last good backup of a scheduled DWCPBackup becomes too old",
-            ["backup_namespace", "backup_cluster", "backup"],
+            backup_labels,
+        )
+        self.audit_gap = self._gauge(
+            "audit_gap_timestamp_seconds",
+            "When a scheduled DWCPBackup last found a new gap in its audit archive, or 0",
+            [*backup_labels, "archive"],
         )
         self._expiry, self._renew_by = (
             self._gauge(

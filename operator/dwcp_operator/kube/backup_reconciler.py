@@ -3,6 +3,10 @@
 The Pod gets no key. It gets a permit, signed with the admin key and valid for 15 minutes, and the
 genesis, to check what members send. Its report is not trusted: a restore checks the file itself.
 The permit is renewed while the Pod runs, because a longer one could be replayed for hours.
+
+With spec.auditClient, an attempt archives the audit trail instead. Its Pod gets that client's key
+and no permit, so it cannot read values. An archive has a resource of its own because it needs a
+shorter period than backups, and must continue while they fail.
 """
 
 from __future__ import annotations
@@ -16,9 +20,11 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
+from prometheus_client import Gauge
 from pydantic import ValidationError
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.audit import NO_ARCHIVE
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
@@ -35,7 +41,9 @@ from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.backup_schedule import due_in_ms
 from dwcp_operator.plan.observation import CauseReason
+from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.backups import (
+    ArchiveStatus,
     BackupCondition,
     BackupSpec,
     BackupStatus,
@@ -70,15 +78,15 @@ class BackupReconciler:
         self._name = name
         self._uid: str | None = None
         self._renew_at_s = 0.0
-        self._deadline = metrics.backup_deadline
-        self._labels: tuple[str, str, str] | None = None
+        self._metrics = metrics
+        self._shown: dict[Gauge, tuple[str, ...]] = {}
 
     def touch(self) -> None:
         """Do nothing: every round reads everything."""
 
     async def close(self) -> None:
-        """Remove the resource's metric."""
-        self._hide_deadline()
+        """Remove the resource's metrics."""
+        self._hide_metrics()
 
     async def report_failure(self, problem: str) -> None:
         """Show in the status that rounds fail."""
@@ -92,7 +100,7 @@ class BackupReconciler:
         """
         raw = await self._writer.api.get(BACKUP, self._namespace, self._name)
         if raw is None or "deletionTimestamp" in raw["metadata"]:
-            self._hide_deadline()
+            self._hide_metrics()
             return None
         if self._uid not in (None, raw["metadata"]["uid"]):
             return None  # a new resource with the same name has its own loop
@@ -104,7 +112,7 @@ class BackupReconciler:
             first = error.errors(include_url=False)[0]
             await self._write_status(raw, _status_of(raw), need=("Unreadable", str(first["msg"])))
             return IDLE_S
-        self._show_deadline(raw, wanted)
+        self._show_metrics(raw, wanted)
         pods = await self._writer.api.list(POD, self._namespace, {build.BACKUP_LABEL: self._name})
         pods = [pod for pod in pods if controller_of(pod) == self._uid]
         if pods and time.monotonic() >= self._renew_at_s:
@@ -117,21 +125,32 @@ class BackupReconciler:
             await self._finish_attempt(raw, pod)
         return POLL_S if pods else await self._start_when_due(raw, wanted)
 
-    def _show_deadline(self, raw: Object, wanted: DWCPBackup) -> None:
-        """Export when the next backup is overdue: half a period late, plus time for an attempt."""
-        self._hide_deadline()
-        spec, last = wanted.spec, _status_of(raw).last
-        if spec.every_ms is None or spec.suspend:
+    def _show_metrics(self, raw: Object, wanted: DWCPBackup) -> None:
+        """Export what the alerts need to know about a schedule."""
+        self._hide_metrics()
+        spec = wanted.spec
+        if spec.every_ms is None:
             return
-        since = datetime.fromisoformat(last.time if last else raw["metadata"]["creationTimestamp"])
-        self._labels = (self._namespace, spec.cluster, self._name)
-        allowed_s = 1.5 * spec.every_ms / 1000 + build.DEADLINE_S
-        self._deadline.labels(*self._labels).set(since.timestamp() + allowed_s)
+        last = _status_of(raw).last
+        labels = (self._namespace, spec.cluster, self._name)
+        if not spec.suspend:
+            # A backup is overdue when it is half a period late, plus the time for an attempt.
+            since_s = _unix_s(last.time if last else raw["metadata"]["creationTimestamp"])
+            allowed_s = 1.5 * spec.every_ms / 1000 + build.DEADLINE_S
+            self._show(self._metrics.backup_deadline, labels, since_s + allowed_s)
+        if spec.audit_client is not None:  # a suspended archive loses rows too
+            archive = _archive_of(last)
+            found_s = _unix_s(archive.gap_found_at) if archive.gap_found_at else 0
+            self._show(self._metrics.audit_gap, (*labels, archive.id), found_s)
 
-    def _hide_deadline(self) -> None:
-        if self._labels is not None:
-            self._deadline.remove(*self._labels)
-            self._labels = None
+    def _show(self, gauge: Gauge, labels: tuple[str, ...], value: float) -> None:
+        gauge.labels(*labels).set(value)
+        self._shown[gauge] = labels
+
+    def _hide_metrics(self) -> None:
+        for gauge, labels in self._shown.items():
+            gauge.remove(*labels)
+        self._shown.clear()
 
     # --- attempts --------------------------------------------------------------------------------
 
@@ -160,19 +179,16 @@ class BackupReconciler:
             if (cause := await cause_of(self._writer.api, pod)) is not None:
                 await self._write_status(raw, before, "False", cause.reason, cause.text)
             elif not before.conditions or before.conditions[0].reason in {*CauseReason}:
-                await self._write_status(raw, before, "Unknown", "Running", "a backup is running")
+                await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")
             return
         if ended.get("reason") == "OOMKilled":
             late = "its Pod ran out of memory: raise the memory limit"
         outcome = _outcome(ended) if late is None else {"error": late}
-        if ended.get("exitCode") == 0 and (taken := _taken(outcome)) is not None:
+        if ended.get("exitCode") == 0 and (taken := _taken(outcome, before.last)) is not None:
             after = before.model_copy(
                 update={"last": taken, "taken": before.taken + 1, "failures": 0}
             )
-            message = f"entry {taken.index}, revision {taken.revision}: {taken.file}"
-            reason = "Taken"
-            if warning := outcome.get("warning"):
-                reason, message = "TakenWithWarning", f"{message}; {warning}"
+            reason, message = _success(taken, outcome.get("warning"))
             await self._write_status(raw, _tried(after), "True", reason, message)
         else:
             why = str(
@@ -218,7 +234,7 @@ class BackupReconciler:
         return None
 
     async def _start(self, raw: Object, wanted: DWCPBackup) -> str | None:
-        """Create an attempt's permit and Pod. Returns the reason if that is not possible."""
+        """Start an attempt. Returns the reason if that is not possible."""
         cluster = await self._writer.api.get(CLUSTER, self._namespace, wanted.spec.cluster)
         if cluster is None:
             return f"there is no DWCPCluster {wanted.spec.cluster} in this namespace"
@@ -236,16 +252,12 @@ class BackupReconciler:
         attempt = build.BackupJob(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
         try:
             await self._admit(subject, wanted)
-            key = Ed25519Signer.generate()
-            if wanted.spec.from_volume is None:  # only members want a valid permit
-                key = await self._key(subject, cluster["status"])
-            secret = await self._writer.create(_permit(attempt, key, cluster["status"]))
-            try:
-                pod = build.backup_pod(attempt, subject, self._settings.pod)
+            if wanted.spec.audit_client is None:
+                await self._start_backup(attempt, subject, cluster["status"])
+            else:
+                await self._admit_auditor(subject, wanted.spec.audit_client)
+                pod = build.archive_pod(attempt, subject, self._settings.pod)
                 await self._writer.create_pod(pod)
-            except (ApiError, TakenError):
-                await self._writer.delete(secret)  # each retry would leave another one behind
-                raise
         except (RefusedError, StoreError, TakenError) as error:
             return str(error)
         except ApiError as error:
@@ -254,6 +266,34 @@ class BackupReconciler:
             # Each attempt has a new name. A new message would wake this loop again at once.
             return str(error).replace(attempt.name, f"{self._name}-*")
         return None
+
+    async def _start_backup(
+        self, attempt: build.BackupJob, subject: Subject, status: Object
+    ) -> None:
+        """Create a backup's permit and Pod."""
+        key = Ed25519Signer.generate()
+        if attempt.backup.spec.from_volume is None:  # only members want a valid permit
+            key = await self._key(subject, status)
+        secret = await self._writer.create(_permit(attempt, key, status))
+        try:
+            pod = build.backup_pod(attempt, subject, self._settings.pod)
+            await self._writer.create_pod(pod)
+        except (ApiError, TakenError):
+            await self._writer.delete(secret)  # each retry would leave another one behind
+            raise
+
+    async def _admit_auditor(self, subject: Subject, name: str) -> None:
+        """Raise RefusedError unless the client may only audit, and its Secret exists."""
+        if ClientSpec(name=name, audit=True) not in subject.cluster.spec.clients:
+            raise RefusedError(
+                "spec.auditClient must be a client with the right audit and no other: DWCPCluster "
+                f"{subject.name} needs the entry {{name: {name}, audit: true}} in spec.clients"
+            )
+        secret = subject.client_secret(name)
+        if await self._writer.api.get(SECRET, self._namespace, secret) is None:
+            raise RefusedError(
+                f"DWCPCluster {subject.name} has not created the Secret {secret} yet"
+            )
 
     async def _key(self, subject: Subject, status: Object) -> Ed25519Signer:
         """The key that permits backups. Raises StoreError."""
@@ -291,7 +331,7 @@ class BackupReconciler:
         if need is not None:
             ready = ("False", need[0], need[1][:4096])
         elif raw["spec"].get("suspend"):  # like a suspended CronJob
-            ready = ("True", "Suspended", "spec.suspend is true: no backup is taken")
+            ready = ("True", "Suspended", "spec.suspend is true: no attempt is started")
         needs_help = status.failures >= FAILURES_STALLED or need is not None
         stalled = ("False", "NotStalled", "no lasting problem")
         if ready[0] == "False" and needs_help:
@@ -359,21 +399,63 @@ def _outcome(ended: Mapping[str, Any]) -> dict[str, Any]:
     return parsed if isinstance(parsed, dict) else {}
 
 
-def _taken(outcome: dict[str, Any]) -> BackupTaken | None:
+def _taken(outcome: dict[str, Any], before: BackupTaken | None) -> BackupTaken | None:
+    """What a Pod reports as its result, or None if the report is not valid."""
     try:
         return BackupTaken(
             file=str(outcome["file"]).rpartition("/")[2],
             genesis_hash=str(outcome["genesis"]),
-            epoch=int(outcome["epoch"]),
-            index=int(outcome["index"]),
             revision=int(outcome["revision"]),
-            documents=int(outcome.get("documents", 0)),
-            size_bytes=int(outcome["bytes"]),
             seconds=float(outcome["seconds"]),
             time=utc_now(),
+            **(_archive_fields(outcome, before) if "archive" in outcome else _file_fields(outcome)),
         )
     except (KeyError, ValueError, TypeError, OverflowError):
         return None
+
+
+def _file_fields(outcome: dict[str, Any]) -> dict[str, Any]:
+    return {
+        "epoch": int(outcome["epoch"]),
+        "index": int(outcome["index"]),
+        "documents": int(outcome.get("documents", 0)),
+        "size_bytes": int(outcome["bytes"]),
+    }
+
+
+def _archive_fields(outcome: dict[str, Any], before: BackupTaken | None) -> dict[str, Any]:
+    """A Pod counts the gaps of the whole archive, so an attempt without a report hides none."""
+    known = _archive_of(before)
+    # A restore drops the trail, and with it the rows that were not archived before the backup.
+    gaps = int(outcome["gaps"]) + int(outcome["restores"])
+    # In an emptied storage or for a new cluster, an archive starts again and counts no gap.
+    is_same_archive = known.id in (NO_ARCHIVE, outcome["archive"])
+    is_same_cluster = before is None or before.genesis_hash == outcome["genesis"]
+    is_continued = is_same_archive and is_same_cluster and gaps <= known.gaps
+    found_at = known.gap_found_at if is_continued else utc_now()
+    return {"archive": ArchiveStatus(id=outcome["archive"], gaps=gaps, gap_found_at=found_at)}
+
+
+def _archive_of(last: BackupTaken | None) -> ArchiveStatus:
+    if last is None or last.archive is None:
+        return ArchiveStatus(id=NO_ARCHIVE, gaps=0)
+    return last.archive
+
+
+def _success(taken: BackupTaken, warning: object) -> tuple[str, str]:
+    """The reason and the message of the condition Complete."""
+    if taken.archive is not None:
+        message = f"up to revision {taken.revision}: {taken.file}"
+        if taken.archive.gap_found_at is None:
+            return "Archived", message
+        found = f"the newest gap was found at {taken.archive.gap_found_at}"
+        return "ArchivedWithGaps", f"{message}; {found}"
+    message = f"entry {taken.index}, revision {taken.revision}: {taken.file}"
+    return ("TakenWithWarning", f"{message}; {warning}") if warning else ("Taken", message)
+
+
+def _unix_s(moment: str) -> float:
+    return datetime.fromisoformat(moment).timestamp()
 
 
 def _permit(attempt: build.BackupJob, admin: Ed25519Signer, status: Object) -> Object:

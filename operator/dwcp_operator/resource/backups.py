@@ -1,4 +1,4 @@
-"""The custom resource DWCPBackup as pydantic models: backups of one cluster."""
+"""The custom resource DWCPBackup as pydantic models: a cluster's backups or audit archive."""
 
 from __future__ import annotations
 
@@ -15,6 +15,12 @@ KIND: Final = "DWCPBackup"
 PLURAL: Final = "dwcpbackups"
 SINGULAR: Final = "dwcpbackup"
 SHORT_NAMES: Final = ("dwcpb",)
+
+ONLY_FOR_BACKUPS: Final = (
+    "has auditClient, so it takes no backups and deletes nothing: move incremental, keep, keepDays "
+    "and fromVolume to another DWCPBackup"
+)
+KEEP_DEFAULT: Final = 7
 
 
 class FromVolume(Model):
@@ -38,7 +44,7 @@ class BackupSpec(BackupStore):
     incremental: Annotated[int, Field(ge=0, le=9000)] = 0
     """Number of incremental backups between two full ones. They archive the log, so that you can
     restore to any point in time. Also set spec.logRetention of the cluster."""
-    keep: Annotated[int, Field(ge=1, le=1000)] = 7
+    keep: Annotated[int, Field(ge=1, le=1000)] = KEEP_DEFAULT
     """Number of full backups to keep, each with its incremental backups. Older ones are deleted
     after each backup."""
     keep_days: Annotated[int, Field(ge=0, le=36500)] = 0
@@ -46,6 +52,10 @@ class BackupSpec(BackupStore):
     from_volume: FromVolume | None = None
     """Read a member's volume instead of asking the members, if they cannot run. Set spec.hibernate
     of the cluster first. Such a backup is always a full one."""
+    audit_client: Label | None = None
+    """Archive the audit trail instead of taking backups, as this client of the cluster. It must
+    have the right audit and no other. The archive is the folder NAME.audit, where NAME is the name
+    of this resource."""
     suspend: bool = False
     """Pause the backups."""
 
@@ -55,6 +65,13 @@ class BackupSpec(BackupStore):
             refuse(ONE_STORE)
         return self
 
+    @model_validator(mode="after")
+    def _archive_has_no_backup_fields(self) -> Self:
+        has_retention = self.keep != KEEP_DEFAULT or self.keep_days
+        if self.audit_client and (has_retention or self.incremental or self.from_volume):
+            refuse(ONLY_FOR_BACKUPS)
+        return self
+
     @property
     def every_ms(self) -> int | None:
         """The period in milliseconds."""
@@ -62,33 +79,46 @@ class BackupSpec(BackupStore):
 
 
 class BackupCondition(StatusCondition):
-    """Complete says whether the last attempt produced a valid backup."""
+    """Complete says whether the last attempt produced a valid backup, or updated the archive."""
 
     type: Literal["Complete", "Ready", "Stalled"]  # type: ignore[assignment]
     """The condition."""
 
 
+class ArchiveStatus(Model):
+    """The audit archive."""
+
+    id: Annotated[str, Field(max_length=64)]
+    """The archive's id, which is also its label in the members' metrics."""
+    gaps: int
+    """Number of places where the cluster dropped unarchived rows, or was restored."""
+    gap_found_at: Time | None = None
+    """When the newest gap was found, or the archive had to start again."""
+
+
 class BackupTaken(Model):
-    """The newest backup; it was checked from the genesis to its last entry."""
+    """The result of the last attempt that succeeded."""
 
     file: str
     """Path on the volume, or below s3.url."""
     genesis_hash: str
     """Hash of the cluster's genesis. A restore needs it."""
-    epoch: int
+    epoch: int | None = None
     """The current epoch."""
-    index: int
+    index: int | None = None
     """The last log entry in the backup."""
     revision: int
     """Revision of the keys."""
-    documents: int = 0
+    documents: int | None = None
     """Number of shared documents."""
-    size_bytes: int
+    size_bytes: int | None = None
     """Size of the file."""
     seconds: float
     """How long the backup took, in seconds."""
     time: Time
     """When the backup was complete."""
+    archive: ArchiveStatus | None = None
+    """With spec.auditClient: the archive. Then epoch, index, documents and sizeBytes are absent."""
 
 
 class BackupStatus(Model):
@@ -97,7 +127,8 @@ class BackupStatus(Model):
     observed_generation: int = 0
     """The last generation of the spec that the operator has acted on; -1 before it has."""
     last: BackupTaken | None = None
-    """The newest backup."""
+    """The newest backup, which was checked from the genesis to its last entry. With
+    spec.auditClient: the last update of the archive."""
     taken: int = 0
     """Number of backups so far."""
     failures: int = 0
@@ -109,7 +140,7 @@ class BackupStatus(Model):
 
 
 class DWCPBackup(Model):
-    """A one-time or recurring backup of a cluster."""
+    """A one-time or recurring backup of a cluster, or an archive of its audit trail."""
 
     api_version: Literal["dwcp.dev/v1alpha1"]
     kind: Literal["DWCPBackup"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import json
 import os
 import shlex
@@ -17,8 +16,13 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
+from dwcp.client import Client
+from dwcp_cli.examples import walk
 from dwcp_cli.plugin.group import COMMANDS, EXAMPLES, plugin
 from dwcp_cli.plugin.logs import LINE_BYTES_MAX
+from dwcp_operator.audit.archiver import Archiver
+from dwcp_operator.audit.location import Location
+from dwcp_operator.kube.objects.secrets import CLIENT_KEY, GENESIS, encoded
 from dwcp_operator.resource import cluster as resource
 from support.backups.history import History
 from support.cli import fake_kubectl
@@ -54,7 +58,7 @@ class Kubernetes:
 
     def run(self, line: str) -> Result:
         self.save()
-        return CliRunner().invoke(plugin, line.split(), catch_exceptions=False)
+        return CliRunner().invoke(plugin, shlex.split(line), catch_exceptions=False)
 
     def asked(self, method: str) -> list[Any]:
         entries = map(json.loads, self._file.with_suffix(".log").read_text().splitlines())
@@ -72,33 +76,42 @@ def kubernetes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Kubernetes:
 
 
 def test_every_command_has_valid_examples() -> None:
-    assert COMMANDS.keys() == EXAMPLES.keys()
     context = plugin.make_context("kubectl dwcp", ["status"])
+    commands = {}
+    for name in COMMANDS:
+        commands.update(walk(name, plugin.get_command(context, name)))
+    assert commands.keys() == EXAMPLES.keys()
     for name, lines in EXAMPLES.items():
         for line in lines:
-            plugin.get_command(context, name).make_context(name, line.split())
+            commands[name].make_context(name, line.split())
 
 
-async def test_an_audit_needs_the_admins_secret(kubernetes: Kubernetes, tmp_path: Path) -> None:
-    def secret(name: str) -> tuple[int, object]:
-        data = {name: base64.b64encode((tmp_path / name).read_bytes()).decode()}
-        return 200, {"kind": "Secret", "metadata": {"name": name}, "data": data}
-
-    raw = demo() | {"kind": "DWCPCluster"}
-    raw["metadata"]["uid"] = "0123abcd"
+async def test_an_audit_needs_only_an_auditors_secret(
+    kubernetes: Kubernetes, tmp_path: Path
+) -> None:
+    clients = [{"name": "web"}, {"name": "archiver", "audit": True}, {"name": "ann", "audit": True}]
+    archive = tmp_path / "archive"
     async with History(tmp_path) as cluster:
         await cluster.begin()
         await cluster.write(2)
+        cluster.client.save(tmp_path / CLIENT_KEY)
+        files = {name: (tmp_path / name).read_bytes() for name in (GENESIS, CLIENT_KEY)}
         kubernetes.answers = {
-            "get": [(0, raw)],
+            "get": [(0, demo(spec={"clients": clients}))],
             "GET portforward": [(400, {})],
-            "GET demo-client": [secret("genesis.msgpack")],
-            "GET demo-0123abcd-admin": [secret("admin.key")],
+            "GET demo-client-archiver": [(403, {"message": "cannot get secrets"})],
+            "GET demo-client-ann": [(200, {"data": encoded(files)})],
         }
-        done = await asyncio.to_thread(kubernetes.run, "audit demo --key k001")
-    assert done.stdout.splitlines()[1].split()[-3:] == ["put", "k001", "ok"]
-    kubernetes.answers["GET demo-0123abcd-admin"] = [(403, {"message": "cannot get secrets"})]
-    assert "cannot get secrets" in kubernetes.run("audit demo").stderr
+        online = await asyncio.to_thread(kubernetes.run, "audit demo --key k001")
+        async with Client.from_directory(tmp_path) as client:
+            await Archiver(Location(str(archive), None)).run(client)
+    assert online.stdout.splitlines()[1].split()[-3:] == ["put", "k001", "ok"]
+    kubernetes.answers["get"] = [(0, demo(spec={"clients": clients[1:], "hibernate": True}))]
+    kubernetes.answers["GET demo-client"] = [(403, {"message": "cannot get secrets"})]
+    offline = kubernetes.run(f"audit demo '{archive}' --key k001 --offline")
+    assert (offline.exit_code, offline.stdout) == (0, online.stdout)
+    kubernetes.answers["get"] = [(0, demo(spec={"clients": clients[:1]}))]
+    assert "no client of demo may audit" in kubernetes.run("audit demo").stderr
 
 
 def test_kubectl_gets_the_flags_from_before_and_after_the_command(kubernetes: Kubernetes) -> None:
@@ -186,7 +199,8 @@ def test_a_backup_uses_the_storage_and_key_of_the_others(kubernetes: Kubernetes)
     kubernetes.answers["POST dwcpbackups"] = [(201, backup("demo-x"))]
     kubernetes.answers["GET dwcpbackups"] = [(200, {"items": [daily, backup("plain")]})]
     assert "--like: daily, plain" in kubernetes.run("backup demo").stderr
-    kubernetes.answers["GET dwcpbackups"] = [(200, {"items": [daily, backup("b", cluster="b")]})]
+    ignored = [backup("b", cluster="b"), backup("trail", auditClient="archiver")]
+    kubernetes.answers["GET dwcpbackups"] = [(200, {"items": [daily, *ignored]})]
     assert kubernetes.run("backup demo --no-wait").exit_code == 0
     ((_, created),) = kubernetes.asked("POST")
     assert created["spec"] == {"cluster": "demo", "claim": "c", "keySecretName": "key"}

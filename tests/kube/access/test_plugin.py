@@ -77,7 +77,7 @@ def test_a_refusal_names_the_missing_right(
     assert 'cannot get resource "pods/portforward"' in ann.run("get demo k", code=1)
     web_console.grant(cluster, "forward", "--verb=get,create", "--resource=pods/portforward")
     assert ann.run("put demo k v") == "OK\n"
-    assert 'cannot get resource "secrets"' in ann.run("audit demo", code=1)
+    assert " web " in ann.run("audit demo --key k")
     assert not ann.leftovers()
 
 

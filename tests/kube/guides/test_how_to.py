@@ -133,6 +133,18 @@ def test_the_commands_of_the_undo_guide_work(
         page.run("kubectl dwcp undo", "kubectl dwcp get")
 
 
+def test_the_commands_of_the_audit_guide_work(
+    sandbox: Sandbox, namespace: str, tools: dict[str, str], tmp_path: Path
+) -> None:
+    backups.claim(sandbox, namespace, "audit")
+    with Page("how-to/audit-on-kubernetes.md", tmp_path, tools) as page:
+        page.run("kubectl apply", "kubectl wait", "kubectl get", "kubectl create rolebinding")
+        page.run("kubectl dwcp put", "kubectl dwcp audit")
+        page.own["s3://audit/demo"] = str(backups.folder_of(sandbox, namespace, "audit"))
+        page.run("kubectl dwcp audit", "kubectl dwcp archive verify")
+        assert "permission denied" in page.sh("kubectl dwcp get demo colour --as ann", code=1)
+
+
 def test_the_commands_of_the_sites_guide_work(sandbox: Sandbox, tmp_path: Path) -> None:
     with kube_sites(sandbox, *NAMES) as (paris, *others):
         tools = shell_environment(sandbox, paris.namespace, tmp_path)

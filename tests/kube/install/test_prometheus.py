@@ -222,6 +222,61 @@ def test_an_old_backup_raises_an_alert_even_without_an_operator(tmp_path: Path) 
     promtool("test", "rules", tmp_path / "test.yaml")
 
 
+def schedule(archive: str, gap_times: str = "0x90", leads: str = "1x90") -> dict[str, str]:
+    """The operator's series for a DWCPBackup that archives."""
+    labels = f'backup_namespace="shop",backup_cluster="demo",backup="trail",archive="{archive}"'
+    gap_time = f"dwcp_operator_audit_gap_timestamp_seconds{{{labels}}}"
+    return {gap_time: gap_times, "dwcp_operator_leader": leads}
+
+
+def reports(metric: str, archive: str, *values: float) -> dict[str, str]:
+    """The members' series for an archive."""
+    return {
+        f'dwcp_audit_{metric}{{{LABELS % member},archive="{archive}"}}': f"{value}x90"
+        for member, value in enumerate(values)
+    }
+
+
+BEHIND = reports("unarchived_ratio", "a", 0.6, 0.6, 0.6, 0)
+LOST = reports("rows_lost", "a", 1, 1, 1, 0)
+AUDIT_CASES = {
+    "no schedule": (BEHIND | LOST, []),
+    "in time, with a liar": (
+        schedule("a") | reports("unarchived_ratio", "a", 0.4, 0.4, 0.4, 9),
+        [],
+    ),
+    "behind": (schedule("a") | BEHIND, ["ArchiveBehind"]),
+    "never succeeded": (schedule("none"), ["ArchiveBehind"]),
+    "another auditor is behind": (schedule("b") | BEHIND | LOST, []),
+    "dropped": (schedule("a") | BEHIND | LOST, ["ArchiveBehind", "RowsLost"]),
+    "a new gap": (schedule("a", "0x69 4200x20"), ["RowsLost"]),
+    "an old gap": (schedule("a", "60x90"), []),
+    "the schedule was deleted": (schedule("a", "0 stale") | BEHIND, []),
+    "behind, no operator": (schedule("a", "0 stale", "1 stale") | BEHIND, ["ArchiveBehind"]),
+    "in time, no operator": (
+        schedule("none", "0 stale") | schedule("a", "_ 0 stale", "1 1 stale"),
+        [],
+    ),
+}
+
+
+@pytest.mark.parametrize("case", AUDIT_CASES)
+def test_only_a_scheduled_archive_raises_the_audit_alerts(case: str, tmp_path: Path) -> None:
+    series, alerts = AUDIT_CASES[case]
+    full_trail = reports("unarchived_ratio", "none", 1, 1, 1, 1)
+    inputs = [{"series": name, "values": values} for name, values in (series | full_trail).items()]
+    query = 'count by (alertname, backup) (ALERTS{alertname=~"DWCPAudit.*",alertstate="firing"})'
+    firing = [
+        {"labels": f'{{alertname="DWCPAudit{name}",backup="trail"}}', "value": 1} for name in alerts
+    ]
+    check = {"expr": query, "eval_time": "80m", "exp_samples": firing}
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
+    whole = {"rule_files": ["rules.yaml"], "tests": [test]}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
 def test_the_certificate_alerts_come_in_time(tmp_path: Path) -> None:
     """A gateway's certificate lasts an hour. That of another cluster has long expired."""
     validity = Validity(0, 3600)

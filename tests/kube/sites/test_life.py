@@ -102,8 +102,7 @@ def test_the_sites_recover_from_one_backup(
         source = {"member": member}
         backups.take(sandbox, site.namespace, "last", cluster="ledger", fromVolume=source)
         last = backups.last_of(sandbox, site.namespace, "last")
-        volume = sandbox.get("pvc/backups", site.where)["spec"]["volumeName"]
-        folders.append(Path(sandbox.get("pv", volume)["spec"]["local"]["path"]))
+        folders.append(backups.folder_of(sandbox, site.namespace))
         taken[last["index"]] = folders[-1] / last["file"]
     backup = {"claim": "backups", "file": "agreed.dwcpbackup", "genesisHash": last["genesisHash"]}
     for site, folder in zip(sites, folders, strict=True):

@@ -399,3 +399,78 @@ async def test_a_restarted_operator_renews_only_a_valid_permit(kind: str) -> Non
         await loop(api).round()
         after = build.data_of(server.objects["secrets", "shop", name])["permit"]
         assert (after != data) == (kind == "valid")
+
+
+def archiving(server: ApiServer, **rights: object) -> None:
+    """A schedule that archives as a client with these rights."""
+    begun(server)
+    clients = [{"name": "default"}, {"name": "archiver", **rights}]
+    server.objects["dwcpclusters", "shop", "demo"]["spec"] = {"clients": clients}
+    server.put("secrets", build.named(subject(), SecretId("published", "archiver"), {}))
+    server.put("dwcpbackups", backup(auditClient="archiver", every="300s"))
+
+
+async def test_the_pod_of_an_archive_gets_only_the_auditors_key() -> None:
+    async with serving() as (server, api):
+        archiving(server, audit=True)
+        del server.objects["secrets", "shop", subject().admin_secret]
+        secrets = server.names("secrets")
+        await loop(api).round()
+        (name,) = server.names("pods")
+        pod = server.objects["pods", "shop", name]["spec"]
+        mounted = [
+            volume["secret"]["secretName"] for volume in pod["volumes"] if "secret" in volume
+        ]
+        assert mounted == ["demo-client-archiver"]
+        assert server.names("secrets") == secrets, "there is no permit"
+        assert "/backup/nightly.audit" in pod["containers"][0]["args"]
+
+
+@pytest.mark.parametrize(
+    "rights", [{"audit": False}, {"read": ["a"]}, {"write": ["a"]}, {"admin": True}, {"name": "b"}]
+)
+async def test_only_a_client_that_may_do_nothing_else_archives(rights: dict[str, object]) -> None:
+    async with serving() as (server, api):
+        archiving(server, **{"audit": True, **rights})
+        await loop(api).round()
+        assert "{name: archiver, audit: true}" in status(server)["conditions"][0]["message"]
+        assert not server.names("pods")
+
+
+async def test_a_gap_stays_in_the_status_and_only_a_new_one_raises_the_alert() -> None:
+    metrics = OperatorMetrics()
+    archived = {
+        "file": "a",
+        "genesis": GENESIS,
+        "revision": 3,
+        "seconds": 1,
+        "archive": "a1",
+        "restores": 0,
+    }
+
+    async def attempt(phase: str, outcome: object) -> tuple[str, str, float]:
+        status(server).pop("triedAt", None)
+        await work.round()
+        end(server, phase, json.dumps(outcome))
+        await work.round()
+        await work.round()
+        (family,) = metrics.audit_gap.collect()
+        (sample,) = family.samples
+        return status(server)["conditions"][0]["reason"], sample.labels["archive"], sample.value
+
+    async with serving() as (server, api):
+        archiving(server, audit=True)
+        work = loop(api, metrics)
+        assert await attempt("Failed", {"error": "no space"}) == ("Failed", "none", 0)
+        assert await attempt("Succeeded", archived | {"gaps": 0}) == ("Archived", "a1", 0)
+        new_gap = ("ArchivedWithGaps", "a1", pytest.approx(time.time(), abs=60))
+        assert await attempt("Succeeded", archived | {"gaps": 1}) == new_gap
+        status(server)["last"]["archive"]["gapFoundAt"] = "1970-01-01T00:00:09Z"
+        assert await attempt("Failed", {"error": "no space"}) == ("Failed", "a1", 9)
+        assert await attempt("Succeeded", archived | {"gaps": 1}) == ("ArchivedWithGaps", "a1", 9)
+        assert await attempt("Succeeded", archived | {"gaps": 2}) == new_gap
+        for change in ({"gaps": 2, "restores": 1}, {"genesis": "new"}, {"archive": "a2"}):
+            status(server)["last"]["archive"]["gapFoundAt"] = "1970-01-01T00:00:09Z"
+            archived |= change
+            _, _, found_s = await attempt("Succeeded", archived)
+            assert found_s > 9, change

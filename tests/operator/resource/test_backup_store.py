@@ -59,3 +59,18 @@ def test_log_retention_restarts_members_with_the_option() -> None:
     assert without.arguments() == []
     assert retaining.arguments() == ["--log-retention-bytes", "1048576"]
     assert retaining.revision != without.revision
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "field", [{"keep": 3}, {"keepDays": 365}, {"incremental": 1}, {"fromVolume": {"member": "a"}}]
+)
+def test_an_archive_refuses_the_fields_that_it_would_ignore(field: dict[str, Any]) -> None:
+    schema = crds.backup_schema()
+    backup = BackupSpec.model_validate({"cluster": "demo", **CLAIM}).manifest()
+    archive = backup | {"auditClient": "archiver"}
+    assert allows(schema, "auditClient", archive)
+    assert allows(schema, "auditClient", backup | field)
+    assert not allows(schema, "auditClient", archive | field)
+    with pytest.raises(ValidationError, match="takes no backups"):
+        BackupSpec.model_validate(archive | field)

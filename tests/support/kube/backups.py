@@ -11,19 +11,25 @@ from support.kube.subjects import subject
 from support.sandbox.cluster import Sandbox
 
 
-def claim(sandbox: Sandbox, namespace: str) -> None:
-    """Create the claim `backups`."""
+def claim(sandbox: Sandbox, namespace: str, name: str = "backups") -> None:
+    """Create a claim."""
     sandbox.apply(
         {
             "apiVersion": "v1",
             "kind": "PersistentVolumeClaim",
-            "metadata": {"name": "backups", "namespace": namespace},
+            "metadata": {"name": name, "namespace": namespace},
             "spec": {
                 "accessModes": ["ReadWriteOnce"],
                 "resources": {"requests": {"storage": "1Gi"}},
             },
         }
     )
+
+
+def folder_of(sandbox: Sandbox, namespace: str, name: str = "backups") -> Path:
+    """Where the files of a bound claim are on this machine."""
+    volume = sandbox.get("pvc", name, f"--namespace={namespace}")["spec"]["volumeName"]
+    return Path(sandbox.get("pv", volume)["spec"]["local"]["path"])
 
 
 def take(sandbox: Sandbox, namespace: str, name: str, **spec: Any) -> None:

@@ -270,7 +270,7 @@ def maintenance_of(raw: Object, backups: Sequence[Object] | None) -> Maintenance
     own = {
         one["metadata"]["name"]: one.get("status", {})
         for one in backups or ()
-        if one["spec"].get("cluster") == name
+        if one["spec"].get("cluster") == name and "auditClient" not in one["spec"]
     }
     # An earlier cluster of the same name may have left its DWCPBackups behind.
     taken = [one["last"] for one in own.values() if one.get("last")]

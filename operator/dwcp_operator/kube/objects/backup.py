@@ -1,4 +1,4 @@
-"""Pods that take a backup, and Pods that serve one to the members of a new cluster."""
+"""Pods that take a backup, archive the audit trail, or serve a backup to a new cluster."""
 
 from __future__ import annotations
 
@@ -106,15 +106,35 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
     mount(body, {"name": "genesis", "secret": genesis}, _CLIENT)
     mount(body, secret_volume("permit", attempt.name), _PERMIT)
     _add_store(body, spec, writes=True)
-    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
-    body["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     if (source := spec.from_volume) is not None:
         claim, path = subject.claim(source.member), f"{_MEMBERS}/{source.member}"
         options = [] if source.until is None else ["--until", str(source.until)]
         if source.skip_commands_from is not None:
             options += ["--skip-commands-from", str(source.skip_commands_from)]
         mount(body, claim_volume("member", claim), path, "--volumes", path, *options)
-    return _as_job(body, subject)
+    return _as_attempt(body, subject)
+
+
+def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
+    """The Pod that adds new rows to the audit archive, and reports like a backup's Pod."""
+    spec = attempt.backup.spec
+    assert spec.audit_client is not None, "otherwise the resource takes backups"
+    # The retention of backups does not look into folders. The name has no cluster in it, so that a
+    # cluster that was restored under another name can continue the archive.
+    folder = f"{_location(spec)}/{attempt.backup.metadata.name}.audit"
+    arguments = ["archive", "create", "--data", _CLIENT, "--to", folder, "--result", _RESULT]
+    body = _pod(subject, attempt.metadata(), arguments, settings)
+    # Pod templates cannot mount a volume of this name.
+    mount(body, secret_volume("genesis", subject.client_secret(spec.audit_client)), _CLIENT)
+    _add_store(body, spec, writes=True)
+    return _as_attempt(body, subject)
+
+
+def _as_attempt(pod: Object, subject: Subject) -> Object:
+    """The Pod as a job that runs once, for a limited time."""
+    deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
+    pod["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
+    return _as_job(pod, subject)
 
 
 def with_field_names(error: str) -> str:

@@ -6,6 +6,7 @@ import json
 from collections.abc import Iterator
 from typing import Final
 
+from dwcp.wire.audit import NO_ARCHIVE
 from dwcp.wire.quorum import quorum
 from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_operator.kube.objects import gateway
@@ -15,6 +16,8 @@ from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 
 API_VERSION: Final = "monitoring.coreos.com/v1"
 SCRAPE_INTERVAL: Final = "30s"
+GAP_ALERT_S: Final = 3600
+"""How long the alert for lost audit rows lasts after the gap was archived."""
 DASHBOARD_LABEL: Final = "grafana_dashboard"
 """The label by which Grafana's sidecar finds ConfigMaps with dashboards."""
 
@@ -99,6 +102,7 @@ def prometheus_rule(subject: Subject) -> Object:
         _limit_alert(subject),
         *_member_alerts(subject),
         _backup_alert(subject),
+        *_audit_alerts(subject),
         *_certificate_alerts(subject),
     ]
     group = {"name": f"dwcp.{subject.namespace}.{subject.name}", "rules": rules}
@@ -286,18 +290,53 @@ def _member_alerts(subject: Subject) -> Iterator[Object]:
     )
 
 
-def _backup_alert(subject: Subject) -> Object:
-    """The alert for an overdue backup. If no operator runs, it uses the last deadline."""
+def _of_schedules(subject: Subject, metric: str, more_labels: str = "") -> str:
+    """A metric of the cluster's DWCPBackups. If no operator runs, it has its last values."""
     labels = f'backup_namespace="{subject.namespace}",backup_cluster="{subject.name}"'
-    deadline = f"dwcp_operator_backup_deadline_timestamp_seconds{{{labels}}}"
-    remembered = f"last_over_time({deadline}[30d]) unless on () dwcp_operator_leader == 1"
+    series = f"{metric}{{{labels}{more_labels}}}"
+    return f"{series} or (last_over_time({series}[30d]) unless on () dwcp_operator_leader == 1)"
+
+
+def _backup_alert(subject: Subject) -> Object:
+    deadline = _of_schedules(subject, "dwcp_operator_backup_deadline_timestamp_seconds")
     return _alert(
         "DWCPBackupTooOld",
-        f"max by (backup) ({deadline} or ({remembered})) < time()",
+        f"max by (backup) ({deadline}) < time()",
         "5m",
         "warning",
-        f"{subject.namespace}/{subject.name}: the last good backup of "
-        "{{ $labels.backup }} is too old.",
+        f"{subject.namespace}/{subject.name}: the DWCPBackup "
+        "{{ $labels.backup }} has not succeeded for too long.",
+    )
+
+
+def _audit_alerts(subject: Subject) -> Iterator[Object]:
+    """Only the archives of scheduled DWCPBackups count, so no other auditor can raise these."""
+    where = f"{subject.namespace}/{subject.name}"
+    gap_time = "dwcp_operator_audit_gap_timestamp_seconds"
+    every = _of_schedules(subject, gap_time)
+    started = _of_schedules(subject, gap_time, f',archive!="{NO_ARCHIVE}"')
+    # Without an operator, the series from before a schedule's first success would come back.
+    schedules = f"max by (backup, archive) (({started}) or on (backup) ({every}))"
+
+    def members_report(metric: str, above: float) -> str:
+        median = f"quantile by (archive) (0.5, {metric}{{{_labels(subject)}}})"
+        return f"{schedules} and on (archive) {median} > {above}"
+
+    yield _alert(
+        "DWCPAuditArchiveBehind",
+        members_report("dwcp_audit_unarchived_ratio", 0.5),
+        "1m",
+        "warning",
+        f"{where} will drop audit rows unless {{{{ $labels.backup }}}} archives them soon.",
+    )
+    # Members report a loss only until the next attempt, which may come before the next scrape.
+    recent_gap = f"({schedules} > 0) > time() - {GAP_ALERT_S}"
+    yield _alert(
+        "DWCPAuditRowsLost",
+        f"({members_report('dwcp_audit_rows_lost', 0)}) or {recent_gap}",
+        "0m",
+        "critical",
+        f"{where}: the audit archive of {{{{ $labels.backup }}}} has a new gap.",
     )
 
 

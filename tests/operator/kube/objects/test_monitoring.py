@@ -51,7 +51,9 @@ def test_every_metric_in_a_query_exists() -> None:
 
 def test_every_query_is_about_this_cluster() -> None:
     rules = alerts()
-    assert 'backup_namespace="shop",backup_cluster="demo"' in rules.pop("DWCPBackupTooOld")["expr"]
+    for name in ("DWCPBackupTooOld", "DWCPAuditArchiveBehind", "DWCPAuditRowsLost"):
+        assert 'backup_namespace="shop",backup_cluster="demo"' in rules[name]["expr"]
+    del rules["DWCPBackupTooOld"]
     for name in ("DWCPSpreadLost", *(f"DWCP{reason}" for reason in InconsistencyReason)):
         assert 'cluster_namespace="shop",cluster_name="demo"' in rules.pop(name)["expr"]
     for name in [name for name in rules if "Certificate" in name]:
