@@ -238,9 +238,11 @@ class Attempt:
         if self._is_padded(replay.importer.used_bytes - used_bytes):
             raise BackupError(f"{sender.name}: it is much larger than its content")
         verified = self._add_documents(replay, files)
+        # One member can pass on a former client's edit, which must not prevent all backups.
+        finding = replay.importer.signers.judge_members(self._trusted)
         # A site gets the state only from its own member, which is as safe as this process.
-        if is_full and not self._record.has_sites and not verified.finding.is_proven:
-            raise BackupError(f"{sender.name}: {verified.finding}")
+        if is_full and not self._record.has_sites and not finding.is_proven:
+            raise BackupError(f"{sender.name}: {finding}")
         return verified
 
     def _is_padded(self, used_bytes: int) -> bool:

@@ -417,3 +417,17 @@ def test_a_longer_log_that_only_former_members_have_signed_is_refused(tmp_path: 
     known.records.append(msgspec.structs.replace(KEYS.genesis, epoch=1, configuration=GENESIS))
     with pytest.raises(BackupError, match="does not continue entry 0 and epoch 1"):
         longer.check_contains(own, known)
+
+
+def test_an_edit_that_a_revoked_client_adds_to_a_backup_is_not_proven(tmp_path: Path) -> None:
+    genuine = join(tmp_path, state(), *[has(copy("ab"))] * 4)
+    *_, added = copy("abX").operations()
+    without_clients = msgspec.structs.replace(KEYS.genesis, epoch=1, clients=())
+    trusted = TrustedHistory(GENESIS, [KEYS.genesis, without_clients])
+
+    _, verified = restore(genuine)
+    assert verified.importer.signers.judge(trusted).is_proven
+
+    texts, verified = restore([*genuine, BackupOperations((added,))])
+    assert texts["notes"] == "abX"
+    assert verified.importer.signers.judge(trusted).needs_consent

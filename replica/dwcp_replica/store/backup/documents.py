@@ -188,6 +188,8 @@ class DocumentImporter:
         self.warning = ""
         self.witnessed: dict[bytes, tuple[Witness, Versions]] = {}
         self.image_signers: set[frozenset[bytes]] = set()
+        self._witnessed_heads: set[bytes] = set()
+        self._logged_hashes: set[bytes] = set()
 
     def follow_epochs(self) -> None:
         """Accept the authors of all epochs that the backup has so far."""
@@ -228,7 +230,9 @@ class DocumentImporter:
         (first, *parts), self._parts = self._parts, []
         if not isinstance(first, BackupWitnesses) or not first.sources:
             raise BackupFaultError("no member has signed the list of documents")
-        witnesses, self.witnessed = first.witnesses, {}
+        witnesses = first.witnesses
+        self.witnessed = {}
+        self._witnessed_heads = set()
         holdings = list(holdings_in(parts, len(witnesses)))
         for number, witness in enumerate(witnesses):
             if not self.is_witness(witness):
@@ -237,6 +241,8 @@ class DocumentImporter:
             if inventory_of(versions.items()) != witness.inventory:
                 raise BackupFaultError("documents are missing: the members have signed others")
             self.witnessed[witness.key] = witness, versions
+            for held in filter(None, versions.values()):
+                self._witnessed_heads.update(held.heads)
         follow_log(self.store, frontiers)
         lost = {name for name, frontier in frontiers.items() if frontier.number}
         for holding in holdings:
@@ -284,6 +290,18 @@ class DocumentImporter:
                 with suppress(msgspec.DecodeError):
                     if document_of(operation := decode_operation(data)) == request.document:
                         self.store.receive(operation)
+                        self._logged_hashes.add(operation.hash())
+
+    def unwitnessed_authors(self) -> set[bytes]:
+        """The authors of edits that neither the newest witnesses nor the log have."""
+        confirmed = self._witnessed_heads | self._logged_hashes
+        authors: set[bytes] = set()
+        for document in self.store:
+            graph = document.graph
+            base = [number for name, number in graph.numbers.items() if name in confirmed]
+            for number in graph.beyond(base):
+                authors.add(graph.links(number).author)
+        return authors
 
     def lacking(self, holdings: Iterable[Holding]) -> str | None:
         """Name the first of these documents that has edits which ours lacks, or return None."""

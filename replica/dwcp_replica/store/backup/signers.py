@@ -7,6 +7,8 @@ A backup is proven if all its parts are. Former members' keys could forge any on
   idle cluster still has the one of its former members.
 - The documents: witnesses sign their list, and images that the state does not name.
 - The note that commands were left out.
+
+A former client's key could add an edit to a document, so a witness must have such edits.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from dwcp.trusted_history import Finding, TrustedHistory, weakest
+from dwcp.trusted_history import Finding, TrustedHistory, Verdict, weakest
 from dwcp.wire.chain import Certificate
 from dwcp.wire.records import EpochRecord
 
@@ -36,9 +38,23 @@ class BackupSigners:
     document_list: set[bytes] = field(default_factory=set)
     images: set[frozenset[bytes]] = field(default_factory=set)
     skipped_commands: set[bytes] = field(default_factory=set)
+    unwitnessed_edits: set[bytes] = field(default_factory=set)
 
     def judge(self, trusted: TrustedHistory) -> Finding:
         """The finding for the whole backup."""
+        finding = self.judge_members(trusted)
+        if trusted.newest is None:
+            return finding
+        if self.unwitnessed_edits <= {client.key for client in trusted.newest.clients}:
+            return finding
+        reason = (
+            "an edit of a document in the backup rests on a former client's key. No member has "
+            "signed that it had this edit"
+        )
+        return weakest([finding, Finding(Verdict.UNPROVEN, reason, needs_consent=True)])
+
+    def judge_members(self, trusted: TrustedHistory) -> Finding:
+        """The finding for the parts that members sign."""
         if trusted.newest is None:
             return trusted.judge("the backup", ())
         return weakest([trusted.proven("the backup"), *self._findings(trusted)])

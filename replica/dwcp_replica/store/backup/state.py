@@ -582,6 +582,7 @@ class Importer:
     def _restart_documents(self) -> dict[str, Frontier]:
         """Make the documents' images. With their frontiers, the state's digest covers them."""
         self.documents.merge_log(self.frontiers)
+        self.signers.unwitnessed_edits = self.documents.unwitnessed_authors()
         frontiers = {}
         for document in self.documents.store:
             frontiers[document.name] = Frontier((), ZERO_HASH, 0, document.incarnation)
