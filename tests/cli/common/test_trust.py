@@ -13,12 +13,13 @@ from click.testing import CliRunner, Result
 
 from dwcp.directory import EPOCHS_FILE
 from dwcp.trust_sources import load_history
+from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.operations import Command, DeleteRangeRequest, PutRequest
 from dwcp.wire.records import MachineSetting, Settings
 from dwcp_cli.group import dwcp
 from dwcp_operator.backups.errors import RefutedBackupError, UnprovenBackupError
 from dwcp_operator.backups.sources import Sources
-from dwcp_runtime.wire.backup import BackupPart
+from dwcp_runtime.wire.backup import BackupPart, BackupWitnesses
 from support.backups.ledger import Ledger, save
 
 READERS = ["verify", "export --to out", "restore --to out"]
@@ -153,6 +154,20 @@ def test_an_undo_gets_no_key_from_a_doubtful_backup() -> None:
         next(sources.read_keys(str(stored(history().log())), [b""]))
     with pytest.raises(RefutedBackupError):
         next(sources.read_keys(str(with_machine()), [b""]))
+
+
+def test_an_empty_list_of_documents_is_judged_even_if_it_comes_before_their_creation() -> None:
+    ledger = history()
+    *_, empty_list, _ = ledger.log()
+    assert isinstance(empty_list, BackupWitnesses)
+    ledger.write(DocumentCreateRequest("notes"))
+    ledger.replace_members(4)
+    ledger.directory(Path())
+    ledger.write(PutRequest(b"later", b""))
+    head, entries, _, end = ledger.log()
+    for forged in ([head, entries, empty_list, end], [head, empty_list, entries, end]):
+        done = backup(f"verify {stored(forged)} --data .", 8)
+        assert "list of documents rests on former members' keys" in done.stderr
 
 
 def test_a_backup_that_is_newer_than_the_users_records_needs_no_consent(today: Ledger) -> None:

@@ -358,10 +358,8 @@ class Importer:
         documents = self._documents
         if documents is None or not documents.is_reading:
             return
-        frontiers = self.frontiers
-        documents.check(frontiers)
+        documents.check(self.frontiers)
         self.signers.images = documents.image_signers
-        self.signers.document_list = set(documents.witnessed) if frontiers else set()
         for witness, _ in documents.witnessed.values():
             if self.checkpoint is not None and witness.state == self.checkpoint.state:
                 self.signers.state.add(witness.key)
@@ -519,6 +517,8 @@ class Importer:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
         is_named = self.index <= self._named_index
         self.signers.log = set() if is_named else keys
+        # Only now: a forger can put the list before the entries that create the documents.
+        self.signers.document_list = set(self.documents.witnessed) if self.frontiers else set()
 
     def _other_signers_of_last_entry(self) -> set[bytes]:
         """The keys that have certified it as the checkpoint, or as the start of an epoch."""
