@@ -102,6 +102,10 @@ class AccessTable:
         """True if a client has this name."""
         return name.encode() in self._by_name
 
+    def is_outside_sites(self, owner: bytes) -> bool:
+        """True if the cluster has sites, and this `Caller.owner` is none of them."""
+        return bool(self._sites) and owner not in self._sites
+
     def of(self, client: bytes) -> Caller:
         """The client with this key, or one without rights. Any thread may use the result."""
         return self._callers.get(client, _STRANGER)

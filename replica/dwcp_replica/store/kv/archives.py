@@ -15,7 +15,7 @@ from dwcp.wire import audit
 from dwcp.wire.audit import Archive, Part, PartTree, Span, TrailPosition
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
-from dwcp_replica.store.kv.access import AccessTable
+from dwcp_replica.store.kv.access import AccessTable, Caller
 from dwcp_replica.store.layout import ARCHIVE, PREPARED, after, decoder, encode
 from dwcp_replica.store.meter import WRITE_UNITS, WorkMeter
 from dwcp_replica.store.trail_pages import TrailPages
@@ -116,14 +116,11 @@ class ArchiveTable:
     def forget(
         self, request: audit.ArchiveForgetRequest, client: bytes
     ) -> audit.ArchiveList | Failure:
-        """Delete an archive. If its owner is no longer a client, an admin or its site can."""
+        """Delete an archive."""
         archive = self._get(ARCHIVE + request.id)
         if archive is None:
             return UNKNOWN
-        caller = self._access.of(client)
-        is_heir = caller.rights.admin or caller.owner == archive.holder
-        is_orphan = not self._access.has_client_named(archive.owner)
-        if caller.name != archive.owner and not (is_heir and is_orphan):
+        if not self._may_forget(self._access.of(client), archive):
             return _not_owner(archive)
         self._records.remove(ARCHIVE + request.id)
         self._records.remove(PREPARED + request.id)
@@ -137,6 +134,15 @@ class ArchiveTable:
             restarted = replace(archive, position=position, restores=(*archive.restores, restore))
             self._set(ARCHIVE, restarted)
             self._records.remove(PREPARED + archive.id)
+
+    def _may_forget(self, caller: Caller, archive: Archive) -> bool:
+        if self._access.has_client_named(archive.owner):
+            return caller.name == archive.owner
+        if self._access.is_outside_sites(archive.holder):
+            # It has no heir, because sites have no admin. It must not block a place forever, but
+            # one site must not end the proof of old rows without need.
+            return len(self.find(audit.ArchiveListRequest()).archives) >= ARCHIVES_MAX
+        return caller.rights.admin or caller.owner == archive.holder
 
     def _create(self, archive_id: bytes, client: bytes) -> Archive | Failure:
         caller = self._access.of(client)

@@ -14,10 +14,12 @@ from dwcp.wire.records import Settings
 from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp_replica.store import trail_logs, trail_pages
 from dwcp_replica.store.failures import PERMISSION_DENIED
+from dwcp_replica.store.kv import archives
 from dwcp_replica.store.kv.archives import HELD_ARCHIVES_MAX, OVERTAKEN, TOO_MANY
 from dwcp_runtime.trail import rows_in
 from support.audit import ArchivingLedger
 from support.client.members import signer
+from support.store.sites import SITES, SitesStore
 from support.store.trail import TrailCheck, stored_rows
 
 ID = bytes(8)
@@ -148,3 +150,25 @@ def test_an_auditor_cannot_harm_another() -> None:
     change_client(ledger, "ann", name="other", rights=ClientRights(audit=True))
     assert "belongs to the client ann" in ledger.ask(forget).message
     assert ledger.ask(forget, "bob").archives[0].owner == "ann"
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_archives_that_no_site_holds_give_way_only_in_a_full_cluster(
+    monkeypatch: pytest.MonkeyPatch, *, is_evicted: bool
+) -> None:
+    monkeypatch.setattr(archives, "ARCHIVES_MAX", 2)
+    log = SitesStore()
+    if is_evicted:
+        log.change().run("perth", PREPARE)
+    else:
+        log.run("paris", PREPARE)  # before the first policy
+    log.change(names=SITES[:3])
+    forget = audit.ArchiveForgetRequest(ID)
+    assert "belongs to" in log.run("ohio", forget).message
+    log.run("tokyo", audit.ArchivePrepareRequest(b"of tokyo"))
+    log.change(names=SITES[:3], tokyo=[])
+    create = audit.ArchivePrepareRequest(b"for ohio")
+    assert log.run("ohio", create) == TOO_MANY
+    assert "belongs to" in log.run("ohio", audit.ArchiveForgetRequest(b"of tokyo")).message
+    assert isinstance(log.run("ohio", forget), audit.ArchiveList)
+    assert isinstance(log.run("ohio", create), audit.ArchivePrepared)
