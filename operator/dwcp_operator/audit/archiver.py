@@ -6,7 +6,9 @@ from asyncio import to_thread
 
 from dwcp.client import Client
 from dwcp.driver import driver_of
-from dwcp.trusted_history import RefutedError
+from dwcp.errors import BadReceipt
+from dwcp.receipts import check_receipt
+from dwcp.trusted_history import RefutedError, TrustedHistory
 from dwcp.wire import audit
 from dwcp.wire.audit import Archive
 from dwcp_operator.audit.location import ArchiveError, Location
@@ -35,13 +37,18 @@ class Archiver:
         """Archive all new rows. Raises ArchiveError, DWCPError, OSError."""
         driver = driver_of(client)
         genesis = client.genesis.hash()
-        archive_id = await to_thread(self._location.archive_id, create=True)
+        trusted = TrustedHistory.of(driver.chain)
+        archive_id, stored_parts = await to_thread(self._open, genesis, trusted)
         before = next(iter(await find_archives(client, archive_id)), None)
         await to_thread(self._check_location, genesis, before)
         for _ in range(PAGES_MAX):
             request = audit.ArchivePrepareRequest(archive_id)
             _, prepared = await driver.ask(request, audit.ArchivePrepared)
             archive = prepared.archive
+            committed_parts = archive.parts - 1 if prepared.part else archive.parts
+            if committed_parts < stored_parts:  # it was forgotten, and its id was used again
+                raise self._forgotten()
+            stored_parts = archive.parts
             if prepared.part:
                 await to_thread(self._location.write_part, archive.trees[-1], prepared.part)
             # Also without new rows, so that the receipt is always signed by today's members.
@@ -53,13 +60,29 @@ class Archiver:
                 break
         return archive
 
+    def _open(self, genesis: bytes, trusted: TrustedHistory) -> tuple[bytes, int]:
+        """The archive's id, and the number of parts that its receipt names."""
+        try:
+            receipt = self._location.receipt(genesis) or b""
+            checked = check_receipt(receipt, trusted, kinds=("archive_commit",))
+        except (ArchiveError, BadReceipt):  # this run replaces a missing or damaged receipt
+            return self._location.archive_id(create=True), 0
+        ((_, committed),) = checked.content.executed
+        assert isinstance(committed, audit.ArchiveCommitted), "no other kind is accepted"
+        # The id may be lost, or replaced by another first run at the same time.
+        self._location.repair_id(committed.archive.id)
+        return committed.archive.id, committed.archive.parts
+
+    def _forgotten(self) -> ArchiveError:
+        """The run must stop, because a new receipt would replace the only proof of old parts."""
+        return ArchiveError(
+            f"the members have forgotten the archive in {self._location.url}: name a new "
+            "location. You can still read this one with --offline"
+        )
+
     def _check_location(self, genesis: bytes, archive: Archive | None) -> None:
         if archive is None and self._location.receipt(genesis) is not None:
-            # A new receipt would replace the only proof of the old parts.
-            raise ArchiveError(
-                f"the members have forgotten the archive in {self._location.url}: name a new "
-                "location. You can still read this one with --offline"
-            )
+            raise self._forgotten()
         try:
             if archive is not None and archive.trees:
                 self._location.part(archive.trees[-1])

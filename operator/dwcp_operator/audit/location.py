@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -55,6 +56,13 @@ class Location:
         if data[:-ARCHIVE_ID_BYTES] != _ID_PREFIX:
             raise ArchiveError(f"{self._storage.url(ID_FILE)} is damaged: put back a copy of it")
         return data[-ARCHIVE_ID_BYTES:]
+
+    def repair_id(self, archive_id: bytes) -> None:
+        """Store this id, unless it is stored already."""
+        with suppress(ArchiveError):
+            if self.archive_id() == archive_id:
+                return
+        self._write(ID_FILE, _ID_PREFIX + archive_id)
 
     def receipt(self, genesis: bytes) -> bytes | None:
         """The unverified receipt of this cluster's newest commit, if it has made one."""

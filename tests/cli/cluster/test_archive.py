@@ -10,6 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from dwcp.driver import driver_of
+from dwcp.wire.audit import ArchivePrepared, ArchivePrepareRequest
+from dwcp_cli.data.keys import with_client
+from dwcp_operator.audit.location import ID_FILE
 from support.audit import audit, audited
 from support.backups.history import run as backup
 from support.cli.local import Local, local_cluster
@@ -94,6 +98,36 @@ def test_a_schedule_survives_errors_and_a_forgotten_archive_stays_readable(
     assert "use --offline" in audit(*question, *key, code=1).stderr
     assert "have forgotten" in cluster.refused("archive create", "--to", str(folder), *key)
     assert keys(*question, *key, "--offline") == ["b/1"]
+
+
+def test_an_archive_that_a_thief_has_begun_again_keeps_its_receipt(
+    cluster: Local, tmp_path: Path
+) -> None:
+    cluster.here("put", "d/1", "")
+    archive_id = str(create(cluster, tmp_path)["archive"])
+    cluster.here("archive forget", archive_id, "--yes")
+    again = ArchivePrepareRequest(bytes.fromhex(archive_id))
+    with_client(cluster.root, 30, lambda client: driver_of(client).ask(again, ArchivePrepared))
+    (receipt,) = tmp_path.glob("receipt-*")
+    before = receipt.read_bytes()
+    assert "have forgotten" in cluster.refused("archive create", "--to", str(tmp_path))
+    assert receipt.read_bytes() == before
+
+
+def test_a_run_repairs_the_id_or_the_receipt(cluster: Local, tmp_path: Path) -> None:
+    archive_id = create(cluster, tmp_path)["archive"]
+    id_file = tmp_path / ID_FILE
+    genuine = id_file.read_bytes()
+    (receipt,) = tmp_path.glob("receipt-*")
+    for damage in (
+        id_file.unlink,
+        lambda: id_file.write_bytes(genuine[:-8] + bytes(8)),  # two first runs at once
+        lambda: receipt.write_bytes(b""),
+    ):
+        damage()
+        assert create(cluster, tmp_path)["archive"] == archive_id
+        assert id_file.read_bytes() == genuine
+    audit(tmp_path, "--data", cluster.root, "--offline")
 
 
 def test_an_archive_continues_after_a_restore(cluster: Local, tmp_path: Path) -> None:
