@@ -75,8 +75,6 @@ def create(
             raise
         _save(result, row | {"file": url})
         show(row, row_text(row))
-        if row["gaps"]:
-            warn("the cluster has dropped rows before they were archived: archive more often")
 
     if every_s is None:
         with exit_on_archive_errors():
@@ -94,6 +92,8 @@ async def _add_rows(client: Client, location: Location) -> dict[str, object]:
     archiver = Archiver(location)
     with progress(lambda: f"archived {archiver.added_rows:,} rows"):
         archived = await archiver.run(client)
+    if archiver.added_gaps:
+        warn("the cluster has dropped rows before they were archived: archive more often")
     return _fields(archived) | {
         "addedRows": archiver.added_rows,
         "genesis": client.genesis.hash().hex(),

@@ -32,6 +32,7 @@ class Archiver:
     def __init__(self, location: Location) -> None:
         self._location = location
         self.added_rows = 0
+        self.added_gaps = 0
 
     async def run(self, client: Client) -> Archive:
         """Archive all new rows. Raises ArchiveError, DWCPError, OSError."""
@@ -56,6 +57,7 @@ class Archiver:
             header, _ = await driver.ask(commit, audit.ArchiveCommitted, receipt=True)
             await to_thread(self._location.write_receipt, genesis, header.receipt)
             self.added_rows = archive.rows - (before.rows if before else 0)
+            self.added_gaps = archive.gaps - (before.gaps if before else 0)
             if prepared.is_last:
                 break
         return archive

@@ -9,14 +9,17 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from dwcp import SyncClient
 from dwcp.driver import driver_of
 from dwcp.wire.audit import ArchivePrepared, ArchivePrepareRequest
 from dwcp_cli.data.keys import with_client
+from dwcp_cli.group import dwcp
 from dwcp_operator.audit.location import ID_FILE
 from support.audit import audit, audited
 from support.backups.history import run as backup
-from support.cli.local import Local, local_cluster
+from support.cli.local import MANIFEST, Local, local_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -147,3 +150,20 @@ def test_an_archive_continues_after_a_restore(cluster: Local, tmp_path: Path) ->
         assert f"--genesis {old_genesis}" in audit(*question, "--data", new.root).stderr
     assert keys(*question, "--genesis", old_genesis, code=8) == ["c/before", "c/lost"]
     assert keys(*question, "--data", cluster.root, "--offline") == ["c/before", "c/lost"]
+
+
+def test_only_the_run_that_finds_a_gap_warns(tmp_path: Path) -> None:
+    manifest = tmp_path / "small.yaml"
+    manifest.write_text(MANIFEST.read_text() + "  quota: 16Mi\n")
+    folder = tmp_path / "history"
+    with local_cluster(tmp_path / "small") as small:
+        small.start(manifest)
+        create(small, folder)
+        with SyncClient.from_directory(small.root) as client:
+            for _ in range(200):
+                client.put("k" * 4000, "")
+        words = ["archive", "create", "--data", str(small.root), "--to", str(folder)]
+        assert "archive more often" in CliRunner().invoke(dwcp, words).stderr
+        later = CliRunner().invoke(dwcp, words)
+        assert "gaps 1" in later.stdout
+        assert "warning" not in later.stderr
