@@ -115,6 +115,7 @@ def audit(url: str | None, key_file: Path | None, **options: Any) -> None:
     if key_file and url is None:  # the user means the archive, and would get less history
         raise click.UsageError("--key-file needs a LOCATION")
     wanted = Filter(**{field.name: options.pop(field.name) for field in fields(Filter)})
+    _check_bounds(wanted)
     history = History(None if url is None else Location(url, read_key(key_file)), wanted)
     with TemporaryFile() as pages_file, TemporaryFile() as rows_file:
         # No row is shown before all are verified, and they may not fit into memory.
@@ -155,6 +156,16 @@ def find_voucher(
             chain = verified_chain(verified_genesis(files.genesis), files.records)
         is_same_cluster = trusted.genesis in (None, chain.genesis.hash())
         history.read_receipt(trusted.with_chain(chain) if is_same_cluster else trusted)
+
+
+def _check_bounds(wanted: Filter) -> None:
+    """Refuse swapped bounds, because no rows would look like proof that nothing happened."""
+    for first, last, mistake in (
+        (wanted.since_ms, wanted.until_ms, "--since is later than --until"),
+        (wanted.from_revision, wanted.to_revision, "--from-revision is above --to-revision"),
+    ):
+        if first is not None and last is not None and first > last:
+            raise click.UsageError(f"{mistake}, so no row can match: swap them")
 
 
 def _check_client(history: History) -> None:

@@ -100,6 +100,11 @@ def test_a_name_that_no_client_ever_had_is_an_error(tmp_path: Path) -> None:
     assert "one of: ann, app, bob" in audit(*story(tmp_path), "--client", "eve", code=2).stderr
 
 
+@pytest.mark.parametrize("bounds", ["--since 1h --until 2h", "--from-revision 4 --to-revision 3"])
+def test_swapped_bounds_are_an_error(tmp_path: Path, bounds: str) -> None:
+    assert "swap them" in audit(*story(tmp_path), *bounds.split(), code=2).stderr
+
+
 def test_a_rule_from_the_genesis_has_a_row(tmp_path: Path) -> None:
     ledger = ArchivingLedger(encoded_settings=Settings(append_only=("a/",)).encoded())
     rows = audited(*ledger.archived(tmp_path))
