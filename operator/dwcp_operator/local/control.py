@@ -183,7 +183,8 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     if has_files and not _is_export_of(layout, name, directory):
         raise RefusedChangeError(
             f"{directory} holds another client's files, or those from before a "
-            "restore: delete them, or name another directory"
+            "restore: move them away, or name another directory. You need the old files to check "
+            "the old cluster's receipts and backups"
         )
     key_file = layout.client_key(names.index(name), name)
     if Ed25519Signer.load(key_file).public_key != own_clients(layout)[name]:

@@ -70,7 +70,9 @@ def test_a_client_is_added_gets_a_new_key_and_is_revoked(shared: Local, tmp_path
     client("export", "web", str(second))
     waited = Local(first).refused("put", "web/a", "v", "--timeout", "3s", code=EXIT_NO_ANSWER)
     assert "the key of client web was rotated" in waited
-    assert "another client's files" in shared.refused("admin client export", "default", str(first))
+    refusal = shared.refused("admin client export", "default", str(first))
+    assert "another client's files" in refusal
+    assert "move them away" in refusal
     client("export", "web", str(first))
     assert write(first, "web/a") == "written"
     assert write(second, "web/a") == "written"
