@@ -117,3 +117,16 @@ async def test_keys_that_members_cannot_mount_are_replaced() -> None:
         del server.objects[place]["data"]["member.key"]
         await rounds(reconciler(api, http), 1)
         assert "member.key" in server.objects[place]["data"]
+
+
+@pytest.mark.parametrize("consent", [{}, {"acceptUnproven": True}])
+async def test_only_the_manifest_lets_the_server_accept_an_unproven_backup(
+    consent: dict[str, bool],
+) -> None:
+    backup = {"claim": "backups", "file": "old.dwcpbackup", "genesisHash": HASH.hex(), **consent}
+    async with serving() as (server, api), open_session() as http:
+        server.put("persistentvolumeclaims", {"metadata": {"name": "backups", "namespace": "shop"}})
+        server.put("dwcpclusters", resource(bootstrap={"backup": backup}))
+        await rounds(reconciler(api, http), 3)
+        (container,) = server.objects["pods", "shop", "demo-restore"]["spec"]["containers"]
+        assert ("--accept-unproven" in container["args"]) == bool(consent)

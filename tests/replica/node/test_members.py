@@ -20,6 +20,7 @@ from dwcp.wire.records import Member
 from dwcp.wire.watch import LAST, Pull
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_replica.consensus.effects import Outbound
+from dwcp_runtime.wire.admin_orders import invitation
 from dwcp_runtime.wire.epochs import EpochReady, FetchHistory
 from support.client.inside import missing_confirmations
 from support.replica.harness import Answer, Http, Place, RawClient, Tasks
@@ -440,3 +441,27 @@ async def test_a_wrong_invitation_is_refused_and_changes_nothing(tmp_path: Path,
         assert (await cluster.http.status(place))["phase"] == "Waiting"
         assert not (place.data / "genesis.msgpack").exists()
         assert client.records.current.epoch == 0
+
+
+@pytest.mark.slow
+async def test_an_invitation_with_records_after_its_anchor_is_refused(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster:
+        client = await cluster.bootstrap()
+        operator = cluster.operator
+        old_anchor = invitation(cluster.genesis, client.records, operator.admin).anchor
+        rotated = cluster.places[1]
+        shown = await operator.next_key(rotated, client.records)
+        members = with_key(client.records, rotated.name, shown.identity)
+        await operator.post(cluster.places, operator.order(client.records, members))
+        await reach(cluster.http, cluster.places, 1)
+        await client.follow(cluster.http, cluster.places[0])
+        genuine = invitation(cluster.genesis, client.records, operator.admin)
+        appended = msgspec.structs.replace(genuine, anchor=old_anchor)
+
+        place = Place.make(tmp_path, 4)
+        cluster.start(place)
+        await cluster.http.eventually(lambda: cluster.http.is_up(place), what=place.name)
+        code, answer = await operator.offer_invitation(place, msgspec.msgpack.encode(appended))
+        assert code == 409
+        assert b"signed epoch 0, the records end at 1" in answer
+        assert not (place.data / "genesis.msgpack").exists()
