@@ -26,7 +26,11 @@ def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     assert source is not None, "the cluster starts from a backup"
     assert source.file is not None, "a local cluster refuses all other sources"
     trusted = TrustedHistory(bytes.fromhex(source.genesis_hash), machines=spec.machine_names)
-    sources = Sources(trusted, _log.warning, revision=agreed.revision if agreed else None)
+    # `dwcp backup restore` and `dwcp recover` have judged their file by the old cluster's records.
+    # A second verdict, from the genesis hash alone, would contradict theirs.
+    is_judged = Path(source.file).resolve() == copy.resolve()
+    warn = _log.debug if is_judged else _log.warning
+    sources = Sources(trusted, warn, revision=agreed.revision if agreed else None)
     try:
         verified = sources.assemble([source.file], copy)
     except (AdminError, BackupError, OSError) as error:

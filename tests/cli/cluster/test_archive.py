@@ -143,7 +143,11 @@ def test_an_archive_continues_after_a_restore(cluster: Local, tmp_path: Path) ->
     old_genesis = create(cluster, folder)["genesis"]
     question = (folder, "--prefix", "c/")
     with local_cluster(tmp_path / "new") as new:
-        cluster.ok("backup restore", str(file), "--to", str(new.root), "--gateway", "off")
+        done = cluster.dwcp("backup restore", str(file), "--to", str(new.root), "--gateway", "off")
+        output = done.stdout + done.stderr
+        assert done.returncode == 0, output
+        assert "Proven: " in output
+        assert "Unproven" not in output
         new.here("put", "c/after", "")
         assert create(new, folder)["addedRows"] >= 1
         assert keys(*question, "--data", new.root) == ["c/before", "c/after"]
