@@ -124,10 +124,16 @@ class TrustedHistory:
     def check_genesis(self, genesis: EpochRecord) -> None:
         """Raise RefutedError for another cluster. Anybody can create one, and sign its files."""
         if self.genesis is not None and self.genesis != genesis.hash():
-            raise RefutedError(
+            reason = (
                 f"it belongs to the cluster with genesis {genesis.hash().hex()}, "
                 f"not to {self.genesis.hex()}"
             )
+            is_restored = any(
+                record.epoch == 0 and any(record.previous) for record in self._records
+            )
+            if is_restored:
+                reason += ". If it is from before the restore, use the old directory or anchor"
+            raise RefutedError(reason)
 
     def check_chain(self, chain: RecordChain) -> None:
         """Raise RefutedError if a file's records fork from ours. They may end earlier or later."""
