@@ -6,6 +6,7 @@ import json
 import os
 import sys
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -15,10 +16,13 @@ from dwcp.directory import EPOCHS_FILE
 from dwcp.trust_sources import load_history
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.operations import Command, DeleteRangeRequest, PutRequest
-from dwcp.wire.records import MachineSetting, Settings
+from dwcp.wire.records import MachineSetting, Origin, Settings, SignedGenesis
 from dwcp_cli.group import dwcp
 from dwcp_operator.backups.errors import RefutedBackupError, UnprovenBackupError
 from dwcp_operator.backups.sources import Sources
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.node.config import NodeConfig
+from dwcp_replica.node.restore_backup import RestoreError, restore
 from dwcp_runtime.wire.backup import BackupPart, BackupWitnesses
 from support.backups.ledger import Ledger, save
 
@@ -95,6 +99,20 @@ def test_a_restore_does_not_pass_an_unnamed_machine_on_to_the_members() -> None:
     done = backup(f"restore --to out {with_machine()} --genesis {Ledger().hash.hex()}", 1)
     assert "name it with --machine" in done.stderr
     assert not Path("out").exists()
+
+
+async def test_a_member_imports_no_machine_that_only_the_backup_names(tmp_path: Path) -> None:
+    file = with_machine(Command(b""))
+    old = Ledger()
+    origin = Origin(old.hash, 0, old.hash, 1, bytes(32), bytes(32), 1, 1, 1, 0)
+    genesis = SignedGenesis(old.record, bytes(64), (), origin)
+    address = ("127.0.0.1", 0)
+    config = NodeConfig(tmp_path / "member", "demo-0", "demo", "default", address, address)
+    config.data.mkdir()
+    directory = DataDirectory.open(config.data, name=config.name, cluster=config.cluster)
+    with closing(directory), pytest.raises(RestoreError, match="only the backup names"):
+        await restore(directory, genesis, str(file), config)
+    assert "planted" not in sys.modules
 
 
 def test_after_a_disaster_the_genesis_hash_and_the_machines_name_are_enough() -> None:
