@@ -27,6 +27,8 @@ def test_every_parameter_that_is_a_duration_takes_a_unit() -> None:
     named = r"(.*_)?(s|ms|seconds|minutes|hours|days|timeout|ttl|interval)"
     every = [*parameters(dwcp), *parameters(plugin)]
     durations = [one for one in every if re.fullmatch(named, one.name or "")]
+    # A point in time has a unit in its name too. It is written as a date, or as an age.
+    durations = [parameter for parameter in durations if parameter.metavar != "TIME"]
     assert len(durations) > 30
     assert [one.opts for one in durations if not isinstance(one.type, Duration)] == []
 
