@@ -320,6 +320,7 @@ def examples_with_data() -> Iterator[list[str]]:
 @pytest.mark.slow
 def test_every_command_says_the_same_without_a_cluster() -> None:
     Path("backups").mkdir()
+    Path("certificates").mkdir()
     for name in ("anchor.json", "proofs.json", "7.receipt"):
         Path(name).touch()
     Path("transfer.txt").write_text("\nget a\n")
