@@ -51,7 +51,7 @@ class Location:
         if data is None:
             raise ArchiveError(
                 f"{self.url} has no audit archive: name another location, or start one with "
-                "`dwcp archive create --to LOCATION`"
+                "`dwcp archive create --to LOCATION`. To ask about a key, use --key"
             )
         if data[:-ARCHIVE_ID_BYTES] != _ID_PREFIX:
             raise ArchiveError(f"{self._storage.url(ID_FILE)} is damaged: put back a copy of it")
