@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from dwcp_replica.consensus.modes.predict import predict
+from support.cli.continents import ONE_WAY_MS, sites_on
 from support.cli.internet import Internet, internet
-from support.cli.sites import NAMES, Site, Tree, agree, local_sites, policy_of
+from support.cli.sites import NAMES, Site, Tree, agree, policy_of
 
 pytestmark = [
     pytest.mark.linux,
@@ -25,12 +26,6 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
 
-ONE_WAY_MS = (  # paris, ohio, tokyo, perth
-    (0, 46, 110, 105),
-    (46, 0, 66, 118),
-    (110, 66, 0, 60),
-    (105, 118, 60, 0),
-)
 PARTITIONS_S = (4, 7, 15, 30)
 """TCP and the members wait longer after each failure, so a partition's length matters."""
 
@@ -43,10 +38,8 @@ def network() -> Iterator[Internet]:
 
 @pytest.fixture
 def sites(tmp_path: Path, network: Internet) -> Iterator[list[Site]]:
-    with local_sites(tmp_path) as created:
-        for name, host in zip(NAMES, network.hosts, strict=True):
-            created.add(name, f"{host.ip}:7000").command[:0] = host.enter
-        yield created.all
+    with sites_on(network, tmp_path) as created:
+        yield created
         print(f"load {os.getloadavg()[0]:.1f} on {os.cpu_count()} cores")
 
 

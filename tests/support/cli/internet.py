@@ -15,9 +15,12 @@ import select
 import struct
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from itertools import combinations
+from random import Random
 
 from support.sandbox.host.network import CLONE_NEWNET
 from support.sandbox.shell import run
@@ -51,7 +54,19 @@ class Internet:
     def __init__(self, hosts: list[Host], one_way_ms: Sequence[Sequence[float]]) -> None:
         self.hosts = hosts
         self.cut_off: set[int] = set()
+        self.cut_links: set[frozenset[int]] = set()
+        """The pairs of hosts that do not reach each other."""
+        self.loss: dict[frozenset[int], float] = {}
+        """For a pair of hosts, the share of the packets that is lost in each direction."""
+        self.sent_bytes: Counter[tuple[int, int]] = Counter()
+        """By source and target, with IP headers and lost packets."""
         self._one_way_ms = one_way_ms
+        self._random = Random(0)
+
+    def lose_everywhere(self, share: float) -> None:
+        """Let all links lose this share of their packets."""
+        pairs = combinations(range(len(self.hosts)), 2)
+        self.loss = {frozenset(pair): share for pair in pairs}
 
     def carry(self, stop: threading.Event) -> None:
         devices = [host.device for host in self.hosts]
@@ -70,6 +85,10 @@ class Internet:
         kind, last_byte, port = struct.unpack_from("!B18xB2xH", packet)
         target: int = last_byte - 1
         if kind != IPV4_WITHOUT_OPTIONS or target not in range(len(self.hosts)):
+            return None
+        self.sent_bytes[source, target] += len(packet)
+        link = frozenset((source, target))
+        if link in self.cut_links or self._random.random() < self.loss.get(link, 0):
             return None
         is_cut = (source in self.cut_off) != (target in self.cut_off)
         return None if is_cut or port in self.hosts[target].blocked_ports else target
