@@ -42,7 +42,8 @@ from dwcp_replica.consensus.state.execution import Execution
 from dwcp_replica.consensus.state.output import StepOutput
 from dwcp_replica.consensus.state.peers import ANSWER_BYTES_PER_MS, Peers
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase, Step
-from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX, Suspicion, Timers
+from dwcp_replica.consensus.state.suspicion import Outage, Suspicion
+from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX, Timers
 from dwcp_replica.consensus.state.view import CurrentView
 from dwcp_replica.consensus.state_tree import StateTree
 from dwcp_runtime.wire.log import Entry
@@ -107,6 +108,7 @@ class Core:
         self.peers = Peers(self.n)
         self.timers = Timers(record.settings.request_timeout_ms)
         self.suspicion = Suspicion()
+        self.outage = Outage()
         self.evidence = Convictions()
         self.ending = EpochEnd()
         self.pool = setup.pool
@@ -230,8 +232,15 @@ class Core:
 
         Only its own connection counts. No liar can make another member look silent.
         """
-        patience_ms = 3 * self.timers.heartbeat_every_ms + self.timers.extra_ms
-        return member != self.me and self.now_ms - self.peers.heard_ms.get(member, 0) > patience_ms
+        silent_ms = self.now_ms - self.peers.heard_ms.get(member, 0)
+        return member != self.me and silent_ms > self.timers.silence_ms
+
+    def opposes(self, member: int, leader: int, *, with_echo: bool) -> bool:
+        """True if another member wants to replace the leader (rules/suspicion.py)."""
+        status = self.peers.statuses.get(member)
+        if status is None or status.suspect != leader:
+            return False
+        return with_echo or not status.is_echo
 
     def afford(self, peer: int, size_bytes: int) -> bool:
         """True if this peer may get a large answer now. The answer counts towards its allowance."""

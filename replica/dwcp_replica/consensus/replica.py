@@ -503,6 +503,7 @@ class Replica:
         elif is_idle:
             idle.on_tick(core)
         else:
+            core.outage.observe(core.now_ms, self.quorum_silent_ms, core.timers)
             self._driver.on_tick(core)
         if is_heartbeat:
             self._manager.on_heartbeat(core)

@@ -311,7 +311,8 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     - `last`, `prepared`, `final` and `stable` are log indexes.
     - `mute`: the replica signs nothing, so nobody should wait for it as a primary.
     - `proven`: the number of members of which the replica can prove that they lied in this epoch.
-    - `suspect`: the leader that the replica finds too slow, if any.
+    - `suspect`: the leader that the replica wants to replace, if any. `is_echo`: it has no reason
+      of its own, and only supports others.
     - `clock_ms`: its reading of the cluster's clock. `wall_ms`: its wall clock, for the skew.
     - `downloads`: it is receiving large messages, which may fill the links of its sources.
     """
@@ -329,6 +330,7 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
     clock_ms: Count = 0
     wall_ms: Count = 0
     downloads: bool = False
+    is_echo: bool = False
 
 
 class Fetch(Struct, frozen=True, array_like=True, tag="fetch"):

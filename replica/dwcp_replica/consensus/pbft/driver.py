@@ -101,9 +101,7 @@ def follow_up(core: PbftCore) -> None:
     if lowest_view is not None and core.phase.active and lowest_view <= core.view.number:
         replay_early(core)
     if core.mute is None and core.phase.active and core.view.primary in core.evidence.convicted:
-        reason = timers.overdue(core)
-        if reason is not None:
-            view_change.start(core, view_change.next_view(core), reason)
+        replace_liar(core)
     # Final entries are about to replace ones for which this replica voted in this view. If it
     # stayed, it could vote twice at one index and be convicted (engine.md, Proofs that a member
     # lied).
@@ -112,6 +110,13 @@ def follow_up(core: PbftCore) -> None:
         if core.phase.active and core.mute is None:
             view_change.start(core, view_change.next_view(core), ViewChangeReason.EQUIVOCATION)
     normal.propose(core)
+
+
+def replace_liar(core: PbftCore) -> None:
+    """Give up a convicted primary without asking the others. No honest member can be convicted."""
+    # If nearly all members are convicted, changing views at once would never stop.
+    if core.n - len(core.evidence.convicted) > core.f:
+        view_change.start(core, view_change.next_view(core), ViewChangeReason.EQUIVOCATION)
 
 
 def replay_early(core: PbftCore) -> None:

@@ -40,6 +40,9 @@ def begin(core: PbftCore) -> None:
     This is needed only if the log contains an entry of the view. A proposal is stored before it is
     sent, so without one this replica has proposed nothing and may lead the view.
     """
+    # Suspicions are not stored, so a replica that has run in this epoch may have sent one.
+    if core.view.number > 1 or core.log.last > core.record.start_index:
+        core.pbft.doubts.note_suspicion(core.view.number)
     led_before = core.view.primary == core.me and core.log.tip.term == core.view.number
     # A leader that has forgotten an entry could sign a second one at the same index. In PBFT the
     # disk already prevents this, but the rule is the same for both protocols (epochs.md, Restart).

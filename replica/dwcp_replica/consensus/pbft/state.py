@@ -7,10 +7,9 @@ from dataclasses import dataclass
 from dwcp.wire.chain import Certificate
 from dwcp_replica.consensus.budget import OBJECT_BYTES, Budget, BudgetedDict, FutureMessages
 from dwcp_replica.consensus.core import Core, Setup
-from dwcp_replica.consensus.effects import Record, ViewChangeRecord
-from dwcp_replica.consensus.state.timers import Readmission
+from dwcp_replica.consensus.effects import Record, ViewChangeReason, ViewChangeRecord
 from dwcp_runtime.wire.log import Entry
-from dwcp_runtime.wire.peer import NewView, PeerMessage, ViewCertificate, ViewChange
+from dwcp_runtime.wire.peer import AnyElection, NewView, PeerMessage, ViewCertificate, ViewChange
 
 
 class ViewChanges:
@@ -31,7 +30,7 @@ class ViewChanges:
         self.postponed: dict[int, ViewChange] = {}
         """The VIEW-CHANGEs whose election certificates are still being fetched."""
         self.timer_ms: int | None = None
-        """Since when a quorum asks for this view or a later one, or None."""
+        """Since when a quorum has reached this view or a later one, or None."""
         self.election: ViewCertificate | None = None
         """As the next primary: the chosen VIEW-CHANGEs, while their entries are being fetched."""
         self.elected_ms = 0
@@ -84,7 +83,7 @@ class ViewChanges:
     def enter_view(self, view: int) -> None:
         """End the view change. Only VIEW-CHANGEs for later views are kept."""
         # A member that asks for a later view cannot vote in this one. Its VIEW-CHANGE still counts
-        # towards the f+1 that make this replica join, and towards its own readmission.
+        # towards the f+1 that make this replica join.
         self.by_member = {m: change for m, change in self.by_member.items() if change.view > view}
         self._reset()
 
@@ -153,6 +152,24 @@ class StallDetector:
         return final == before
 
 
+class Doubts:
+    """What this replica holds against the primary (engine.md, Giving up a view)."""
+
+    def __init__(self) -> None:
+        self.reason: ViewChangeReason | None = None
+        """What is overdue in the current view, or None."""
+        self.suspected_view = 0
+        """The last view in which others may have counted this replica's suspicion."""
+
+    def set_reason(self, reason: ViewChangeReason | None) -> None:
+        """Note what is overdue."""
+        self.reason = reason
+
+    def note_suspicion(self, view: int) -> None:
+        """Note that others may count on this replica to leave this view."""
+        self.suspected_view = view
+
+
 @dataclass(frozen=True, slots=True)
 class PbftState:
     """PBFT's parts."""
@@ -160,7 +177,7 @@ class PbftState:
     changes: ViewChanges
     backlog: Backlog
     stalls: StallDetector
-    readmission: Readmission
+    doubts: Doubts
 
 
 class PbftCore(Core):
@@ -172,7 +189,7 @@ class PbftCore(Core):
             ViewChanges(self.budget),
             Backlog(self.budget),
             StallDetector(self.record.start_index),
-            Readmission(),
+            Doubts(),
         )
 
     @property
@@ -181,10 +198,39 @@ class PbftCore(Core):
         election, first = self.view.election, self.view.first
         return NewView(election, first) if isinstance(election, ViewCertificate) and first else None
 
+    def view_of(self, member: int) -> int:
+        """The latest view that a member has asked for or says that it is in, or 0."""
+        if member == self.me:
+            return self.view.number
+        change = self.pbft.changes.by_member.get(member)
+        status = self.peers.statuses.get(member)
+        return max(change.view if change else 0, status.view if status else 0)
+
+    def opposes(self, member: int, leader: int, *, with_echo: bool) -> bool:
+        """Count suspicions of the current view, and the members that have left it."""
+        view = self.view_of(member)
+        status = self.peers.statuses.get(member)
+        if status is None or status.view != view:
+            return view > self.view.number
+        if view > self.view.number:
+            # If that view works, its NEW-VIEW is about to arrive, and no VIEW-CHANGE is needed.
+            return not status.active or status.suspect is not None
+        return view == self.view.number and super().opposes(member, leader, with_echo=with_echo)
+
+    def enter_view(self, election: AnyElection, start: int, first: Entry | None = None) -> None:
+        """Also end the suspicion, which concerned the time before."""
+        super().enter_view(election, start, first)
+        self._end_suspicion()
+
+    def _end_suspicion(self) -> None:
+        self.suspicion.clear()
+        self.pbft.doubts.set_reason(None)
+
     def leave_view(self) -> None:
-        """Also stop the timer of the view change. It belonged to the view that is left."""
+        """Also end the timer and the suspicion. They belonged to the view that is left."""
         super().leave_view()
         self.pbft.changes.stop_timer()
+        self._end_suspicion()
 
     def forget_votes(self) -> None:
         """Also drop the proposals that waited for their turn."""

@@ -1,9 +1,12 @@
 """The timers of the PBFT driver: heartbeats, repetitions, and the replacement of a primary.
 
+A timeout makes this replica suspect the primary. It goes on voting until a quorum agrees
+(engine.md, Giving up a view).
+
 Timeouts double with every view change that brought no progress (Castro and Liskov 1999, §4.5.2).
 Two rules of epochs.md keep the members from getting stuck. The timer of a view starts only at its
-NEW-VIEW, or when a quorum asks for this view or a later one. And the last VIEW-CHANGE is repeated
-for as long as the replica waits.
+NEW-VIEW, or when a quorum has reached this view or a later one. And the last VIEW-CHANGE is
+repeated for as long as the replica waits.
 """
 
 from __future__ import annotations
@@ -14,15 +17,10 @@ from dwcp_replica.consensus.effects import ViewChangeReason
 from dwcp_replica.consensus.log.elections import size_bytes
 from dwcp_replica.consensus.pbft import view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
-from dwcp_replica.consensus.rules import empty_entries, peers, suspicion
+from dwcp_replica.consensus.rules import empty_entries, peers
 from dwcp_replica.consensus.transfer import catchup
 from dwcp_runtime.wire.peer import PrePrepare, Status
 
-READMIT_TIMEOUTS = 4
-"""The number of timeouts after which a primary joins a member that asks alone for a new view.
-
-It doubles each time.
-"""
 NEW_VIEW_COST_BYTES = 512 * 1024
 """Checking a NEW-VIEW costs its receiver as much as receiving this many bytes."""
 
@@ -34,16 +32,22 @@ def on_tick(core: PbftCore) -> None:
     # A mute replica cannot sign a VIEW-CHANGE (epochs.md, Damaged tail).
     if core.mute is not None:
         return
+    doubts = core.pbft.doubts
+    # An outage only delays the start of a suspicion. If it ended one, members with flapping links
+    # might never suspect a dead primary at the same time.
+    if doubts.reason is not None or not core.outage.is_on:
+        doubts.set_reason(overdue(core) if core.phase.active else new_view_overdue(core))
+    # Ticks are frequent. The suspicions of others are counted when they arrive.
+    if doubts.reason is not None or core.suspicion.suspect_at(core.now_ms) is not None:
+        view_change.act_on_suspicions(core)
+
+
+def new_view_overdue(core: PbftCore) -> ViewChangeReason | None:
+    """Why the next primary should be replaced too (Castro and Liskov 1999, §4.5.2), or None."""
     timer_ms = core.pbft.changes.timer_ms
-    if core.phase.active:
-        reason = overdue(core)
-        if reason is not None:
-            view_change.start(core, view_change.next_view(core), reason)
-    elif timer_ms is not None and core.now_ms - timer_ms > patience_ms(core):
-        # A quorum has asked, and no valid NEW-VIEW has come. The next primary may be faulty too
-        # (Castro and Liskov 1999, §4.5.2).
-        reason = ViewChangeReason.SILENT if skips_primary(core) else ViewChangeReason.TIMEOUT
-        view_change.start(core, view_change.next_view(core), reason)
+    if timer_ms is None or core.now_ms - timer_ms <= patience_ms(core):
+        return None
+    return ViewChangeReason.SILENT if skips_primary(core) else ViewChangeReason.TIMEOUT
 
 
 def skips_primary(core: PbftCore) -> bool:
@@ -56,16 +60,14 @@ def skips_primary(core: PbftCore) -> bool:
 
 def patience_ms(core: PbftCore) -> int:
     """How long this replica waits for the primary."""
-    return core.timers.silent_wait_ms if skips_primary(core) else core.timers.timeout_ms()
+    wait_ms = core.timers.silent_wait_ms if skips_primary(core) else core.timers.timeout_ms()
+    # The suspicion then reaches the others as the timeout ends, so agreeing on it costs no time.
+    return wait_ms - min(core.timers.one_way_ms, wait_ms // 2)
 
 
 def overdue(core: PbftCore) -> ViewChangeReason | None:
     """Why the current primary should be replaced, or None if it is working."""
     primary = core.view.primary
-    # A proof needs no timeout: no honest member can be convicted. If nearly all members are
-    # convicted, though, changing views at once would never stop.
-    if primary in core.evidence.convicted and core.n - len(core.evidence.convicted) > core.f:
-        return ViewChangeReason.EQUIVOCATION
     # A first primary that did not even seal the last epoch is probably down. Waiting a full timeout
     # for it would lengthen the pause that clients see in a switch.
     if (
@@ -75,15 +77,15 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
     ):
         sometimes("the first primary of an epoch was replaced because it had not sealed the last")
         return ViewChangeReason.SILENT
-    # The timeouts below miss a primary that delays every request to just under the timeout
-    # (engine.md, Judging a leader).
-    if suspicion.is_given_up(core, primary):
-        return ViewChangeReason.SLOW
-    too_old_ms = core.now_ms - core.timers.timeout_ms()
+    too_old_ms = core.now_ms - patience_ms(core)
     # Requests that waited under the old primary must not count against the new one, or each new
     # view would be given up at once.
-    if primary == core.me or core.timers.view_since_ms >= too_old_ms:
+    if core.timers.view_since_ms >= too_old_ms:
         return None  # this primary has not had enough time since its view began
+    is_stalled = core.log.last > core.certificates.final and core.timers.progress_ms < too_old_ms
+    if primary == core.me:
+        # If most backups refuse its entry, too few of them have a reason of their own.
+        return ViewChangeReason.TIMEOUT if is_stalled else None
     if core.peers.heard_ms.get(primary, 0) > core.now_ms:
         return None  # this replica has just started, and the primary has not connected to it yet
     # A primary can send heartbeats and serve other clients while it ignores one (Castro and Liskov
@@ -93,7 +95,7 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
         return ViewChangeReason.TIMEOUT
     # A lying primary can send an entry to too few members, so that it never becomes final. No
     # request need be waiting here: the entry may be empty, or its client may know only the primary.
-    if core.log.last > core.certificates.final and core.timers.progress_ms < too_old_ms:
+    if is_stalled:
         return ViewChangeReason.TIMEOUT
     # No client waits for a SWITCH or a compaction, so the request timer does not cover them.
     if empty_entries.is_late(core):
@@ -107,6 +109,8 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
 
 def deadline_ms(core: PbftCore) -> int:
     """When the next tick is needed."""
+    if core.pbft.doubts.reason is not None or core.outage.is_on:
+        return core.timers.heartbeat_ms
     times = [core.timers.heartbeat_ms]
     if core.peers.is_leader_missing and core.view.number == 1:
         times.append(core.peers.heard_ms[core.view.primary] + 1)
@@ -137,8 +141,6 @@ def heartbeat(core: PbftCore) -> None:
         view_change.lead(core)
         view_change.take_new_view(core)
         return
-    if core.leads:
-        readmit(core)
     # With f members silent, a quorum needs every other vote. One lost message would then cost a
     # view change.
     is_stalled = core.pbft.stalls.observe(core.certificates.final)
@@ -149,29 +151,6 @@ def heartbeat(core: PbftCore) -> None:
     if (vote := core.checkpoints.my_open_vote) is not None:
         core.out.broadcast(vote)
     peers.forward_overdue(core)
-
-
-def readmit(core: PbftCore) -> None:
-    """Move to the view for which a single member asks, because that member cannot come back.
-
-    A replica that was disconnected for a while may ask alone for a new view. It then signs nothing
-    below that view, so its vote is missing. The change costs one round. A liar could ask for this
-    again and again, so the waiting time doubles.
-    """
-    # This follows the word of one member, so the step is limited. Otherwise a liar could make all
-    # members jump to the largest view number, after which no view change is possible.
-    wanted = [
-        c.view
-        for c in core.pbft.changes.by_member.values()
-        if core.view.number < c.view <= core.view.number + core.n
-    ]
-    first_wait_ms = core.record.settings.request_timeout_ms * READMIT_TIMEOUTS
-    if not wanted:
-        core.pbft.readmission.end_wait()
-    elif core.pbft.readmission.wait(core.now_ms, first_wait_ms):
-        sometimes("a primary gave up its view for a member that had asked alone")
-        view_change.note_resignation(core)
-        view_change.start(core, max(wanted), ViewChangeReason.READMIT)
 
 
 def resend_votes(core: PbftCore) -> None:
@@ -219,8 +198,10 @@ def prepared_covers(core: PbftCore, header: EntryHeader) -> bool:
 def on_status(core: PbftCore, sender: int, message: Status) -> None:
     """Remember the status of another replica, and send it the NEW-VIEW if it has missed it."""
     core.peers.note_status(sender, message)
-    if message.suspect is not None:
-        suspicion.join(core)
+    if not core.phase.active:
+        view_change.await_new_view(core)
+    if message.suspect is not None or message.view > core.view.number:
+        view_change.act_on_suspicions(core)
     if message.mute and sender == core.view.primary:
         # A mute primary sends heartbeats but cannot propose. They must not keep it in the lead.
         core.peers.hear(sender, core.timers.view_since_ms)

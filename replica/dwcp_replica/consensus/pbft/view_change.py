@@ -6,9 +6,9 @@ quorum for the same view are its election certificate. Everybody computes the st
 them (epochs.md, Recover), so a lying primary cannot choose the start. The view's first entry is
 empty. When it is final, so are all entries before it.
 
-    in view v --timeout, proof of a lie, primary resigns, f+1 ask--> asks for v' > v
+    in view v --q suspect, proof of a lie, primary resigns, f+1 ask--> asks for v' > v
     asks for v' --q VIEW-CHANGEs for v' (its primary: NEW-VIEW)--> in view v'
-    asks for v' --timer, started once q ask for v' or later--> asks for v'+1
+    asks for v' --q suspect, because no NEW-VIEW has come--> asks for v'+1
 """
 
 from __future__ import annotations
@@ -38,7 +38,14 @@ from dwcp_replica.consensus.log.elections import (
 from dwcp_replica.consensus.log.recover_rule import UnsafeStartError
 from dwcp_replica.consensus.pbft import normal
 from dwcp_replica.consensus.pbft.state import PbftCore
-from dwcp_replica.consensus.rules import adoption, election_store, evidence, peers, proposals
+from dwcp_replica.consensus.rules import (
+    adoption,
+    election_store,
+    evidence,
+    peers,
+    proposals,
+    suspicion,
+)
 from dwcp_replica.consensus.rules.statements import shown_certificate
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import Bodies, Elections, NewView, ViewCertificate, ViewChange
@@ -145,22 +152,54 @@ def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
         # (epochs.md, Restart). Move on by one view only, even if it asks for more. A lying primary
         # could name a different view to each member, and none of these views would get a quorum.
         sometimes("a primary gave up its own view")
-        note_resignation(core)
         start(core, next_view(core), ViewChangeReason.RESIGNED)
         return
     act_on_view_changes(core)
+    act_on_suspicions(core)
 
 
-def note_resignation(core: PbftCore) -> None:
-    """Note that the primary resigns. If a member was asking alone, the next one waits longer."""
-    core.pbft.readmission.end_wait()
-    # Backups count this too. Otherwise each new primary would begin with the shortest wait again.
-    if any(
-        c.view > core.view.number
-        for m, c in core.pbft.changes.by_member.items()
-        if m != core.view.primary
-    ):
-        core.pbft.readmission.count(core.now_ms)
+def act_on_suspicions(core: PbftCore) -> None:
+    """Suspect the primary if there is a reason, and give up the view if a quorum does."""
+    if core.mute is not None:
+        return
+    has_reason = core.pbft.doubts.reason is not None or owes_support(core)
+    suspicion.complain(core, has_reason=has_reason)
+    suspicion.join(core)
+    if core.suspicion.suspect_at(core.now_ms) is None:
+        return
+    core.pbft.doubts.note_suspicion(core.view.number)
+    if suspicion.is_given_up(core, core.view.primary):
+        # An honest member has reached the view that f+1 members name.
+        views = sorted(map(core.view_of, range(core.n)), reverse=True)
+        start(core, max(next_view(core), views[core.f]), own_reason(core))
+
+
+def owes_support(core: PbftCore) -> bool:
+    """True if a member has left the view, and may have counted on this replica's suspicion.
+
+    That member cannot come back. f+1 honest members of its quorum owe it their support, so all
+    others follow it.
+    """
+    if core.pbft.doubts.suspected_view != core.view.number:
+        return False
+    return any(change.view > core.view.number for change in core.pbft.changes.by_member.values())
+
+
+def own_reason(core: PbftCore) -> ViewChangeReason:
+    """Why this replica gives up the view together with others, by its own observation."""
+    if core.suspicion.is_judged_at(core.now_ms):
+        return ViewChangeReason.SLOW
+    return core.pbft.doubts.reason or ViewChangeReason.JOINED
+
+
+def await_new_view(core: PbftCore) -> None:
+    """Start the timer for the NEW-VIEW once a quorum has reached this view or a later one."""
+    # Before that, the primary cannot start its view (Castro and Liskov 1999, §4.5.2). Members that
+    # have entered it or gone on count too. They will never ask for it again, and the rest would
+    # wait for them forever (epochs.md, Liveness).
+    reached = sum(core.view_of(member) >= core.view.number for member in range(core.n))
+    if reached >= core.q:
+        core.pbft.changes.start_timer(core.now_ms)
 
 
 def act_on_view_changes(core: PbftCore) -> None:
@@ -178,21 +217,16 @@ def act_on_view_changes(core: PbftCore) -> None:
     # It joins the highest view that f+1 members have reached: a higher one may be a liar's
     # invention.
     if len(wanted) > core.f:
-        start(core, wanted[core.f], ViewChangeReason.JOINED)
+        start(core, wanted[core.f], own_reason(core))
         return
     if core.phase.active:
         return
-    # The timer waits for a quorum. Otherwise a replica that is cut off would time out alone again
-    # and again, and climb to views that the others never reach (Castro and Liskov 1999, §4.5.2). A
-    # VIEW-CHANGE for a later view counts too: its sender will never ask for this one again, and the
-    # rest would wait for it forever (epochs.md, Liveness).
-    asking = [c for c in core.pbft.changes.by_member.values() if c.view >= core.view.number]
-    if len(asking) >= core.q:
-        core.pbft.changes.start_timer(core.now_ms)
+    await_new_view(core)
     if core.view.primary == core.me and core.pbft.changes.election is None:
         # The certificate needs VIEW-CHANGEs for exactly this view, since each signature names its
         # view.
-        ready = [c for c in asking if c.view == core.view.number]
+        changes = core.pbft.changes.by_member.values()
+        ready = [change for change in changes if change.view == core.view.number]
         if len(ready) >= core.q:
             elect(core, ready)
 

@@ -18,7 +18,8 @@ def panic_reason(core: RaftCore) -> PanicReason | None:
     """Why Raft should be replaced by PBFT (epochs.md, Liveness), or None."""
     if core.timers.attempts > PANIC_ELECTIONS:
         return PanicReason.ELECTIONS_FAILED
-    return PanicReason.STARVED if is_starved(core) else None
+    # A PANIC counts until the epoch ends, so the outages of different followers would add up.
+    return PanicReason.STARVED if is_starved(core) and not core.outage.is_on else None
 
 
 def is_starved(core: RaftCore) -> bool:

@@ -12,7 +12,7 @@ from dwcp_replica.consensus.draw import Draw, draw_below
 from dwcp_replica.consensus.effects import PanicReason, Record, TermRecord, ViewChangeReason
 from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.raft.progress import Progress
-from dwcp_replica.consensus.state.timers import Readmission
+from dwcp_replica.consensus.raft.readmission import Readmission
 from dwcp_runtime.wire.peer import Transfer, Vote, VoteRequest
 
 CAUTIOUS_MS: Final = 10_000
@@ -386,6 +386,13 @@ class RaftCore(Core):
         if entries and keep < self.log.last and entries[0].header.term <= saved < self.view.number:
             self.out.persist(self.raft.terms.promise(self.view.number, None))
         super().replace_above(keep, entries)
+
+    def opposes(self, member: int, leader: int, *, with_echo: bool) -> bool:
+        """Count a suspicion in any term, or a leader could escape it by starting a new one."""
+        # The last status of a member that has crashed would otherwise count forever.
+        recent_ms = self.now_ms - self.record.settings.request_timeout_ms
+        is_heard = self.peers.heard_ms.get(member, 0) >= recent_ms
+        return is_heard and super().opposes(member, leader, with_echo=with_echo)
 
     def protocol_records(self) -> list[Record]:
         """This replica's term and vote. Without them, a restart could vote twice in the term."""

@@ -33,6 +33,7 @@ def status(core: Core) -> Status:
         clock_ms=core.clock.ms,
         wall_ms=core.clock.wall_ms,
         downloads=core.peers.is_any_arriving(core.now_ms),
+        is_echo=core.suspicion.is_echo_at(core.now_ms),
     )
 
 

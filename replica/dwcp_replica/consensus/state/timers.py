@@ -19,8 +19,6 @@ EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
 TRANSFER_MS_MAX: Final = 20_000
 """The most that large messages add to any timeout, and so the most that a liar gains with them."""
-READMIT_FACTOR_MAX: Final = 1024
-FORGIVEN_AFTER_MS: Final = 24 * 3600 * 1000
 
 
 class Timers:
@@ -63,6 +61,16 @@ class Timers:
         """The current request timeout."""
         wait_ms = max(self._backoff.wait_ms(self.attempts), self._network_ms)
         return wait_ms + self.extra_ms + self.transfer_ms
+
+    @property
+    def one_way_ms(self) -> int:
+        """How long a message takes to reach a quorum."""
+        return self._network_ms // ROUND_TRIPS_PER_TIMEOUT // 2
+
+    @property
+    def silence_ms(self) -> int:
+        """A member that is not heard for this long is probably down or cut off."""
+        return 3 * self.heartbeat_every_ms + self.extra_ms
 
     @property
     def delay_ms(self) -> int:
@@ -131,65 +139,3 @@ class Timers:
         if now_ms - self._sent_ms > ALIGNED_MS:
             earliest_ms = self._sent_ms + self.heartbeat_every_ms // 2
             self.heartbeat_ms = min(self.heartbeat_ms, earliest_ms)
-
-
-class Suspicion:
-    """The leader that this replica finds too slow (rules/suspicion.py).
-
-    Invariants:
-
-    - A suspicion expires unless it is renewed.
-    - The replica joins the suspicion of others once in a view. Otherwise members would keep
-      renewing each other's suspicion, and it would never end.
-    """
-
-    def __init__(self) -> None:
-        self._member: int | None = None
-        self._until_ms = 0
-        self.joined_view = 0
-        """The last view in which this replica joined the suspicion of others."""
-
-    def suspect_at(self, now_ms: int) -> int | None:
-        """The member that is suspected at this time, or None."""
-        return self._member if now_ms < self._until_ms else None
-
-    def renew(self, member: int, until_ms: int) -> None:
-        """Suspect a member until this time."""
-        self._member, self._until_ms = member, until_ms
-
-    def join(self, view: int) -> None:
-        """Note that this replica joins the suspicion of others in this view."""
-        assert view > self.joined_view, "once in a view"
-        self.joined_view = view
-
-
-class Readmission:
-    """How long a leader lets a member wait that has moved to a later view alone.
-
-    That member cannot vote until the others follow it, which costs a view change.
-
-    Invariant: the wait doubles each time within a day, because a liar could ask again and again.
-    """
-
-    def __init__(self) -> None:
-        self._since_ms: int | None = None
-        self._last_ms = 0
-        self._count = 0
-
-    def wait(self, now_ms: int, first_wait_ms: int) -> bool:
-        """Note that a member is waiting. Returns True once it has waited long enough."""
-        if self._since_ms is None:
-            self._since_ms = now_ms
-        if now_ms - self._last_ms > FORGIVEN_AFTER_MS:
-            self._count = 0
-        backoff = Backoff(first_wait_ms, READMIT_FACTOR_MAX * first_wait_ms)
-        return now_ms - self._since_ms >= backoff.wait_ms(self._count)
-
-    def end_wait(self) -> None:
-        """Note that no member is waiting any more."""
-        self._since_ms = None
-
-    def count(self, now_ms: int) -> None:
-        """Note that the view changes for a waiting member. The next one waits twice as long."""
-        self._count += 1
-        self._last_ms = now_ms

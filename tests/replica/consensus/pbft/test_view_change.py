@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Tick
+from dwcp_replica.consensus.effects import FromPeer, MessageRefused, Tick, ViewChangeReason
+from dwcp_replica.consensus.pbft import view_change
 from dwcp_runtime.wire.peer import NewView, PrePrepare, ViewChange
 from support.consensus.conversation import WALL_MS, Conversation
 
@@ -59,51 +60,6 @@ def test_the_cluster_survives_two_dead_primaries_in_a_row() -> None:
         assert talk.values(member) == [b"1"]
 
 
-def test_one_view_change_does_not_move_the_other_members() -> None:
-    """f members alone cannot replace a primary that works."""
-    talk = Conversation(timeout_ms=400)
-    talk.isolate(3)
-    talk.wait(3000)
-    assert views(talk)[3] > 1
-    talk.cut.clear()
-    talk.submit(0, "a", "1")
-    talk.wait(500)
-    assert views(talk)[:3] == [1, 1, 1]
-    assert talk.values(0) == talk.values(3) == [b"1"], "the isolated member still follows the log"
-
-
-def test_a_member_that_changed_its_view_alone_votes_again() -> None:
-    """It must not sign below the view it asked for, so the primary moves everyone to that view."""
-    talk = Conversation(timeout_ms=400)
-    talk.isolate(3)
-    talk.wait(3000)
-    talk.cut.clear()
-    talk.wait(3000)
-    assert views(talk) == [2, 2, 2, 2]
-    assert all(replica.status().active for replica in talk.replicas)
-    talk.crash(0)
-    talk.submit(1, "a", "1")
-    talk.deliver()
-    assert talk.values(3) == [b"1"], "three of four are enough again"
-
-
-def test_view_changes_for_a_single_member_back_off() -> None:
-    talk = Conversation(timeout_ms=400)
-    moved = []
-    for _ in range(3):
-        started = talk.now_ms
-        view = views(talk)[0]
-        talk.isolate(3)
-        talk.wait(3000)
-        talk.cut.clear()
-        while views(talk)[0] == view:
-            talk.wait(200)
-            assert talk.now_ms - started < 100_000
-        talk.wait(1000)
-        moved.append(talk.now_ms - started)
-    assert moved[2] - moved[1] > moved[1] - moved[0] > 0, moved
-
-
 def test_an_entry_prepared_on_one_member_survives_a_view_change() -> None:
     """Only one replica got enough votes to prepare the entry. Its statement is enough."""
     talk = Conversation(timeout_ms=400)
@@ -140,6 +96,7 @@ def test_a_view_change_is_resent_unchanged_after_a_restart() -> None:
     talk = Conversation(timeout_ms=400)
     for i in (1, 2, 3):
         talk.isolate(i)
+    view_change.start(talk.core(3), 2, ViewChangeReason.TIMEOUT)
     talk.wait(1500)
     talk.inbox.clear()
     talk.cut.clear()
