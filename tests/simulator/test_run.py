@@ -22,6 +22,7 @@ from dwcp_sim.scenario import (
     DamageLog,
     Fault,
     FillDisk,
+    Flap,
     Hang,
     Interrupt,
     JumpClocks,
@@ -150,7 +151,7 @@ def test_every_lie_and_fault_is_drawn_and_never_too_many_are_faulty() -> None:
     assert {(6, 1, 2), (9, 2, 3)} <= {(s.n, len(s.liars), len(s.faulty)) for s in scenarios}
     kinds = {type(fault) for scenario in scenarios for fault in scenario.faults}
     assert kinds == {
-        *(Crash, Stop, Cut, Interrupt, Slow, Hang, FillDisk, Lose, DamageLog, LoseVolume),
+        *(Crash, Stop, Cut, Flap, Interrupt, Slow, Hang, FillDisk, Lose, DamageLog, LoseVolume),
         JumpClocks,
         *(Refresh, Replace, Resize, RotateAdminKey, Switch, SendPanics),
     }

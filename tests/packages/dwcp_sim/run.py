@@ -306,19 +306,11 @@ class Simulation:
                 self.hosts[member].disk.damage(tail=tail)
             case plan.LoseVolume(member):
                 self.hosts[member].remove()
-            case plan.Cut(members, _, for_ms):
-                pairs = self._pairs(members, inbound=fault.inbound, outbound=fault.outbound)
-                self.world.cut(pairs)
-                self._later(for_ms, self.world.uncut, pairs)
-            case plan.Interrupt():
-                self._interrupt(fault)
+            case plan.Cut() | plan.Flap() | plan.Interrupt() | plan.Slow() | plan.Lose():
+                self._disturb_network(fault)
             case plan.JumpClocks(members, _, for_ms, by_ms):
                 self._shift_clocks(members, by_ms)
                 self._later(for_ms, self._shift_clocks, members, -by_ms)
-            case plan.Slow(member, _, for_ms, delay_ms):
-                name = self.hosts[member].name
-                self.world.slow[name] = delay_ms
-                self._later(for_ms, self.world.slow.pop, name, None)
             case plan.Hang(member, _, for_ms):
                 host = self.hosts[member]
                 until_ms = self.world.now_ms + for_ms
@@ -326,19 +318,44 @@ class Simulation:
             case plan.FillDisk(member, _, for_ms):
                 self.hosts[member].disk.fill()
                 self._later(for_ms, self.hosts[member].disk.free)
-            case plan.Lose(member, _, for_ms, kind):
-                lost = (self.hosts[member].name, kind)
-                self.world.lost_kinds.add(lost)
-                self._later(for_ms, self.world.lost_kinds.discard, lost)
             case plan.Stop(member, at_ms, down_ms):
                 self.hosts[member].feed(HandOver())
                 self._later(STOPPING_MS, self._start_fault, plan.Crash(member, at_ms, down_ms))
             case _:
                 self._end_epoch(fault)
 
+    def _disturb_network(self, fault: plan.Fault) -> None:
+        match fault:
+            case plan.Cut(members, _, for_ms):
+                pairs = self._pairs(members, inbound=fault.inbound, outbound=fault.outbound)
+                self.world.cut(pairs)
+                self._later(for_ms, self.world.uncut, pairs)
+            case plan.Flap():
+                self._flap(fault)
+            case plan.Interrupt():
+                self._interrupt(fault)
+            case plan.Slow(member, _, for_ms, delay_ms):
+                name = self.hosts[member].name
+                self.world.slow[name] = delay_ms
+                self._later(for_ms, self.world.slow.pop, name, None)
+            case plan.Lose(member, _, for_ms, kind):
+                lost = (self.hosts[member].name, kind)
+                self.world.lost_kinds.add(lost)
+                self._later(for_ms, self.world.lost_kinds.discard, lost)
+
     def _shift_clocks(self, members: tuple[int, ...], by_ms: int) -> None:
         for member in members:
             self.hosts[member].shift_wall_clock(by_ms)
+
+    def _flap(self, fault: plan.Flap) -> None:
+        name = self.hosts[fault.member].name
+        others = [host.name for host in self.all_hosts if host.me in fault.others]
+        pairs = [(other, name) for other in others]
+        if fault.outbound:
+            pairs += [(name, other) for other in others]
+        for after_ms in range(0, fault.for_ms, fault.down_ms + fault.up_ms):
+            self._later(after_ms, self.world.cut, pairs)
+            self._later(min(after_ms + fault.down_ms, fault.for_ms), self.world.uncut, pairs)
 
     def _interrupt(self, fault: plan.Interrupt) -> None:
         host = self.hosts[fault.member]
@@ -463,7 +480,7 @@ class Simulation:
         if self._leaving() or not self.checker.leases.all_ended:
             return False
         honest = self._honest()
-        if len({host.store.applied_index for host in honest}) != 1:
+        if len({host.store.applied_index for host in honest}) != 1 or self._left_alone():
             return False
         keys = honest[0].store.key_store.keys
         if keys.revision == 1:
@@ -473,6 +490,15 @@ class Simulation:
             keys.events((keys.revision, 0), keys.revision + 1)
         )
         return all(client.has_seen(keys.revision - is_empty) for client in self.clients)
+
+    def _left_alone(self) -> list[Host]:
+        """Honest members that cannot vote, because they have left an honest primary's view."""
+        record = self.admin.newest()
+        if record.protocol != "pbft":
+            return []
+        members = [host for host in self._honest() if host.up and host.core.record == record]
+        led_views = [host.core.view for host in members if host.core._core.leads]
+        return [host for host in members if led_views and host.core.view > max(led_views)]
 
     def _leaving(self) -> list[Host]:
         """Honest members that were removed and have not retired yet."""
@@ -519,6 +545,7 @@ class Simulation:
         left = [f"{c.name} waits for {c.waiting}" for c in self.clients]
         left += [] if self.checker.leases.all_ended else ["a lease does not end"]
         left += [f"{host.name} cannot retire" for host in self._leaving()]
+        left += [f"{host.name} is alone in its view" for host in self._left_alone()]
         return (
             f"not settled at {self.world.now_ms} ms, after {self.world.steps} steps: "
             f"{'; '.join(left + standings)}"

@@ -15,6 +15,7 @@ from dwcp.wire.quorum import down_max
 from dwcp.wire.quorum import liars as liars_of
 from dwcp.wire.records import ModePolicy, Protocol, Trust
 from dwcp_sim.liars.clock_lies import FAST_CLOCK
+from dwcp_sim.liars.delivery_lies import DIVIDE
 from dwcp_sim.liars.goals import GOALS
 from dwcp_sim.liars.registry import LIARS, LIARS_OF
 from dwcp_sim.world.limits import REQUEST_BYTES_MAX
@@ -89,6 +90,19 @@ class Cut(_Timed):
     for_ms: int
     outbound: bool = True
     inbound: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Flap(_Timed):
+    """A member's links to some others go down and up again and again."""
+
+    member: int
+    others: tuple[int, ...]
+    at_ms: int
+    for_ms: int
+    down_ms: int
+    up_ms: int
+    outbound: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -251,6 +265,7 @@ Fault = (
     Crash
     | Stop
     | Cut
+    | Flap
     | Interrupt
     | Slow
     | Hang
@@ -276,6 +291,10 @@ JUMPS_SHARE: Final = 0.3
 """The share of runs in which wall clocks jump."""
 FAST_CLOCKS_SHARE: Final = 0.03
 """The share of liars that try to make the agreed time run fast."""
+DIVIDERS_SHARE: Final = 0.3
+"""In runs with flapping links, the share of liars that support suspicions towards some only."""
+FLAPS_SHARE: Final = 0.25
+"""The share of runs with flapping links."""
 ROLLING_RESTARTS_SHARE: Final = 0.15
 """The share of runs in which all members restart one after another."""
 SERIES_SHARE: Final = 0.25
@@ -427,6 +446,9 @@ def derive(
     liars |= {m: goals.choice(sorted(GOALS)) for m in liars if goals.random() < GOALS_SHARE}
     clocks = Random(f"{seed}/clocks")
     liars |= {m: FAST_CLOCK for m in liars if clocks.random() < FAST_CLOCKS_SHARE}
+    flapping = Random(f"{seed}/flapping")
+    if flaps := _flaps(flapping, n):
+        liars |= {m: DIVIDE for m in liars if flapping.random() < DIVIDERS_SHARE}
     series = _series(Random(f"{seed}/series"), n)
     if protocol == "raft" and not series:
         series = _interrupted(Random(f"{seed}/interrupted"), n)
@@ -449,6 +471,7 @@ def derive(
             *series,
             *_jumps(Random(f"{seed}/jumps"), n),
             *_zone(Random(f"{seed}/zone"), n, only_down),
+            *flaps,
         ),
         real=seed % REAL_EVERY == 0,
         fast_reads=reads < 0.3,
@@ -499,7 +522,8 @@ def _liars(
     rng: Random, budget: list[int], protocol: Protocol, *, switches_protocol: bool
 ) -> dict[int, str]:
     possible = LIARS if switches_protocol else LIARS_OF[protocol]
-    names = [name for name in LIARS if name in possible and name not in (*GOALS, FAST_CLOCK)]
+    drawn_later = (*GOALS, FAST_CLOCK, DIVIDE)
+    names = [name for name in LIARS if name in possible and name not in drawn_later]
     return {m: rng.choice(names) for m in budget if rng.random() < 0.7}
 
 
@@ -568,6 +592,27 @@ def _zone(rng: Random, n: int, only_down: list[int]) -> tuple[Fault, ...]:
         [Crash(member, at_ms, for_ms) for member in zone],
     )
     return (*lost, *rng.choice(outages))
+
+
+def _flaps(rng: Random, n: int) -> tuple[Fault, ...]:
+    """Possibly some members with flapping links. Each is down for about a timeout."""
+    if n < 3 or rng.random() >= FLAPS_SHARE:
+        return ()
+    faults: list[Fault] = []
+    for member in rng.sample(range(n), rng.randint(1, n // 2 + 1)):
+        everybody = tuple(other for other in range(n) if other != member)
+        first_leaders = everybody[: rng.randint(1, 2)]
+        flap = Flap(
+            member,
+            others=rng.choice((everybody, first_leaders, first_leaders)),
+            at_ms=rng.randint(10, 900),
+            for_ms=rng.randint(800, 1500),
+            down_ms=rng.randint(300, 800),
+            up_ms=rng.randint(10, 300),
+            outbound=rng.random() < 0.6,
+        )
+        faults.append(flap)
+    return tuple(faults)
 
 
 def _jumps(rng: Random, n: int) -> tuple[Fault, ...]:

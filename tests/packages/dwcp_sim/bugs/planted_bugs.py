@@ -29,7 +29,17 @@ from dwcp_sim.bugs import (
     switch_bugs,
 )
 from dwcp_sim.bugs.bug_hunt import Patches, PlantedBug, Setting
-from dwcp_sim.scenario import FAULTS_MS, Crash, Cut, DamageLog, Fault, Lose, LoseVolume, Refresh
+from dwcp_sim.scenario import (
+    FAULTS_MS,
+    Crash,
+    Cut,
+    DamageLog,
+    Fault,
+    Flap,
+    Lose,
+    LoseVolume,
+    Refresh,
+)
 from dwcp_sim.world.network import Link
 
 ANY: Final = Setting()
@@ -67,6 +77,15 @@ MUTED: Final = Setting(
     n=4, liars={}, faults=(DamageLog(1, 400, 50, tail=True), Crash(0, 1200, 900))
 )
 CENSORED: Final = Setting(n=4, liars={0: "censor"}, faults=())
+BAD_LINK: Final = Flap(2, (0,), at_ms=300, for_ms=900, down_ms=900, up_ms=0, outbound=True)
+ONE_LINK_DOWN: Final = Setting(n=4, liars={}, faults=(BAD_LINK,), network=Link())
+LURED: Final = Setting(
+    n=4,
+    liars={3: "divide"},
+    faults=(BAD_LINK, Cut((1,), 600, 1800, inbound=False)),
+    network=Link(),
+    operations=3,
+)
 FAIR_LOSS: Final = Setting(
     n=4,
     liars={},
@@ -303,6 +322,8 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ),
     ("primary-never-suspected", restart_bugs.primary_never_suspected, lying("silent"), 5),
     ("waiting-requests-not-timed", restart_bugs.waiting_requests_not_timed, CENSORED, 10),
+    ("view-left-without-a-quorum", restart_bugs.view_left_without_a_quorum, ONE_LINK_DOWN, 3),
+    ("lured-member-not-followed", restart_bugs.lured_member_not_followed, LURED, 30),
     ("view-change-never-resent", restart_bugs.view_change_never_resent, FAIR_LOSS, 40),
     ("raft-final-after-one-round", raft_bugs.final_after_one_round, RAFT, 60),
     ("raft-cert-ack-quorum-2f", raft_bugs.cert_ack_quorum_2f, RAFT, 60),

@@ -20,7 +20,7 @@ from dwcp_replica.consensus.log.request_pool import RequestPool
 from dwcp_replica.consensus.pbft import restart, timers, view_change
 from dwcp_replica.consensus.pbft.state import PbftCore
 from dwcp_replica.consensus.replica import Replica
-from dwcp_replica.consensus.rules import proposals
+from dwcp_replica.consensus.rules import proposals, suspicion
 from dwcp_replica.store.sessions import Fresh, Sessions, StoredReply
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.peer import Prepare, ViewChange
@@ -289,6 +289,16 @@ def primary_never_suspected(patches: Patches) -> None:
 def waiting_requests_not_timed(patches: Patches) -> None:
     """Nobody replaces a primary that ignores one client."""
     patches.set(RequestPool, "oldest_ms", lambda _self: None)
+
+
+def view_left_without_a_quorum(patches: Patches) -> None:
+    """A member asks for the next view as soon as it suspects the primary."""
+    patches.set(suspicion, "is_given_up", lambda *_: True)
+
+
+def lured_member_not_followed(patches: Patches) -> None:
+    """Members withdraw a suspicion although another one has acted on it."""
+    patches.set(view_change, "owes_support", lambda _core: False)
 
 
 def view_change_never_resent(patches: Patches) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from dwcp.wire.chain import EntryHeader
@@ -242,6 +244,35 @@ class ViewChangeFlood(Liar):
         self._view += self.random.choice((1, 1, 2, self.n))
         empty = ViewChange(0, self._view, None, (), None, (), (), self.me, bytes(64))
         self.broadcast(self.signed_again(empty))
+
+
+DIVIDE: Final = "divide"
+
+
+class Divide(Liar):
+    """Supports a suspicion towards some members only, so that they leave the view alone."""
+
+    def __init__(self, context: Context) -> None:
+        super().__init__(context)
+        self._victims = self.random.sample(self.others, self.random.randint(1, 2))
+
+    def accepts_message(self, _sender: int, message: PeerMessage) -> bool:
+        """Hide all that would make its own engine follow the victims."""
+        if isinstance(message, Status):
+            return message.active and message.suspect is None
+        return not isinstance(message, ViewChange)
+
+    def alter(self, out: Outbound) -> list[Outbound]:
+        """Suspect the leader in the victims' statuses, and in no other."""
+        status = out.message
+        if not isinstance(status, Status):
+            return [out]
+        altered = []
+        for member in self.others if out.to == EVERYONE else [out.to]:
+            suspect = self.record.primary(status.view) if member in self._victims else None
+            lie = msgspec.structs.replace(status, suspect=suspect, is_echo=False)
+            altered.append(Outbound(member, lie))
+        return altered
 
 
 class Censor(Liar):

@@ -63,6 +63,7 @@ LIARS: Final[Mapping[str, type[Liar]]] = {
     "false-acks": raft_lies.FalseAcks,
     "wrong-replies": content_lies.WrongReplies,
     clock_lies.FAST_CLOCK: clock_lies.FastClock,
+    delivery_lies.DIVIDE: delivery_lies.Divide,
     **{name: goal.liar for name, goal in GOALS.items()},
 }
 """`forgetful` restarts with an empty disk and its old key. `twins` runs two engines.
@@ -92,6 +93,7 @@ BOTH_PROTOCOLS: Final = frozenset(
         "twins",
         "wrong-replies",
         clock_lies.FAST_CLOCK,
+        delivery_lies.DIVIDE,
         *GOALS,
     )
 )
