@@ -47,6 +47,8 @@ class NodeLimits:
     """If half of the latest syncs took less, the event loop waits for the next one."""
     sync_stall_s_max: float = 0.05
     """A single sync that took longer is enough to use the thread again for a while."""
+    disk_stalled_s_min: float = 2.0
+    """A disk is reported as stalled if a write takes longer than this and a request timeout."""
     syncs_remembered: int = 16
     log_entries_max: int = 4096
     """A start reads every entry of the log, so many small entries also make a compaction due."""

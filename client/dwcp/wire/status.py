@@ -35,6 +35,9 @@ LeaderChangeReason = Literal[
     "joined",
 ]
 """Why a member began to follow another leader (docs/reference/switching.md)."""
+LinkState = Literal["up", "late", "down"]
+"""A link is up while it is connected and messages arrive, and down after seconds of silence. In
+between it is late. So when a member stops, nobody says "down" while others still say "up"."""
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 CLOCK_SKEW_S: Final = 5
 """A smaller skew is not reported: a delayed message looks the same, and it does no harm."""
@@ -88,7 +91,7 @@ class PeerView(Struct, frozen=True, rename="camel"):
 
 
 class NetworkView(Struct, frozen=True, rename="camel"):
-    """Network measurements. `loss` is the share of retransmitted segments, from 0 to 1."""
+    """Network measurements. `loss` is the share of lost segments, from 0 to 1."""
 
     rtt_us: int | None = None
     jitter_us: int | None = None
@@ -215,6 +218,10 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
       `illness` gives the reason.
     - `commit_age_ms`: the time since an entry last became final in this process
     - `clock_skew_ms`: how far its wall clock is ahead of those of most members (negative: behind)
+    - `clocks_disagree`: the members' wall clocks differ, and too few agree to tell which are wrong
+    - `links`: the link to each other member. Empty while it starts, or waits for its disk.
+    - `loss_percent`: the share of lost packets to each member whose link keeps losing them
+    - `disk_stalled`: writes to the log take longer than a request timeout
     - `refusing`: the limits that keep refusing an owner, as in "leases (client/web)"
     - `clock_ms`: its reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
@@ -273,6 +280,10 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     divergence: Divergence | None = None
     commit_age_ms: int | None = None
     clock_skew_ms: int | None = None
+    clocks_disagree: bool = False
+    links: dict[str, LinkState] = {}
+    loss_percent: dict[str, Annotated[int, Meta(ge=1, le=100)]] = {}
+    disk_stalled: bool = False
     mute: str | None = None
     evidence: tuple[EvidenceSummary, ...] = ()
     peers: tuple[PeerView, ...] = ()

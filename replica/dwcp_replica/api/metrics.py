@@ -210,7 +210,9 @@ class ReplicaMetrics:
             "jitter_us": self._gauge(
                 "link_jitter_seconds", "Mean change of the round trip to a member.", ("peer",)
             ),
-            "loss": self._gauge("link_loss_ratio", "Share of segments sent again.", ("peer",)),
+            "loss": self._gauge(
+                "link_loss_ratio", "Share of packets to a member that are lost.", ("peer",)
+            ),
             "rate_bps": self._gauge(
                 "link_rate_bits_per_second", "Rate achieved to a member.", ("peer",)
             ),

@@ -313,6 +313,11 @@ class Replica:
         """How far this replica's wall clock is ahead of most members' (`ClusterClock.skew_ms`)."""
         return self._core.clock.skew_ms(self._core.n, self._core.now_ms)
 
+    @property
+    def clocks_disagree(self) -> bool:
+        """True if the members' wall clocks differ, and too few agree to tell which are wrong."""
+        return self._core.clock.is_disputed(self._core.n, self._core.now_ms)
+
     def final_hash(self, index: int) -> bytes | None:
         """The hash of a final entry. None if it is not final here, or no longer in the log."""
         core = self._core

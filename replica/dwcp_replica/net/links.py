@@ -114,6 +114,11 @@ class LinkMonitor:
         neighbour = self._neighbours.get(member)
         return Link() if neighbour is None else neighbour.meter.link(self._settings().rate_bps)
 
+    def loss_percent(self, member: int) -> int:
+        """The share of lost packets to one member if it is high and lasts, or else 0."""
+        neighbour = self._neighbours.get(member)
+        return 0 if neighbour is None else neighbour.meter.loss_percent
+
     def link_to(self, identity: bytes) -> Link:
         """The link to the member with this key."""
         numbers = (n for n, member in enumerate(self._members()) if member.identity == identity)

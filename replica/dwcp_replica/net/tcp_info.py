@@ -13,13 +13,15 @@ from typing import Final, Protocol
 from dwcp.system import TCP_INFO
 from dwcp_replica.consensus.modes.meter import TcpSample
 
-_BYTES_MIN: Final = 192
+_BYTES_MIN: Final = 220
 _FLAGS_AT: Final = 7
 _RTT_AT: Final = 68
 _TOTAL_RETRANS_AT: Final = 100
 _DATA_SEGS_OUT_AT: Final = 156
 _DELIVERY_RATE_AT: Final = 160
 _BUSY_AT: Final = 168
+_BYTES_SENT_AT: Final = 200
+_DSACK_DUPS_AT: Final = 216
 _BITS: Final = 8
 
 
@@ -58,6 +60,18 @@ def parse(info: bytes) -> TcpSample | None:
     (sent,) = struct.unpack_from("=I", info, _DATA_SEGS_OUT_AT)
     (rate,) = struct.unpack_from("=Q", info, _DELIVERY_RATE_AT)
     busy_us, full_receiver_us, full_sender_us = struct.unpack_from("=3Q", info, _BUSY_AT)
+    (sent_bytes,) = struct.unpack_from("=Q", info, _BYTES_SENT_AT)
+    (duplicates,) = struct.unpack_from("=I", info, _DSACK_DUPS_AT)
     limited_us = full_receiver_us + full_sender_us
     app_limited = bool(info[_FLAGS_AT] & 1)
-    return TcpSample(rtt_us, retransmitted, sent, rate * _BITS, app_limited, busy_us, limited_us)
+    return TcpSample(
+        rtt_us,
+        retransmitted,
+        sent,
+        rate * _BITS,
+        app_limited,
+        busy_us,
+        limited_us,
+        sent_bytes,
+        duplicates,
+    )

@@ -11,7 +11,7 @@ import time
 from dataclasses import dataclass
 from typing import Final
 
-from dwcp.wire.status import Suspicion
+from dwcp.wire.status import LinkState, Suspicion
 from dwcp_replica.consensus.status import EngineStatus
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_runtime.waiting import monotonic_ms
@@ -29,6 +29,7 @@ class HealthMonitor:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._able = False
+        self._started_ms = monotonic_ms()
         self._unable_since_ms: int | None = monotonic_ms()
         self._epoch, self._epoch_since_ms = engine.record.epoch, monotonic_ms()
 
@@ -44,6 +45,11 @@ class HealthMonitor:
                 self._unable_since_ms = None if self._able else monotonic_ms()
             if engine.record.epoch != self._epoch:
                 self._epoch, self._epoch_since_ms = engine.record.epoch, monotonic_ms()
+
+    @property
+    def is_starting(self) -> bool:
+        """True while this process may not have made its connections yet."""
+        return monotonic_ms() - self._started_ms <= SILENT_MS_MAX
 
     @property
     def epoch_age_ms(self) -> int:
@@ -100,6 +106,17 @@ class Contact:
     lied: bool = False
 
 
+def _silent_ms_max(request_timeout_ms: int) -> int:
+    return max(SILENT_MS_MAX, 2 * request_timeout_ms)
+
+
+def link_state(silence_ms: int, request_timeout_ms: int, *, is_connected: bool) -> LinkState:
+    """The state of the link to a member that has sent nothing for `silence_ms`."""
+    if silence_ms > _silent_ms_max(request_timeout_ms):
+        return "down"
+    return "up" if is_connected and silence_ms <= request_timeout_ms else "late"
+
+
 def suspicion(mine: EngineStatus, other: Contact, epoch_age_ms: int) -> Suspicion | None:
     """Why another member is suspected; None if it is not."""
     status = other.status
@@ -107,7 +124,7 @@ def suspicion(mine: EngineStatus, other: Contact, epoch_age_ms: int) -> Suspicio
         return "lied"
     if other.silence_ms is None or (status is None and epoch_age_ms > SILENT_MS_MAX):
         return "unheard"
-    if other.silence_ms > SILENT_MS_MAX:
+    if other.silence_ms > _silent_ms_max(mine.record.settings.request_timeout_ms):
         return "silent"
     if status is None:
         return None  # each epoch begins without statuses

@@ -19,6 +19,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.status import (
     EvidenceSummary,
     HistoryQuery,
+    LinkState,
     ModesView,
     NetworkView,
     PeerView,
@@ -31,7 +32,7 @@ from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_replica.consensus.modes.reach import Reach
 from dwcp_replica.net.roster import Roster
 from dwcp_replica.node.config import NodeConfig
-from dwcp_replica.node.health import Contact, suspicion
+from dwcp_replica.node.health import Contact, link_state, suspicion
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_replica.store.store import Store
 from dwcp_replica.store.trail_backlog import Backlog
@@ -245,6 +246,10 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "refusing": running.refusals.lasting(),
         "commit_age_ms": running.health.commit_age_ms,
         "clock_skew_ms": running.engine.core.clock_skew_ms,
+        "clocks_disagree": running.engine.core.clocks_disagree,
+        "links": _links(running),
+        "loss_percent": _loss_percent(running),
+        "disk_stalled": running.engine.is_disk_stalled,
         "clock_ms": running.engine.core.clock_ms,
         "cluster_version": status.record.version,
         "machine_version_needed": _machine_version_needed(running),
@@ -291,6 +296,37 @@ def _network(network: Reach) -> NetworkView:
 def _summary(record: EpochRecord, proof: EvidenceFound) -> EvidenceSummary:
     header = proof.evidence.first
     return EvidenceSummary(record.members[proof.member].name, proof.kind, header.term, header.index)
+
+
+def _other_members(running: RunningReplica) -> dict[str, int]:
+    """The roster's numbers of the other members, by name."""
+    roster = running.mesh.roster
+    members = filter(roster.is_member, roster.others())
+    return {roster.name(number): number for number in members if not roster.is_alias(number)}
+
+
+def _links(running: RunningReplica) -> dict[str, LinkState]:
+    engine = running.engine
+    waits_for_disk = engine.is_disk_stalled or engine.disk_full
+    if running.health.is_starting or waits_for_disk or engine.status.halted is not None:
+        return {}  # its links are not to blame for the silence
+    timeout_ms = running.record.settings.request_timeout_ms
+    links = {}
+    for name, number in _other_members(running).items():
+        is_connected = running.mesh.connected(number)
+        silence_ms = running.mesh.server.silence_ms(number)
+        if silence_ms is None:  # it may have joined in this epoch
+            silence_ms = running.health.epoch_age_ms
+        links[name] = link_state(silence_ms, timeout_ms, is_connected=is_connected)
+    return links
+
+
+def _loss_percent(running: RunningReplica) -> dict[str, int]:
+    losses = {}
+    for name, number in _other_members(running).items():
+        if percent := running.modes.links.loss_percent(number):
+            losses[name] = percent
+    return losses
 
 
 def _peers(running: RunningReplica) -> tuple[PeerView, ...]:

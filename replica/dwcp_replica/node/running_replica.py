@@ -320,6 +320,8 @@ class RunningReplica:
             return "its state is lost, and no checkpoint to fetch has been shown yet"
         if self.store.applied_index < self.replay_upto:
             return f"executing its log again: {self.store.applied_index} of {self.replay_upto}"
+        if self.engine.is_disk_stalled:
+            return "the disk is stalled"
         needed = quorum(len(self.record.members), self.record.trust) - 1
         if (reached := self.mesh.reached) < needed:
             return f"connected to {reached} other members; a quorum needs {needed} others"

@@ -148,16 +148,29 @@ def test_an_entry_from_a_long_outage_does_not_block_restarted_members(protocol: 
         ((0, 0, 0, DAY_MS), (0, 0, 0, DAY_MS)),
         ((-300_000, 0, 0, 0), (-300_000, 0, 0, 0)),
         ((DAY_MS,) * 4, (0,) * 4),
-        ((0, 0, DAY_MS, DAY_MS), (-DAY_MS, -DAY_MS, DAY_MS, DAY_MS)),
+        ((0, 0, DAY_MS, DAY_MS), (None,) * 4),
+        ((0, 0, DAY_MS, -DAY_MS), (0, 0, DAY_MS, -DAY_MS)),
+        ((0, 0, DAY_MS, 300_000), (0, 0, DAY_MS, 300_000)),
+        ((0, 0, 0, 0, 0, DAY_MS, DAY_MS), (0, 0, 0, 0, 0, DAY_MS, DAY_MS)),
     ],
 )
-def test_only_a_member_that_differs_from_a_majority_is_skewed(
-    shifts_ms: tuple[int, ...], expected_ms: tuple[int, ...]
+def test_only_a_member_that_differs_from_the_largest_group_is_skewed(
+    shifts_ms: tuple[int, ...], expected_ms: tuple[int | None, ...]
 ) -> None:
-    talk = Conversation()
+    talk = Conversation(n=len(shifts_ms))
     talk.wall_shift_ms = list(shifts_ms)
     talk.wait(500)
     assert tuple(replica.clock_skew_ms for replica in talk.replicas) == expected_ms
+    assert {replica.clocks_disagree for replica in talk.replicas} == {None in expected_ms}
+
+
+def test_two_wrong_clocks_do_not_outvote_a_right_one_while_a_member_is_down() -> None:
+    talk = Conversation()
+    talk.wall_shift_ms = [0, DAY_MS, DAY_MS, 0]
+    talk.crash(3)
+    talk.wait(1500)
+    assert talk.replicas[0].clock_skew_ms is None
+    assert talk.replicas[0].clocks_disagree
 
 
 def test_a_member_that_hears_only_a_liar_does_not_know_its_skew() -> None:

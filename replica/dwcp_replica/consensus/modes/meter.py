@@ -14,6 +14,11 @@ is slow.
 At full load, every ping waits for a processor or behind large messages. A sample that this can
 explain does not make the link look worse. Otherwise load alone would change the protocol or the
 leader. `late_us` is how late the measuring member's own timers have been recently.
+
+TCP hides loss from pings, so loss is counted in retransmitted segments. Load causes those too, in
+two ways that don't count. A late acknowledgment makes TCP repeat a segment that has arrived, which
+the receiver reports (RFC 2883). And a bulk transfer speeds up until a queue overflows, so rounds
+with mostly full segments are left out. Votes in the other direction still measure such a link.
 """
 
 from __future__ import annotations
@@ -32,6 +37,14 @@ RATES_MAX: Final = 3
 """A small number, so that a drop in bandwidth is noticed soon."""
 SEGMENTS_MIN: Final = 100
 """The minimum number of segments to estimate a loss of about one percent."""
+BULK_SEGMENT_BYTES: Final = 1000
+"""A round with larger segments, on average, has carried a bulk transfer."""
+LOSSY_PERCENT: Final = 2
+"""A link is reported as lossy from this loss on, until the loss has halved."""
+LOSSY_ROUNDS_MIN: Final = 3
+"""A short outage loses many segments, but in fewer rounds."""
+CLEAN_SEGMENTS: Final = 150
+"""Loss has ended after this many segments without any. At 5%, the chance of that is 1 in 2000."""
 BUSY_US: Final = 10_000
 """A member whose timers are later than this is busy."""
 WAITS_PER_PING: Final = 8
@@ -48,6 +61,8 @@ class TcpSample:
     - `app_limited`: the sender had nothing more to send at that time
     - `busy_us`: the time with data in transit
     - `limited_us`: the part of it during which a full buffer at either end slowed the transfer
+    - `sent_bytes`: the size of the sent segments
+    - `duplicates`: the retransmitted segments that the receiver already had
     """
 
     rtt_us: int
@@ -57,6 +72,16 @@ class TcpSample:
     app_limited: bool
     busy_us: int = 0
     limited_us: int = 0
+    sent_bytes: int = 0
+    duplicates: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Round:
+    """The segments between two samples. `lost` is negative if duplicates are reported late."""
+
+    sent: int
+    lost: int
 
 
 @dataclass(slots=True)
@@ -69,6 +94,8 @@ class LinkSamples:
     _probed_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
     _blocked_us: int = 0
     """For how long a full buffer held up the connection in the last round."""
+    loss_percent: int = 0
+    """The loss if it is high and lasts, or else 0. It ignores small changes."""
 
     def ping(self, rtt_us: int, late_us: int = 0) -> None:
         """Add the round trip of a ping."""
@@ -86,6 +113,7 @@ class LinkSamples:
             self._tcp.clear()
             last = None
         self._tcp.append(sample)
+        self._update_loss_percent()
         self._blocked_us = 0 if last is None else max(0, sample.limited_us - last.limited_us)
         if sample.rate_bps > 0 and late_us <= BUSY_US and _network_limited(sample, last):
             self._rates_bps.append(sample.rate_bps)
@@ -101,6 +129,7 @@ class LinkSamples:
         self._tcp.clear()
         self._rates_bps.clear()
         self._probed_bps.clear()
+        self.loss_percent = 0
 
     def link(self, enough_bps: int = 0) -> Link:
         """The current values. Those that were not measured are None.
@@ -114,18 +143,53 @@ class LinkSamples:
         return Link(
             rtt_us=min(self._pings_us or kernel_us[-1:], default=None),
             jitter_us=_jitter(self._pings_us),
-            loss=self._loss(),
+            loss=_loss(self._rounds()),
             rate_bps=max(fast or self._rates_bps, default=None),
         )
 
-    def _loss(self) -> float | None:
-        """The share of segments that were retransmitted, or None."""
-        if len(self._tcp) < 2:
-            return None
-        sent = self._tcp[-1].sent - self._tcp[0].sent
-        if sent < SEGMENTS_MIN:
-            return None
-        return min(1.0, (self._tcp[-1].retransmitted - self._tcp[0].retransmitted) / sent)
+    def _rounds(self) -> list[_Round]:
+        """The rounds without a bulk transfer, oldest first."""
+        rounds = []
+        for before, after in pairwise(self._tcp):
+            sent = after.sent - before.sent
+            retransmitted = after.retransmitted - before.retransmitted
+            duplicates = after.duplicates - before.duplicates
+            if after.sent_bytes - before.sent_bytes <= sent * BULK_SEGMENT_BYTES:
+                rounds.append(_Round(sent, retransmitted - duplicates))
+        return rounds
+
+    def _update_loss_percent(self) -> None:
+        rounds = _since_loss_began(self._rounds())
+        is_lasting = sum(round_.lost > 0 for round_ in rounds) >= LOSSY_ROUNDS_MIN
+        percent = 100 * (_loss(rounds) or 0)
+        if not is_lasting or percent < LOSSY_PERCENT / 2:
+            self.loss_percent = 0
+        elif abs(percent - self.loss_percent) >= LOSSY_PERCENT:
+            self.loss_percent = round(percent)
+
+
+def _since_loss_began(rounds: list[_Round]) -> list[_Round]:
+    """The rounds of a loss that still goes on. Earlier ones would make it look smaller."""
+    first = len(rounds)
+    clean_segments = 0
+    for position, round_ in reversed(list(enumerate(rounds))):
+        if round_.lost > 0:
+            first = position
+            clean_segments = 0
+        else:
+            clean_segments += round_.sent
+        if clean_segments >= CLEAN_SEGMENTS:
+            break
+    return rounds[first:]
+
+
+def _loss(rounds: list[_Round]) -> float | None:
+    """The share of segments that were lost, or None if too few were sent."""
+    sent = sum(round_.sent for round_ in rounds)
+    if sent < SEGMENTS_MIN:
+        return None
+    lost = sum(round_.lost for round_ in rounds)
+    return min(1.0, max(0, lost) / sent)
 
 
 def _network_limited(sample: TcpSample, last: TcpSample | None) -> bool:

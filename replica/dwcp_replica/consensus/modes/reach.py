@@ -18,7 +18,7 @@ from dwcp.wire.quorum import quorum
 class Link:
     """The measured values of a link, in one direction. Unknown values are None.
 
-    `rtt_us` and `jitter_us` are in microseconds, `loss` is the share of retransmitted segments (0
+    `rtt_us` and `jitter_us` are in microseconds, `loss` is the share of lost segments (0
     to 1), and `rate_bps` is in bits per second.
     """
 

@@ -16,8 +16,10 @@ it with their own (rules/proposals.py). Readings stay close together by four rul
 
 from __future__ import annotations
 
+from statistics import median
 from typing import Final
 
+from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 AHEAD_MS: Final = 40_000
@@ -84,11 +86,37 @@ class ClusterClock:
             self.ms, self._ahead_since_ms = lowest_ms, None
 
     def skew_ms(self, n: int, now_ms: int) -> int | None:
-        """How far this machine's wall clock is ahead of a majority of the `n` members.
+        """How far this machine's wall clock is ahead of the largest group of clocks that agree.
 
-        Negative if it is behind, and None if too few members are heard. A minority cannot change
-        the result, so a liar cannot make an honest member look wrong.
+        Negative if it is behind. None if another group of the `n` members could be as large. Right
+        clocks agree with each other, so they look wrong only if wrong ones outnumber them.
         """
-        recent = (m for m, one in self._readings.items() if now_ms - one[1] <= self._timeout_ms)
-        offsets = sorted([0, *(self.wall_offsets_ms[member] for member in recent)], key=abs)
-        return offsets[len(offsets) // 2] if len(offsets) > max(n // 2, 2 * self._f) else None
+        offsets_ms = self._recent_offsets_ms(now_ms)
+        group = _largest_group(offsets_ms)
+        rival = _largest_group([offset for offset in offsets_ms if offset not in group])
+        unheard = n - len(offsets_ms)
+        if len(group) <= max(self._f, len(rival) + unheard):
+            return None
+        return round(median(group))
+
+    def is_disputed(self, n: int, now_ms: int) -> bool:
+        """True if wall clocks differ, and too few agree to tell which are wrong."""
+        offsets_ms = self._recent_offsets_ms(now_ms)
+        do_all_agree = len(_largest_group(offsets_ms)) == len(offsets_ms)
+        return not do_all_agree and self.skew_ms(n, now_ms) is None
+
+    def _recent_offsets_ms(self, now_ms: int) -> list[int]:
+        offsets_ms = [0]  # this member's own clock
+        for member, (_, heard_ms) in self._readings.items():
+            if now_ms - heard_ms <= self._timeout_ms:
+                offsets_ms.append(self.wall_offsets_ms[member])
+        return offsets_ms
+
+
+def _largest_group(offsets_ms: list[int]) -> list[int]:
+    """The most clocks that are all close to one of them."""
+    largest: list[int] = []
+    for center_ms in offsets_ms:
+        group = [offset for offset in offsets_ms if abs(offset - center_ms) < CLOCK_SKEW_S * 1000]
+        largest = max(largest, group, key=len)
+    return largest

@@ -1,4 +1,4 @@
-"""Decides whether a write to the log is worth a thread.
+"""Decides whether a write to the log is worth a thread, and notices a stalled disk.
 
 Handing a write to a thread and getting the answer back costs processor time and context switches:
 for a single write, about a sixth of everything that a replica does. With a fast disk, it is cheaper
@@ -8,8 +8,12 @@ to let the event loop wait for the sync.
 from __future__ import annotations
 
 from collections import deque
+from typing import Final
 
 from dwcp_replica.limits import NodeLimits
+
+STALL_SHOWN_S: Final = 5.0
+"""How long a slow write counts after its end, unless a quicker one follows."""
 
 
 class DiskPace:
@@ -19,6 +23,28 @@ class DiskPace:
         self._limits = limits
         self._latest_s: deque[float] = deque(maxlen=limits.syncs_remembered)
         self.is_quick = False
+        self._began_s: float | None = None
+        self._ended_s = 0.0
+        self._waited_s = 0.0
+
+    def begin_wait(self, now_s: float) -> None:
+        """Note that messages now wait for the disk."""
+        self._began_s = now_s
+
+    def end_wait(self, now_s: float) -> None:
+        """Note that the disk has answered."""
+        assert self._began_s is not None, "a wait ends that has not begun"
+        self._waited_s = now_s - self._began_s
+        self._ended_s = now_s
+        self._began_s = None
+
+    def is_stalled(self, now_s: float, request_timeout_s: float) -> bool:
+        """True if the current write takes too long for a vote, or the last one just did."""
+        patience_s = max(self._limits.disk_stalled_s_min, request_timeout_s)
+        if self._began_s is not None and now_s - self._began_s > patience_s:
+            return True
+        # Otherwise a very slow disk would look healthy at the start of each write.
+        return self._waited_s > patience_s and now_s - self._ended_s <= STALL_SHOWN_S
 
     def note(self, took_s: float) -> None:
         """Add the duration of a sync."""

@@ -215,6 +215,12 @@ class Engine:
         return self.core.quorum_silent_ms <= self.record.settings.request_timeout_ms
 
     @property
+    def is_disk_stalled(self) -> bool:
+        """True while writes to the log take so long that this member's votes come too late."""
+        timeout_s = self.record.settings.request_timeout_ms / 1000
+        return self._pace.is_stalled(time.monotonic(), timeout_s)
+
+    @property
     def view(self) -> int:
         """The present view or term (Replica.view)."""
         return self.core.view
@@ -455,10 +461,13 @@ class Engine:
             self._send_early(group)
             loop = asyncio.get_running_loop()
             await self._retry_if_disk_full(
-                lambda: loop.run_in_executor(self._disk, self._write, group.persist)
+                lambda: self._wait_for_disk(
+                    loop.run_in_executor(self._disk, self._write, group.persist)
+                )
             )
         if replacement is not None:
-            await self._compactor.start_over(replacement, self._checkpoints.saved, self._disk)
+            saved = self._checkpoints.saved
+            await self._wait_for_disk(self._compactor.start_over(replacement, saved, self._disk))
         # Only after the sync: a member that sent a vote and then lost it in a crash could sign the
         # opposite (epochs.md, On disk first).
         if group.send:
@@ -527,6 +536,13 @@ class Engine:
         early = group.take_early()
         if early:
             self._effects.send(early)
+
+    async def _wait_for_disk(self, write: Awaitable[None]) -> None:
+        self._pace.begin_wait(time.monotonic())
+        try:
+            await write
+        finally:
+            self._pace.end_wait(time.monotonic())
 
     async def _retry_if_disk_full(self, write: Callable[[], Awaitable[None]]) -> None:
         """Run a write. While the disk is full, retry it and release nothing."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import pairwise
+from random import Random
 
 from dwcp_replica.consensus.modes.meter import (
     PINGS_MAX,
@@ -128,3 +130,38 @@ def test_a_busy_processor_is_not_taken_for_a_narrow_link() -> None:
         meter.tcp(tcp(sent=sent, rate_bps=200, app_limited=False), late_us=50_000)
     assert meter.link(enough_bps=1_000).rate_bps == 5_000
     assert meter.link(enough_bps=10_000).rate_bps is None, "the kernel's rate was not taken"
+
+
+def reported_percents(
+    repeated: list[int], *, segment_bytes: int = 100, is_spurious: bool = False
+) -> list[int]:
+    """The reported loss after each round of 40 segments, of which so many are sent again."""
+    samples = LinkSamples()
+    percents = []
+    for rounds in range(len(repeated) + 1):
+        sample = tcp(sent=40 * rounds, retransmitted=sum(repeated[:rounds]))
+        duplicates = sample.retransmitted if is_spurious else 0
+        samples.tcp(replace(sample, sent_bytes=sample.sent * segment_bytes, duplicates=duplicates))
+        percents.append(samples.loss_percent)
+    return percents[1:]
+
+
+def test_lasting_loss_is_reported_at_its_size_until_it_ends() -> None:
+    percents = reported_percents([0] * 20 + [2] * 20 + [0] * 4)
+    assert set(percents[:22]) == {0}
+    assert set(percents[22:40]) == {5}
+    assert percents[-1] == 0
+
+
+def test_random_loss_rarely_changes_the_report() -> None:
+    random = Random(1)
+    repeated = [sum(random.random() < 0.05 for _ in range(40)) for _ in range(200)]
+    percents = reported_percents(repeated)[10:]
+    assert min(percents) >= 2
+    assert sum(before != after for before, after in pairwise(percents)) < 10
+
+
+def test_load_and_short_outages_are_not_reported_as_loss() -> None:
+    assert not any(reported_percents([4] * 20, segment_bytes=1400))
+    assert not any(reported_percents([4] * 20, is_spurious=True))
+    assert not any(reported_percents([0, 0, 15, 15, 0, 0, 0]))

@@ -23,3 +23,16 @@ def test_one_long_stall_ends_inline_syncs_but_a_few_slow_syncs_do_not() -> None:
     assert _after(*[0.0005] * REMEMBERED, 0.01, 0.02)
     assert not _after(*[0.0005] * REMEMBERED, 0.2)
     assert _after(0.2, *[0.0005] * REMEMBERED)
+
+
+def test_a_disk_is_stalled_from_a_long_write_until_a_quick_one() -> None:
+    pace = DiskPace(NodeLimits())
+    pace.begin_wait(100)
+    assert not pace.is_stalled(101, request_timeout_s=0.1)
+    assert not pace.is_stalled(103, request_timeout_s=10)
+    assert pace.is_stalled(103, request_timeout_s=2)
+    pace.end_wait(104)
+    pace.begin_wait(104)
+    assert pace.is_stalled(104.1, request_timeout_s=2)
+    pace.end_wait(104.2)
+    assert not pace.is_stalled(104.2, request_timeout_s=2)

@@ -216,3 +216,30 @@ async def test_a_log_of_many_small_entries_is_compacted(tmp_path: Path) -> None:
         for n in range(30):
             await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))
         await until(lambda: any(cluster.places[0].data.glob("archive/*.kept")), what="a compaction")
+
+
+async def test_a_member_reports_its_stalled_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits = NodeLimits(quick_sync_s_max=0.0)
+    async with Tasks(tmp_path, limits=limits) as cluster:
+        client = await cluster.bootstrap()
+        place = cluster.places[3]
+        running = cluster.running[place.name].running
+        assert running is not None
+        release = threading.Event()
+
+        def stall(fd: int) -> None:
+            if _on(fd, place):
+                assert release.wait(20)
+            SYNC(fd)
+
+        monkeypatch.setattr(system, "sync_data", stall)
+        await cluster.http.post(cluster.places[0], client.put(b"during"))
+        await until(lambda: running.engine.is_disk_stalled, what="the stall is noticed")
+        status = await cluster.http.status(place)
+        assert status["diskStalled"]
+        assert status["reason"] == "the disk is stalled"
+        release.set()
+        await cluster.http.post(place, client.put(b"after"))
+        await until(lambda: running.why_not_voting() is None, what="it votes again")
