@@ -7077,7 +7077,8 @@ spec:
                       maxLength: 64
                     clockSkewSeconds:
                       description: 'How far the member''s wall clock is ahead of those of most members
-                        (negative: behind). Empty if the difference is below 5 s.'
+                        (negative: behind). Empty if the difference is below 5 s, or if too few clocks
+                        agree to tell which are wrong.'
                       type: integer
                     lag:
                       description: 'Number of final log entries that the member lacks, as enough members
@@ -7126,6 +7127,7 @@ spec:
                       - StoreFull
                       - LimitReached
                       - Consistent
+                      - Impaired
                       - SitesIndependent
                       - Ready
                       - Stalled

@@ -40,6 +40,7 @@ PROBLEMS: Final = (
     ("Available", "False"),
     ("Available", "Unknown"),
     ("Degraded", "True"),
+    ("Impaired", "True"),
     ("LimitReached", "True"),
     ("ByzantineFault", "True"),
 )

@@ -8,6 +8,8 @@ from typing import Final
 
 from prometheus_client import Counter, Gauge, Histogram, generate_latest
 
+from dwcp_operator.status.impairments import Impairment
+from dwcp_operator.status.phrases import listed
 from dwcp_runtime.expiry import Validity
 from dwcp_runtime.metrics import new_registry
 
@@ -81,6 +83,24 @@ class OperatorMetrics:
             "1 while a cluster's condition Consistent is False with this reason",
             [*labels, "reason"],
         )
+        self._impaired = self._gauge(
+            "impaired",
+            "1 for each link, disk or clock that a cluster's condition Impaired names",
+            [*labels, "reason", "members"],
+        )
+        self._impairments: dict[tuple[str, str], set[tuple[str, str]]] = {}
+
+    def replace_impairments(
+        self, cluster: tuple[str, str], impairments: Iterable[Impairment]
+    ) -> None:
+        """Replace the series of the cluster with this namespace and name."""
+        series = {(str(found.reason), listed(found.members)) for found in impairments}
+        for labels in self._impairments.pop(cluster, set()) - series:
+            self._impaired.remove(*cluster, *labels)
+        for labels in series:
+            self._impaired.labels(*cluster, *labels).set(1)
+        if series:
+            self._impairments[cluster] = series
 
     def replace_certificates(
         self, old: Iterable[tuple[str, ...]], new: Mapping[tuple[str, ...], Validity]

@@ -31,7 +31,7 @@ from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.prefixes import read_only_warning
-from dwcp_operator.cluster.request_check import RequestCheck
+from dwcp_operator.cluster.request_check import QuorumProof, RequestCheck, as_proof
 from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, UnreadableError
 from dwcp_operator.plan.agreement import verified_reports
@@ -130,6 +130,9 @@ class Reconciler:
             self._executor.clients.connect,
             check_s,
         )
+        self._proof = QuorumProof(
+            lambda: platform.state.cluster.spec.client_names, self._executor.clients.connect
+        )
         self._first_policy: Polls[Policy, None] = Polls(math.inf, 0)
         self._certificates: dict[tuple[str, ...], Validity] = {}
         self._labels: tuple[str, str] | None = None
@@ -161,12 +164,14 @@ class Reconciler:
             self._metrics.spread.remove(*self._labels)
             for reason in InconsistencyReason:
                 self._metrics.inconsistent.remove(*self._labels, reason)
+            self._metrics.replace_impairments(self._labels, ())
             self._labels = None
         await self._disconnect()
 
     async def _disconnect(self) -> None:
         await self._agreed.close()
         await self._check.close()
+        await self._proof.close()
         await self._first_policy.close()
         await self._site.close()
         await self._observer.close()
@@ -278,7 +283,9 @@ class Reconciler:
             return
         self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
         self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
-        self._metrics.votes.labels(*self._labels).set(stored.ready_replicas)
+        proven_votes = seen.quorum if is_available(stored) else 0
+        self._metrics.votes.labels(*self._labels).set(max(stored.ready_replicas, proven_votes))
+        self._metrics.replace_impairments(self._labels, seen.impairments)
         self._metrics.spread.labels(*self._labels).set(spread_level(seen))
         for reason in InconsistencyReason:
             applies = seen.inconsistency is not None and seen.inconsistency.reason is reason
@@ -360,16 +367,31 @@ class Reconciler:
         return self._failure_clock.adjusted(status, now, time.monotonic()), now
 
     async def _with_request(self, seen: Situation, *, full: bool) -> Situation:
-        """Send a request if a quorum votes. It is urgent if an honest member reports a stall."""
+        """Send a request if a quorum may vote. It is urgent if an honest member reports a stall."""
+        if len(seen.good) < seen.quorum and seen.may_have_quorum and not seen.hibernates:
+            return await self._with_proof(seen)
+        await self._proof.close()
         if not seen.begun or len(seen.good) < seen.quorum or seen.inconsistency is not None:
             return seen
         reports = verified_reports(seen.observed).values()
         ill = sum(bool(report.illness) for report in reports)
         activity = agreed_highest((one.activity for one in reports), seen.down_max, (0, False))
-        self._check.start_if_due(self._request_timeout_ms, activity, is_urgent=ill > seen.down_max)
+        # Cut links can stop writes while all members vote. A liar alone must not cause checks.
+        cuts = [ends for ends, witnesses in seen.agreed.cuts.items() if len(witnesses) > 1]
+        hidden = set(seen.good) - seen.agreed.good
+        self._check.start_if_due(
+            self._request_timeout_ms, (activity, cuts, hidden), is_urgent=ill > seen.down_max
+        )
         if full:  # a busy operator's next round can be far away
             await self._check.wait_for_first(BUSY_S)
         request = self._check.result or seen.observed.request
+        return replace(seen, observed=replace(seen.observed, request=request))
+
+    async def _with_proof(self, seen: Situation) -> Situation:
+        members = (seen.good, seen.agreed.heard, seen.missing)
+        if not await self._proof.holds(members, self._request_timeout_ms):
+            return seen
+        request = RequestResult(proves_quorum=True)
         return replace(seen, observed=replace(seen.observed, request=request))
 
     @property
@@ -402,9 +424,9 @@ class Reconciler:
         target = rollout(self._platform.state.cluster, self._platform.state.status)
         try:
             seen = await self._observe_and_plan(target)
-            if seen.begun and len(seen.good) >= seen.quorum and seen.inconsistency is None:
+            if seen.may_have_quorum:
                 await self._check.run(self._request_timeout_ms)
-            observed = replace(seen.observed, request=self._check.result)
+            observed = replace(seen.observed, request=as_proof(self._check.result))
             return self._status(self._with_waits(replace(seen, observed=observed)), target)
         finally:
             await self._disconnect()

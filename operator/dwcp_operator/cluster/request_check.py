@@ -5,6 +5,9 @@ refused. So each check connects, opens a session, and sends a write that changes
 
 That is too costly to do every few seconds. It is also unnecessary while others write, or nobody
 tries to. So a check comes early when writes stop, or requests begin to wait.
+
+Requests can also get through while too few members are seen to vote, because some do not answer us,
+or lie. `QuorumProof` finds that out.
 """
 
 from __future__ import annotations
@@ -29,6 +32,8 @@ QUIET_S: Final = 0.9
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
+PROOF_EVERY_S: Final = 5.0
+"""How often a request is sent while nothing else shows that there is a quorum."""
 _EARLY: Final[Allowance[None]] = Allowance(per_s=2, burst=20)
 """The early checks of all clusters together. With rare writes, each write would cause one."""
 
@@ -113,6 +118,42 @@ class RequestCheck:
         self._retries = self._retries + 1 if failed_before else 0
         self._pause_s = self._every_s if result == RequestResult() else RETRY.wait_s(self._retries)
         self.result, self._ended_s = result, time.monotonic()
+
+
+class QuorumProof:
+    """Sends requests while too few members are seen to vote. Call `close` at the end.
+
+    A request counts only while the same members are seen as before it was sent. So an earlier
+    success cannot hide the loss of another member.
+    """
+
+    def __init__(
+        self, names: Callable[[], Iterable[str]], connect: Callable[[str], Client]
+    ) -> None:
+        self._check = RequestCheck(names, connect, PROOF_EVERY_S)
+        self._members: object = None
+        self._members_since_s = 0.0
+
+    async def holds(self, members: object, request_timeout_ms: int) -> bool:
+        """True if the latest request got through, and `members` has not changed since."""
+        if members != self._members:
+            await self.close()
+            self._members = members
+            self._members_since_s = time.monotonic()
+        # Votes are missing for a moment at each change of the leader. That is not worth a session.
+        if time.monotonic() >= self._members_since_s + QUIET_S:
+            self._check.start_if_due(request_timeout_ms, activity=None)
+        return self._check.result == RequestResult()
+
+    async def close(self) -> None:
+        """Cancel the running request, and forget the result."""
+        self._members = None
+        await self._check.close()
+
+
+def as_proof(result: RequestResult | None) -> RequestResult | None:
+    """The result of a request that was sent after the members were observed."""
+    return RequestResult(proves_quorum=True) if result == RequestResult() else result
 
 
 def _is_about_key(error: Exception) -> bool:

@@ -29,7 +29,7 @@ from dwcp_operator.admin.directory import load_trust
 from dwcp_operator.admin.errors import NoClusterError
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
-from dwcp_operator.cluster.request_check import PROBE, REQUEST_TIMEOUTS, TIMEOUT_MS_MIN
+from dwcp_operator.cluster.request_check import PROBE, REQUEST_TIMEOUTS, TIMEOUT_MS_MIN, as_proof
 from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
@@ -75,7 +75,9 @@ class ClientView:
             for m in record.members
         }
         seen = situation_of(self._genesis, record, by_name, None)
-        request = await self._check(record) if len(seen.good) >= seen.quorum else None
+        if not seen.has_quorum:
+            self._checked_until_s = 0.0  # an earlier request proves nothing now
+        request = as_proof(await self._check(record)) if seen.may_have_quorum else None
         return status_of(self._genesis, record, by_name, request)
 
     async def reports(self) -> dict[str, Any]:
@@ -192,7 +194,7 @@ def _doubts(
     if silent and len(seen.good) <= need and could_vote:
         maybe = f"{', '.join(silent)} may be down, or not reachable from this machine"
         why["QuorumAtRisk"] = f"{votes}, and {need} are needed: {maybe}"
-        if len(seen.good) < need:
+        if not seen.has_quorum:
             why["Available"] = why["QuorumAtRisk"]
     if request is not None and not request.was_sent:
         why["Available"] = f"{votes}, but this client cannot send a request: {request.problem}"

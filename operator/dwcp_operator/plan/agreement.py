@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, quorum
+from dwcp.wire.quorum import agreed_highest, agreed_values, faulty_max, liars, quorum
 from dwcp.wire.records import Trust
 from dwcp.wire.status import StoreView, agreed_store
 from dwcp_operator.plan.observation import Observed, ObservedMembership, Report
+from dwcp_runtime.cut_links import Ends, cut_links, heard_members
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,23 @@ class Agreement:
     """The members that vote in the agreed view, and are not known to be faulty."""
     round_trip_us: int | None = None
     store: StoreView | None = None
+    heard: frozenset[str] = frozenset()
+    """The members that an honest member hears, whether or not they answer us."""
+    cuts: Mapping[Ends, list[str]] = field(default_factory=dict)
+    """See `cut_links`."""
+
+    def cut_from(self, name: str) -> set[str]:
+        """The members to which this member's link is cut."""
+        return {end for ends in self.cuts if name in ends for end in ends} - {name}
+
+    def connected_votes(self, voters: frozenset[str]) -> int:
+        """The size of the largest group of these voters that all reach each other."""
+        for name in sorted(voters):
+            if unreached := self.cut_from(name) & voters:
+                without_it = self.connected_votes(voters - {name})
+                with_it = self.connected_votes(voters - unreached)
+                return max(without_it, with_it)
+        return len(voters)
 
 
 def verified_reports(observed: Observed) -> dict[str, Report]:
@@ -59,7 +77,8 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     faulty = {**_state_mismatches(reports, f), **proven}
     # A member that is in the middle of a view change is not active, and does not vote.
     in_view = (name for name, r in reports.items() if (r.epoch, r.view) == (epoch, view))
-    voting = (name for name in in_view if reports[name].ready and reports[name].active)
+    voting = (name for name in in_view if _votes(reports[name]))
+    links = {name: report.links for name, report in reports.items()}
     # A few diverged members are broken, and get replaced. If more have diverged, no state is the
     # right one. They still vote then, so that an update can bring them all to the same code.
     diverged = {name for name, report in reports.items() if report.divergence is not None}
@@ -76,7 +95,14 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
         suspected=dict(sorted(agreed_values(suspicions, f))),
         round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n, trust)),
         store=agreed_store((r.store for r in reports.values()), f),
+        heard=heard_members(links, liars(n, trust)),
+        cuts=cut_links(links, liars(n, trust)),
     )
+
+
+def _votes(report: Report) -> bool:
+    # A member that does not hear the leader stays in the view, but only copies final entries.
+    return report.ready and report.active and report.links.get(report.primary) != "down"
 
 
 def cluster_clock_ms(

@@ -1,7 +1,7 @@
 """Decides which members must leave, and why.
 
 A member leaves at once if its volume or log is lost, if it is proven to lie, or if the user asks.
-It leaves after `replace_after_ms` without a vote, or far behind, whatever the cause. This needs a
+It leaves after `replace_after_ms` without a vote, or far behind. This needs a
 quorum of the others: without one, a failed member cannot be distinguished from one that is only
 unreachable. If all are healthy, members that have the wrong StorageClass are replaced
 one by one. If there are to be fewer members, those that do not vote leave first, then crowded ones.
@@ -9,7 +9,7 @@ one by one. If there are to be fewer members, those that do not vote leave first
 A member also leaves if its volume ties it to a drained node, or for a better spread (placement.py).
 
 A member stays if it fails while a new revision is rolled out, or has the wrong code of a state
-machine: its successor would fail too.
+machine: its successor would fail too. The same holds for a member behind a cut link.
 """
 
 from __future__ import annotations
@@ -61,6 +61,24 @@ def is_caught_up_voter(member: MemberObserved, agreed: Agreement) -> bool:
     return agreed.final_index - report.applied_index <= LAG_MAX
 
 
+def is_failing(member: MemberObserved, agreed: Agreement) -> bool:
+    """True for a member that does not vote or is far behind, unless a cut link explains that."""
+    return not is_caught_up_voter(member, agreed) and not is_behind_cut_link(member, agreed)
+
+
+def is_behind_cut_link(member: MemberObserved, agreed: Agreement) -> bool:
+    """True for a sound member that reaches some members, but not all of them, or not us."""
+    report = member.report
+    if report is None:
+        return member.running and member.name in agreed.heard - agreed.suspected.keys()
+    if report.mute or report.divergence:
+        return False
+    # Only its own word counts. A lying leader could ignore it, and deny that.
+    reports_a_cut = any(member.name in witnesses for witnesses in agreed.cuts.values())
+    misses_leader = report.links.get(agreed.primary or "") == "down"
+    return (reports_a_cut or misses_leader) and "up" in report.links.values()
+
+
 def leaving(
     desired: Desired, observed: Observed, present: tuple[str, ...]
 ) -> Mapping[str, DepartureReason]:
@@ -79,9 +97,7 @@ def leaving(
             reasons[member.name] = DepartureReason.LIES
         elif member.name in desired.removals:
             reasons[member.name] = DepartureReason.REQUESTED
-        elif (
-            may_time_out and _has_failed(desired, member) and not is_caught_up_voter(member, agreed)
-        ):
+        elif may_time_out and _has_failed(desired, member) and is_failing(member, agreed):
             reasons[member.name] = DepartureReason.FAILING
         elif may_time_out and desired.is_misplaced(member) and member.name not in agreed.good:
             reasons[member.name] = DepartureReason.MISPLACED  # its old address may be gone

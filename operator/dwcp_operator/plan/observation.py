@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from dwcp.wire.records import ModePolicy
-from dwcp.wire.status import DiskView, Divergence, HistoryQuery, StoreView
+from dwcp.wire.status import DiskView, Divergence, HistoryQuery, LinkState, StoreView
 
 _AUTO = ModePolicy(detect=True)
 
@@ -197,7 +197,7 @@ class Report:
     wall clock is ahead of those of most members. `clock_ms` is its reading of the cluster's clock.
     `age_ms` is the time since another site's member was asked. `activity` is its revision, and
     whether requests wait although nothing was committed for a second. `entry_hashes` and
-    `record_hashes` are its answer to `query`.
+    `record_hashes` are its answer to `query`. The other fields are those of StatusView.
     """
 
     epoch: int
@@ -221,6 +221,10 @@ class Report:
     round_trip_us: int | None = None
     store: StoreView | None = None
     clock_skew_ms: int | None = None
+    clocks_disagree: bool = False
+    links: Mapping[str, LinkState] = field(default_factory=dict)
+    loss_percent: Mapping[str, int] = field(default_factory=dict)
+    disk_stalled: bool = False
     disk: DiskView | None = None
     refusing: frozenset[str] = frozenset()
     version: str = ""
@@ -325,10 +329,12 @@ class RequestResult:
     """What became of a request that the operator sent through the log.
 
     `problem` says why it did not get through. Without a usable key, it was not even sent.
+    `proves_quorum`: it got through while too few members were seen to vote.
     """
 
     problem: str | None = None
     was_sent: bool = True
+    proves_quorum: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -42,7 +42,9 @@ def rekey(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     if not able:
         yield WaitFor(WaitReason.READY, known.old_keys)
     # The others must be able to begin the epoch without the member whose key changes.
-    elif len(agreed.good) - 1 < quorum(len(known.members), desired.trust):
+    elif agreed.connected_votes(agreed.good - {able[0]}) < quorum(
+        len(known.members), desired.trust
+    ):
         yield WaitFor(WaitReason.QUORUM, known.old_keys)
     else:
         yield ChangeKey(able[0])

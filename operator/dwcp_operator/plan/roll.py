@@ -92,7 +92,7 @@ def _next(
         return WaitFor(WaitReason.WINDOW, names)
     # Non-voters come first and the primary last. If the first may not stop, none may.
     first = min(outdated, key=lambda m: (m.name in good, m.serving, m.name == agreed.primary)).name
-    if len(good - {first}) >= quorum(len(desired.members), desired.trust):
+    if agreed.connected_votes(good - {first}) >= quorum(len(desired.members), desired.trust):
         has_turn = _has_turn(desired, observed, good - {first})
         return RollMember(first) if has_turn else WaitFor(WaitReason.TURN, names)
     return WaitFor(WaitReason.QUORUM, names)
@@ -118,8 +118,13 @@ def may_drain(desired: Desired, observed: Observed) -> bool:
     """True while a drain may stop any one member of a site, by the rules for a restart."""
     if desired.site is None or desired.site.turn is None or observed.joining or observed.former:
         return False
-    good = agreement(verified_reports(observed), desired.members, desired.trust).good
-    return all(_has_turn(desired, observed, good - {m.name}) for m in observed.own(desired.members))
+    agreed = agreement(verified_reports(observed), desired.members, desired.trust)
+    needed = quorum(len(desired.members), desired.trust)
+    for member in observed.own(desired.members):
+        staying = agreed.good - {member.name}
+        if agreed.connected_votes(staying) < needed or not _has_turn(desired, observed, staying):
+            return False
+    return True
 
 
 def _is_stuck(member: MemberObserved) -> bool:

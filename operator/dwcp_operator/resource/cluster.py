@@ -115,6 +115,7 @@ ConditionType = Literal[
     "StoreFull",
     "LimitReached",
     "Consistent",
+    "Impaired",
     "SitesIndependent",
     "Ready",
     "Stalled",
@@ -410,7 +411,7 @@ class MemberStatus(Model):
     lagging."""
     clock_skew_seconds: int | None = None
     """How far the member's wall clock is ahead of those of most members (negative: behind). Empty
-    if the difference is below 5 s."""
+    if the difference is below 5 s, or if too few clocks agree to tell which are wrong."""
     applied_index: SkipJsonSchema[int | None] = None
     """The last log entry that the member has executed."""
     lag: int | None = 0

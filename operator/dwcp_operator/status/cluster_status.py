@@ -116,7 +116,7 @@ def _skew_s(skew_ms: int | None) -> int | None:
 def _member(seen: Situation, member: MemberObserved, failing_since: str | None) -> MemberStatus:
     report, agreed = member.report, seen.agreed
     role: Role = "leader" if agreed.primary == member.name else "follower"
-    if report is None:
+    if report is None and member.name not in seen.good:
         awaits_genesis = not (seen.begun or member.is_remote)
         role = "stopped" if not member.running else "waiting" if awaits_genesis else "unknown"
     return MemberStatus(

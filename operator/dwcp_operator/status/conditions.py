@@ -19,6 +19,7 @@ from dwcp_operator.plan.agreement import (
     agreement,
     verified_reports,
 )
+from dwcp_operator.plan.departures import is_behind_cut_link
 from dwcp_operator.plan.inconsistency import Inconsistency, find_inconsistency
 from dwcp_operator.plan.observation import (
     CauseReason,
@@ -32,6 +33,7 @@ from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ConditionType, StatusCondition
 from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
+from dwcp_operator.status.impairments import SUMMARIES, Impairment, describe, find_impairments
 from dwcp_operator.status.phrases import activities, grouped, mode_reason, waiting
 
 Status = Literal["True", "False", "Unknown"]
@@ -95,6 +97,7 @@ class Reason(StrEnum):
     WITHIN_LIMITS = "WithinLimits"
     LASTING_REFUSALS = "LastingRefusals"
     NO_CONTRADICTION = "NoContradiction"
+    NOT_IMPAIRED = "NotImpaired"
     INDEPENDENT = "NoSiteHoldsTooMany"
     DOMINANT_SITE = "SiteHoldsTooMany"
     VETO = "SiteHasVeto"
@@ -108,7 +111,7 @@ class Reason(StrEnum):
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
 PLANNED: Final = (*_STARTING, Reason.ROLLING)
 """The reasons with which Degraded is False although members are missing."""
-WORKING: Final = ("Healthy", "At a limit")
+WORKING: Final = ("Healthy", "At a limit", *SUMMARIES.values())
 """The summaries that any problem of the cluster itself replaces."""
 REJOIN_MS_MAX: Final = 10_000
 """How long a running member may need to follow the others into a new term or epoch."""
@@ -123,12 +126,16 @@ class Situation:
     steps: tuple[PlanStep, ...]
     agreed: Agreement
     good: tuple[str, ...]
-    """Members that vote in the agreed view and are not known to be faulty."""
+    """Members that vote in the agreed view and are not known to be faulty.
+
+    Unlike the planner's `agreed.good`, this includes those that a cut link hides from us.
+    """
     planned: Reason | None = None
     """Why it is no fault that members do not vote: all are starting, or one is restarted."""
     refusing: tuple[str, ...] = ()
     """The limits that keep refusing an owner."""
     inconsistency: Inconsistency | None = None
+    impairments: tuple[Impairment, ...] = ()
 
     @property
     def n(self) -> int:
@@ -139,6 +146,29 @@ class Situation:
     def quorum(self) -> int:
         """How many members must vote."""
         return quorum(self.n, self.desired.trust)
+
+    @property
+    def has_quorum(self) -> bool:
+        """True if a quorum is seen to vote, or a request has proven that one does."""
+        request = self.observed.request
+        return len(self.good) >= self.quorum or (request is not None and request.proves_quorum)
+
+    @property
+    def may_have_quorum(self) -> bool:
+        """True if a request is worth trying: a quorum votes, or a member says that it hears one."""
+        if not self.begun or self.inconsistency is not None:
+            return False
+        for report in verified_reports(self.observed).values():
+            heard = list(report.links.values()).count("up")
+            if report.ready and heard + 1 >= self.quorum:
+                return True
+        return self.has_quorum
+
+    @property
+    def missing(self) -> list[str]:
+        """The members that are not ready, or of which nothing is known."""
+        others = (name for name in self.desired.members if name not in self.good)
+        return [name for name in others if not self.observed.member(name).ready]
 
     @property
     def down_max(self) -> int:
@@ -163,10 +193,25 @@ class Situation:
 
 def situation(desired: Desired, observed: Observed, steps: tuple[PlanStep, ...]) -> Situation:
     """Evaluate an observation once for all conditions."""
-    agreed = agreement(verified_reports(observed), desired.members, desired.trust)
-    good = tuple(sorted(agreed.good))
+    reports = verified_reports(observed)
+    agreed = agreement(reports, desired.members, desired.trust)
+    hidden = (member.name for member in observed.members if _is_hidden_voter(member, agreed))
+    good = tuple(sorted(agreed.good.union(hidden)))
+    impairments = tuple(find_impairments(desired, reports, agreed))
     inconsistency = find_inconsistency(desired, observed)
-    return Situation(desired, observed, steps, agreed, good, inconsistency=inconsistency)
+    return Situation(
+        desired, observed, steps, agreed, good, inconsistency=inconsistency, impairments=impairments
+    )
+
+
+def _is_hidden_voter(member: MemberObserved, agreed: Agreement) -> bool:
+    """True for a member that we cannot ask because of a cut link, but that reaches the leader."""
+    if member.report is not None or member.name in agreed.faulty or agreed.primary is None:
+        return False
+    unreached = agreed.cut_from(member.name)
+    if not unreached or agreed.primary in unreached:
+        return False
+    return is_behind_cut_link(member, agreed)
 
 
 def with_history(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
@@ -206,7 +251,7 @@ def _with_planned(seen: Situation, previous: tuple[StatusCondition, ...]) -> Sit
     if not seen.begun or seen.desired.paused or is_late:
         return seen
     was_available = any((c.type, c.status) == ("Available", "True") for c in previous)
-    has_lost_quorum = was_available and len(seen.good) < seen.quorum
+    has_lost_quorum = was_available and not seen.has_quorum
     if was in _STARTING and (missing or not seen.good) and not has_lost_quorum:
         return replace(seen, planned=Reason.STARTING_MEMBERS)
     if len(missing) == 1 and (was == Reason.ROLLING or not rolling.settled or missing[0].evicted):
@@ -244,7 +289,7 @@ def condition(
 
 def summary(seen: Situation) -> str:
     """The cluster's health in a few words: the worst thing first."""
-    down = sum(not seen.observed.member(name).ready for name in seen.desired.members)
+    down = len(seen.missing)
     if seen.inconsistency is not None:
         return seen.inconsistency.summary
     if seen.desired.paused:
@@ -257,7 +302,7 @@ def summary(seen: Situation) -> str:
         return "Hibernating" if down < seen.n else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
         return "Starting"
-    if len(seen.good) < seen.quorum:
+    if not seen.has_quorum:
         return f"No quorum: {CauseReason.MACHINE if _machine_refusal(seen) else _votes(seen)}"
     if (request := seen.observed.request) is None or (request.problem and request.was_sent):
         return "Starting" if request is None else "Requests fail"
@@ -275,22 +320,32 @@ def _summary_while_available(seen: Situation, down: int) -> str:
         return f"{_members(len(seen.agreed.faulty))} convicted"
     if cause := _causes(seen):
         return f"{_members(down)} down: {cause[0]}" if down else f"Degraded: {cause[0]}"
-    if down:
-        return "Updating" if seen.planned else f"{_members(down)} down"
+    if down and seen.planned:
+        return "Updating"
+    explained = {name for found in seen.impairments if found.costs_votes for name in found.members}
+    if unexplained := set(seen.missing) - explained:
+        state = "down" if len(seen.good) >= seen.quorum else "not seen to vote"
+        return f"{_members(len(unexplained))} {state}"
+    if explained:
+        return SUMMARIES[seen.impairments[0].reason]
     if seen.desired.settings or (wanted or runs) != runs:
         return f"Switching to {wanted}" if wanted not in (None, runs) else "Changing settings"
     acts = [step for step in seen.steps if not isinstance(step, WaitFor)]
     if acts:
         return "Updating"
-    is_whole = len(seen.good) == seen.n
-    health = "At a limit" if seen.refusing else "Healthy"
-    return health if is_whole else _votes(seen)
+    if len(seen.good) < seen.n:
+        return _votes(seen)
+    if seen.refusing:
+        return "At a limit"
+    return SUMMARIES[seen.impairments[0].reason] if seen.impairments else "Healthy"
 
 
 def _votes(seen: Situation) -> str:
     # Without a quorum, the members that are left stop voting too.
     if (reachable := len(verified_reports(seen.observed))) < seen.quorum:
         return f"{reachable} of {seen.n} members are reachable"
+    if seen.has_quorum and len(seen.good) < seen.quorum:
+        return f"{len(seen.good)} of {seen.n} members are seen to vote"
     return f"{len(seen.good)} of {seen.n} members vote"
 
 
@@ -312,6 +367,13 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "StoreFull", _store_full(seen)
     yield "LimitReached", _limit_reached(seen)
     yield "Consistent", _consistent(seen)
+    yield "Impaired", _impaired(seen)
+
+
+def _impaired(seen: Situation) -> Verdict:
+    if seen.impairments:
+        return "True", seen.impairments[0].reason, describe(seen.impairments)
+    return "False", Reason.NOT_IMPAIRED, "no member reports a problem with a link, disk or clock"
 
 
 def _consistent(seen: Situation) -> Verdict:
@@ -331,13 +393,28 @@ def _available(seen: Situation) -> Verdict:
         return "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
     if seen.agreed.view is not None and len(seen.good) >= need:
         return _accepts_writes(seen, f"{votes} in term {seen.agreed.view}")
+    if len(seen.good) < need and seen.has_quorum:
+        return _accepts_writes(seen, votes)
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
     if seen.planned is Reason.STARTING_MEMBERS:
         return "False", seen.planned, f"the members are starting: {votes}, {need} are needed"
-    advice = "bring the others back. If they are permanently lost, see docs/how-to/backup.md"
-    advice = _machine_refusal(seen) or advice
+    advice = _machine_refusal(seen) or _advice_without_quorum(seen)
     return "False", Reason.QUORUM_LOST, f"{votes}, {need} are needed: {advice}"
+
+
+def _advice_without_quorum(seen: Situation) -> str:
+    """A recovery can lose data, so it is not advised while the network or a disk is to blame."""
+    answering = set(verified_reports(seen.observed))
+    sound = seen.agreed.heard - seen.agreed.suspected.keys()
+    if len(answering | sound) >= seen.quorum:
+        if hidden := sorted(sound.intersection(seen.desired.members) - answering):
+            return f"enough members run, so check the network from here to {', '.join(hidden)}"
+        if any(found.costs_votes for found in seen.impairments):
+            return "enough members run, so repair what the condition Impaired names"
+    if len(sound) >= seen.quorum and seen.may_have_quorum:
+        return "enough members run and hear each other, but no request has got through yet"
+    return "bring the others back. If they are permanently lost, see docs/how-to/backup.md"
 
 
 def _machine_refusal(seen: Situation) -> str | None:
@@ -446,7 +523,7 @@ def _degraded(seen: Situation) -> Verdict:
         return _degraded_during_bootstrap(seen)
     if seen.hibernates:
         return "False", Reason.HIBERNATED, _HIBERNATED
-    missing = [name for name in seen.desired.members if not seen.observed.member(name).ready]
+    missing = seen.missing
     if seen.planned is Reason.STARTING_MEMBERS:
         return "False", seen.planned, "the members are starting"
     if seen.planned is not None:
@@ -459,10 +536,14 @@ def _degraded(seen: Situation) -> Verdict:
         return "True", Reason.MEMBERS_NOT_READY, "; ".join(filter(None, both))
     if absent := [name for name in seen.desired.members if name not in seen.good]:
         message = f"running, but not voting now: {', '.join(absent)}"
-        if any(seen.observed.member(name).failing_for_ms >= REJOIN_MS_MAX for name in absent):
+        if not all(_is_rejoining(seen, seen.observed.member(name)) for name in absent):
             return "True", Reason.MEMBERS_NOT_READY, message
         return "False", Reason.MEMBERS_REJOINING, message
     return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
+
+
+def _is_rejoining(seen: Situation, member: MemberObserved) -> bool:
+    return member.failing_for_ms < REJOIN_MS_MAX and not is_behind_cut_link(member, seen.agreed)
 
 
 def _unreachable(members: list[MemberObserved]) -> str:
@@ -574,6 +655,8 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
         return "Unknown", seen.inconsistency.reason, seen.inconsistency.message
     if spare < 0 and seen.planned is Reason.STARTING_MEMBERS:
         return "Unknown", seen.planned, "the members are starting"
+    if spare < 0 and seen.has_quorum:
+        return "Unknown", Reason.NOT_CHECKED, f"{_votes(seen)}: do not restart any"
     if spare < 0:
         return "True", Reason.QUORUM_LOST, f"{_votes(seen)}, and writes need {seen.quorum}"
     if spare == 0:
@@ -582,6 +665,10 @@ def _quorum_at_risk(seen: Situation) -> Verdict:
             Reason.NO_SPARE,
             "losing one more member would stop writes: do not restart any",
         )
+    spare = seen.agreed.connected_votes(frozenset(seen.good)) - seen.quorum
+    if spare <= 0:
+        message = "a link is down, so losing a member could stop writes: do not restart any"
+        return "True", Reason.NO_SPARE, message
     return "False", Reason.SPARE, f"writes continue if up to {spare} of the voting members fail"
 
 

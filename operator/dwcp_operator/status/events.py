@@ -6,6 +6,7 @@ depend on time too. People alert on those, so none is posted in vain.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
@@ -68,6 +69,7 @@ class EventReason(StrEnum):
     AVAILABLE = "Available"
     UNAVAILABLE = "Unavailable"
     DEGRADED = "Degraded"
+    IMPAIRED = "Impaired"
     RECOVERED = "Recovered"
     QUORUM_AT_RISK = "QuorumAtRisk"
     QUORUM_SAFE = "QuorumSafe"
@@ -239,6 +241,11 @@ def _problems(status: ClusterStatus) -> Iterator[_Problem]:
             yield EventReason.QUORUM_AT_RISK, "", f"{risk.reason}: {risk.message}", patience_s
     if has_begun and available.status == "False":
         yield EventReason.UNAVAILABLE, "", f"{available.reason}: {available.message}", patience_s
+    impaired = shown.get("Impaired")
+    if impaired is not None and impaired.status == "True":
+        note = f"{impaired.reason}: {impaired.message}"
+        without_loss = re.sub(r"\d+%", "", note)  # a new estimate is no new problem
+        yield EventReason.IMPAIRED, without_loss, note, PATIENCE_S
     if degraded.status == "True":
         note = f"{degraded.reason}: {degraded.message}"
         is_certain = degraded.reason != Reason.MEMBERS_NOT_READY

@@ -15,7 +15,7 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final
 
-from dwcp_operator.plan.departures import is_caught_up_voter
+from dwcp_operator.plan.departures import is_failing
 from dwcp_operator.plan.observation import Observed
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import has_quorum
@@ -76,7 +76,7 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
     return {
         name: known.get(name) or now
         for name in seen.desired.members
-        if not is_caught_up_voter(seen.observed.member(name), seen.agreed)
+        if is_failing(seen.observed.member(name), seen.agreed)
     }
 
 

@@ -374,14 +374,19 @@ def test_only_a_spread_that_was_lost_raises_an_alert(
     promtool("test", "rules", tmp_path / "test.yaml")
 
 
-@pytest.mark.parametrize("reason", InconsistencyReason)
-def test_each_inconsistency_raises_its_alert(reason: InconsistencyReason, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "reason", [*InconsistencyReason, "DiskStalled", "LinkDown", "PacketLoss", "ClocksDisagree"]
+)
+def test_each_finding_of_the_operator_raises_its_alert(reason: str, tmp_path: Path) -> None:
+    is_inconsistency = isinstance(reason, InconsistencyReason)
+    metric = "dwcp_operator_inconsistent" if is_inconsistency else "dwcp_operator_impaired"
+    due = "6m" if is_inconsistency else "8m"
     labels = f'cluster_namespace="shop",cluster_name="demo",reason="{reason}"'
-    series = [{"series": f"dwcp_operator_inconsistent{{{labels}}}", "values": "0x4 1x4"}]
+    series = [{"series": f"{metric}{{{labels}}}", "values": "0x4 1x4"}]
     query = f'count(ALERTS{{alertname="DWCP{reason}",alertstate="firing"}}) or vector(0)'
     checks = [
         {"expr": query, "eval_time": when, "exp_samples": [{"labels": "{}", "value": firing}]}
-        for when, firing in (("3m", 0), ("6m", 1))
+        for when, firing in (("3m", 0), (due, 1))
     ]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dwcp import Client, Limits
-from dwcp_operator.cluster.request_check import RequestCheck
+from dwcp_operator.cluster.request_check import QuorumProof, RequestCheck
 from dwcp_operator.plan.observation import RequestResult
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
@@ -87,3 +87,14 @@ async def test_a_check_comes_early_once_when_writes_stop(cluster: Loopback) -> N
         assert count_at(100) == 2, "the cluster is idle"
         await asyncio.sleep(0)
     await check.close()
+
+
+async def test_a_proof_of_a_quorum_ends_when_other_members_are_seen(cluster: Loopback) -> None:
+    proof = QuorumProof(lambda: ["web"], lambda name: connect(cluster, name))
+    assert not await proof.holds({"a", "b"}, 10_000)
+    async with asyncio.timeout(20):
+        while not await proof.holds({"a", "b"}, 10_000):  # noqa: ASYNC110 - as the rounds do
+            await asyncio.sleep(0.01)
+    assert not await proof.holds({"a"}, 10_000)
+    assert not await proof.holds({"a", "b"}, 10_000)
+    await proof.close()

@@ -45,6 +45,7 @@ from dwcp_operator.plan.steps import (
 from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusCondition
 from dwcp_operator.status.cluster_status import cluster_status
 from dwcp_operator.status.conditions import Reason, conditions, situation, spread_level, summary
+from dwcp_operator.status.impairments import ImpairmentReason
 from support.kube.reports import healthy_report
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
@@ -100,6 +101,7 @@ def test_a_healthy_cluster_has_healthy_conditions() -> None:
         "StoreFull": ("False", "HasSpace"),
         "LimitReached": ("False", "WithinLimits"),
         "Consistent": ("True", "NoContradiction"),
+        "Impaired": ("False", "NotImpaired"),
     }
 
 
@@ -536,7 +538,7 @@ def test_progress_shows_as_long_as_its_step_is_planned(step: PlanStep, reason: s
 @pytest.mark.lint
 def test_the_reference_explains_every_reason() -> None:
     page = (Path(__file__).parents[3] / "docs" / "reference" / "conditions.md").read_text()
-    reasons = (*Reason, *WaitReason, *CauseReason, *InconsistencyReason)
+    reasons = (*Reason, *WaitReason, *CauseReason, *InconsistencyReason, *ImpairmentReason)
     assert [reason for reason in reasons if f"`{reason}`" not in page] == []
 
 

@@ -13,6 +13,7 @@ from dwcp_operator.kube.objects import gateway
 from dwcp_operator.kube.objects.names import MEMBER_LABEL, Object, Subject, manifest
 from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
+from dwcp_operator.status.impairments import ImpairmentReason
 
 API_VERSION: Final = "monitoring.coreos.com/v1"
 SCRAPE_INTERVAL: Final = "30s"
@@ -101,6 +102,7 @@ def prometheus_rule(subject: Subject) -> Object:
         *_store_alerts(subject),
         _limit_alert(subject),
         *_member_alerts(subject),
+        *_impairment_alerts(subject),
         _backup_alert(subject),
         *_audit_alerts(subject),
         *_certificate_alerts(subject),
@@ -165,6 +167,26 @@ def _consistency_alerts(subject: Subject) -> Iterator[Object]:
             f'max(dwcp_operator_inconsistent{{{cluster},reason="{reason}"}}) > 0',
             "0m",
             "critical",
+            f"{subject.namespace}/{subject.name}: {summary}",
+        )
+
+
+def _impairment_alerts(subject: Subject) -> Iterator[Object]:
+    """Only the operator can tell a cut link from a stopped member, and sees other sites."""
+    cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
+    members = "{{ $labels.members }}"
+    summaries = {
+        ImpairmentReason.DISK_STALLED: f"the disk of {members} is stalled.",
+        ImpairmentReason.LINK_DOWN: f"the link between {members} is down.",
+        ImpairmentReason.PACKET_LOSS: f"the link between {members} keeps losing packets.",
+        ImpairmentReason.CLOCKS_DISAGREE: "clocks differ, and it is not known which are wrong.",
+    }
+    for reason, summary in summaries.items():
+        yield _alert(
+            f"DWCP{reason}",
+            f'max by (members) (dwcp_operator_impaired{{{cluster},reason="{reason}"}}) > 0',
+            "2m",
+            "warning",
             f"{subject.namespace}/{subject.name}: {summary}",
         )
 

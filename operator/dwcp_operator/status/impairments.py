@@ -1,0 +1,113 @@
+"""Names the links, disks and clocks that do not work properly.
+
+A member is named for its disk or its clock only by its own report. A link is named with both ends,
+and with its witness if there is only one. So whatever a liar makes up carries the liar's name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import combinations
+from statistics import mean
+from typing import Final
+
+from dwcp.wire.quorum import liars
+from dwcp.wire.status import CLOCK_SKEW_S
+from dwcp_operator.plan.agreement import Agreement
+from dwcp_operator.plan.observation import Desired, Report
+from dwcp_operator.status.phrases import listed
+from dwcp_runtime.cut_links import Ends
+
+SHOWN_PER_REASON_MAX: Final = 6
+
+
+class ImpairmentReason(StrEnum):
+    """The reasons of the condition Impaired, the worst first."""
+
+    DISK_STALLED = "DiskStalled"
+    LINK_DOWN = "LinkDown"
+    PACKET_LOSS = "PacketLoss"
+    CLOCK_SKEW = "ClockSkew"
+    CLOCKS_DISAGREE = "ClocksDisagree"
+
+
+SUMMARIES: Final = {
+    ImpairmentReason.DISK_STALLED: "Disk stalled",
+    ImpairmentReason.LINK_DOWN: "Link down",
+    ImpairmentReason.PACKET_LOSS: "Packet loss",
+    ImpairmentReason.CLOCK_SKEW: "Wrong clock",
+    ImpairmentReason.CLOCKS_DISAGREE: "Clocks disagree",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Impairment:
+    """One problem, with its member or the two ends of its link."""
+
+    reason: ImpairmentReason
+    members: tuple[str, ...]
+    message: str
+
+    @property
+    def costs_votes(self) -> bool:
+        """True if it can explain why members do not vote."""
+        return self.reason in (ImpairmentReason.DISK_STALLED, ImpairmentReason.LINK_DOWN)
+
+
+def find_impairments(
+    desired: Desired, reports: Mapping[str, Report], agreed: Agreement
+) -> Iterator[Impairment]:
+    """All problems, the worst first."""
+    for name, report in reports.items():
+        if report.disk_stalled:
+            message = f"the disk of {name} is stalled"
+            yield Impairment(ImpairmentReason.DISK_STALLED, (name,), message)
+    for ends, witnesses in agreed.cuts.items():
+        yield _of_link(ImpairmentReason.LINK_DOWN, ends, "is down", witnesses)
+    yield from _lossy_links(desired.members, reports)
+    yield from _clocks(reports, liars(len(desired.members), desired.trust))
+
+
+def describe(impairments: Sequence[Impairment]) -> str:
+    """The problems in one text of limited length."""
+    parts = []
+    for reason in ImpairmentReason:
+        messages = [found.message for found in impairments if found.reason is reason]
+        parts += messages[:SHOWN_PER_REASON_MAX]
+        if len(messages) > SHOWN_PER_REASON_MAX:
+            parts.append(f"and {len(messages) - SHOWN_PER_REASON_MAX} more")
+    return "; ".join(parts)
+
+
+def _of_link(reason: ImpairmentReason, ends: Ends, what: str, witnesses: list[str]) -> Impairment:
+    message = f"the link between {listed(ends)} {what}"
+    if len(witnesses) == 1:
+        message += f" (reported by {witnesses[0]})"
+    return Impairment(reason, ends, message)
+
+
+def _lossy_links(names: Sequence[str], reports: Mapping[str, Report]) -> Iterator[Impairment]:
+    for ends in combinations(sorted(names), 2):
+        percents = {}
+        for sender, receiver in (ends, ends[::-1]):
+            if sender in reports and receiver in reports[sender].loss_percent:
+                percents[sender] = reports[sender].loss_percent[receiver]
+        if percents:
+            what = f"loses about {mean(percents.values()):.0f}% of its packets"
+            yield _of_link(ImpairmentReason.PACKET_LOSS, ends, what, list(percents))
+
+
+def _clocks(reports: Mapping[str, Report], f: int) -> Iterator[Impairment]:
+    for name, report in reports.items():
+        skew_ms = report.clock_skew_ms or 0
+        if abs(skew_ms) >= CLOCK_SKEW_S * 1000:
+            message = f"the clock of {name} is {'ahead' if skew_ms > 0 else 'behind'}"
+            yield Impairment(ImpairmentReason.CLOCK_SKEW, (name,), message)
+    if sum(report.clocks_disagree for report in reports.values()) > f:
+        message = (
+            "the members' clocks differ, and too few agree to tell which are wrong: "
+            "check the time on all their machines"
+        )
+        yield Impairment(ImpairmentReason.CLOCKS_DISAGREE, (), message)
