@@ -15,9 +15,11 @@ from msgspec import Struct, structs
 from dwcp.wire.quorum import agreed_highest, agreed_values, down_max, faulty_max, liars, quorum
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.status import DiskView, LeaderChangeReason, StatusView, StoreView, agreed_store
+from dwcp_runtime.cut_links import cut_links
 
-State = Literal["voting", "not-voting", "down", "unknown"]
-"""A member votes, answers without voting, does not answer, or has only just been asked."""
+State = Literal["voting", "not-voting", "down", "unreachable", "unknown"]
+"""A member votes, answers without voting, does not answer, runs behind a cut link, or has only
+just been asked."""
 
 TEXT_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 32
@@ -120,11 +122,13 @@ def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Ov
     observed = [observations.get(member.name, Observation()) for member in record.members]
     reports = [one.report for one in observed if one.report is not None and one.problem is None]
     agreed, suspected = agree(record, reports), _suspected(record, reports)
+    n = len(record.members)
+    cuts = cut_links({r.name: r.links for r in reports}, liars(n, record.trust))
+    cut_ends = {name for ends in cuts for name in ends}
     rows = tuple(
-        _row(member, one, agreed, suspected.get(member.name))
+        _row(member, one, agreed, suspected.get(member.name), cut_ends)
         for member, one in zip(record.members, observed, strict=True)
     )
-    n = len(record.members)
     return Overview(
         cluster=record.cluster,
         namespace=record.namespace,
@@ -179,7 +183,11 @@ def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, 
 
 
 def _row(
-    member: Member, observed: Observation, agreed: AgreedValues, suspicion: str | None
+    member: Member,
+    observed: Observation,
+    agreed: AgreedValues,
+    suspicion: str | None,
+    cut_ends: set[str],
 ) -> MemberRow:
     report = observed.report
     row = MemberRow(
@@ -189,8 +197,12 @@ def _row(
         reason=observed.problem,
         last_contact_ms=observed.age_ms,
     )
+    if row.state == "down" and member.name in cut_ends:
+        return structs.replace(row, state="unreachable", reason="other members still hear it")
     if report is None or observed.problem is not None:
         return row
+    if report.links.get(report.primary or "") == "down":
+        suspicion = suspicion or "it does not hear the leader"
     own = OwnReport(
         lag=max(0, (agreed.final_index or 0) - report.applied_index),
         epoch=report.epoch,
@@ -214,11 +226,13 @@ def _row(
 def _links(rows: Sequence[MemberRow], reports: Sequence[StatusView]) -> Iterable[LinkRow]:
     """One link for each pair of members, with the slower of its two ends' measurements."""
     peers = {(r.name, peer.name): peer for r in reports for peer in r.peers}
+    silent = {(r.name, peer) for r in reports for peer in r.links if r.links[peer] == "down"}
     for a, one in enumerate(rows):
         for b, other in enumerate(rows[a + 1 :], a + 1):
             pairs = (one.name, other.name), (other.name, one.name)
             ends = [peers[pair] for pair in pairs if pair in peers]
             is_down = "down" in (one.state, other.state) or not all(end.connected for end in ends)
+            is_down = is_down or not silent.isdisjoint(pairs)  # a connection outlasts its link
             rtts = (end.rtt_us or 0 for end in ends if _is_plausible(end.rtt_us))
             losses = (end.loss for end in ends if end.loss is not None and 0 <= end.loss <= 1)
             yield LinkRow(a, b, not is_down, max(rtts, default=None), max(losses, default=None))

@@ -123,5 +123,7 @@ class Timeline:
 def _state_text(member: MemberRow) -> str:
     if member.state == "voting":
         return f"{member.name} votes"
+    if member.state == "unreachable":
+        return f"{member.name} is not reachable from here"
     what = "is down" if member.state == "down" else "does not vote"
     return f"{member.name} {what}" + (f": {member.reason}" if member.reason else "")

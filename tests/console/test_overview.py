@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from dwcp.wire.status import EvidenceSummary, ModesView, NetworkView, PeerView
-from dwcp_console.overview import TEXT_CHARS_MAX
-from support.console.reports import NAMES, overview_of, report
+from dwcp_console.overview import TEXT_CHARS_MAX, Observation, overview
+from support.console.reports import NAMES, RECORD, overview_of, report
 
 
 def test_one_liar_cannot_change_the_agreed_values() -> None:
@@ -69,3 +69,13 @@ def test_a_member_that_is_down_has_no_links() -> None:
 
 def test_the_overview_says_which_faults_the_cluster_tolerates() -> None:
     assert overview_of().tolerates == "1 down, 1 lying"
+
+
+def test_a_leader_behind_a_cut_link_is_not_shown_as_down() -> None:
+    leader = NAMES[0]
+    observations = {name: Observation(report(name, links={leader: "up"})) for name in NAMES[2:]}
+    observations[NAMES[1]] = Observation(report(NAMES[1], links={leader: "down"}))
+    observations[leader] = Observation(problem="no answer")
+    shown = overview(RECORD, observations)
+    assert [row.state for row in shown.members] == ["unreachable", "not-voting", "voting", "voting"]
+    assert [(link.a, link.b) for link in shown.links if not link.up] == [(0, 1)]

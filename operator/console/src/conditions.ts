@@ -34,7 +34,12 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
     if (reason === "Hibernated") return { tone: "calm", title: "Hibernated", message: "The members are stopped on purpose." };
     return { tone: "bad", title: "No member answers", message: "They are down, or the console cannot reach them." };
   }
-  if (total - missing < seen.quorum) {
+  // The operator's request decides if members are hidden from the console.
+  const isAvailable = conditions.some((one) => one.type === "Available" && one.status === "True");
+  const isQuorumHidden = conditions.some((one) => one.type === "QuorumAtRisk" && one.reason === "NotChecked");
+  const impaired = conditions.find((one) => one.type === "Impaired" && one.status === "True");
+  const impairment = impaired && ADVICE[`Impaired True ${impaired.reason}`]?.title;
+  if (total - missing + having("unreachable").length < seen.quorum && !isQuorumHidden) {
     return { tone: "bad", title: "Writes have stopped", message: `${votes}, and ${seen.quorum} must.` };
   }
   if (voting + missing < total) {
@@ -53,6 +58,11 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
   const more = spare <= 0 ? `No ${total > 1 ? "other " : ""}member may fail.` : `${plural(spare, missing > 0 ? "more member" : "member")} may fail.`;
   if (liars.length > 0) {
     return { tone: "bad", title: "A member has lied", message: `${votes}. ${more}` };
+  }
+  const explainsVotes = having("down").length === 0 && ["LinkDown", "DiskStalled"].includes(impaired?.reason ?? "");
+  if (voting < seen.quorum || (impairment && (missing === 0 || explainsVotes))) {
+    const message = isAvailable ? "Reads and writes go on." : "No test request has got through yet.";
+    return { tone: "warn", title: impairment ?? "Not all members are reachable", message };
   }
   if (missing > 0) {
     return {
@@ -99,6 +109,31 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     tone: "bad",
     title: "Repairs have stopped",
     next: "Don’t delete any volume: it may have the only good copy.",
+  },
+  "Impaired True DiskStalled": {
+    tone: "warn",
+    title: "A disk is stalled",
+    next: "Check the member’s volume and its machine. The member votes again when the disk answers.",
+  },
+  "Impaired True LinkDown": {
+    tone: "warn",
+    title: "A link is down",
+    next: "Both members run. Check the routes, firewalls and DNS between them.",
+  },
+  "Impaired True PacketLoss": {
+    tone: "warn",
+    title: "A link loses packets",
+    next: "Requests may be slower. Check the network between these members.",
+  },
+  "Impaired True ClockSkew": {
+    tone: "warn",
+    title: "A clock is wrong",
+    next: "Repair the time service on the member’s machine. Writes and leases are not affected.",
+  },
+  "Impaired True ClocksDisagree": {
+    tone: "warn",
+    title: "The clocks disagree",
+    next: "Writes and leases are not affected.",
   },
   "LimitReached True": {
     tone: "warn",
@@ -227,6 +262,7 @@ export function banners(conditions: Condition[], cluster: string | null): Banner
   return (inconsistent.length > 0 ? inconsistent : conditions)
     .filter((one) => one.type !== "Progressing" || !problem || (one.reason !== problem.reason && !one.message.startsWith("waiting")))
     .filter((one) => one.type !== "Available" || one.reason !== "StoreFull") // the condition StoreFull says more
+    .filter((one) => one.type !== "Available" || !one.message.includes("enough members run")) // there is nothing to recover
     .filter((one) => one.reason !== "WaitingForSites") // the panel of the sites says more
     .flatMap((one) => {
       const state = `${one.type} ${one.status}`;

@@ -8,8 +8,8 @@ import { Notice, Panel, Scroll, Sign, type Tone } from "./parts";
 import { Timeline } from "./timeline";
 import type { Member, Overview, OwnReport, State, Update } from "./types";
 
-export const TONES: Record<State, Tone> = { voting: "good", "not-voting": "warn", down: "bad", unknown: "calm" };
-const STATES: Record<State, string> = { voting: "Votes", "not-voting": "Doesn’t vote", down: "Down", unknown: "No answer yet" };
+export const TONES: Record<State, Tone> = { voting: "good", "not-voting": "warn", down: "bad", unreachable: "warn", unknown: "calm" };
+const STATES: Record<State, string> = { voting: "Votes", "not-voting": "Doesn’t vote", down: "Down", unreachable: "Not reachable from here", unknown: "No answer yet" };
 /** As CLOCK_SKEW_S of the members: a delayed message looks like a smaller skew. */
 const CLOCK_SKEW_MS = 5000;
 
@@ -157,7 +157,7 @@ function Field({ title, grouped, children }: { title: string; grouped?: boolean;
 }
 
 function skew(ms: number | null): string {
-  if (ms === null) return "not compared yet";
+  if (ms === null) return "too few clocks agree to tell";
   return Math.abs(ms) < CLOCK_SKEW_MS ? "agrees with the others" : `${duration(Math.abs(ms))} ${ms > 0 ? "ahead of" : "behind"} the others`;
 }
 

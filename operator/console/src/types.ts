@@ -1,6 +1,6 @@
 // What the gateway sends (operator/dwcp_console). Bytes are base64, times in the unit of their name.
 
-export type State = "voting" | "not-voting" | "down" | "unknown";
+export type State = "voting" | "not-voting" | "down" | "unreachable" | "unknown";
 
 /** What a member says about itself. */
 export interface OwnReport {
