@@ -46,7 +46,7 @@ class NodeLimits:
     quick_sync_s_max: float = 0.002
     """If half of the latest syncs took less, the event loop waits for the next one."""
     sync_stall_s_max: float = 0.05
-    """A single sync that took longer is enough to use the thread again for a while."""
+    """The event loop waits at most this long, and then for no sync for a while."""
     disk_stalled_s_min: float = 2.0
     """A disk is reported as stalled if a write takes longer than this and a request timeout."""
     syncs_remembered: int = 16

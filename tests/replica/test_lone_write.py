@@ -42,7 +42,6 @@ ROWS: Final = {
     "steps": "engine steps, without ticks",
     "woken": "wake-ups by the network",
     "threads": "hand-overs to threads",
-    "threads, slow disk": "hand-overs to threads if syncs take more than 2 ms",
 }
 
 
@@ -64,12 +63,10 @@ async def _connect(
 
 
 async def _usual_counts(
-    directory: Path, protocol: Protocol, patches: pytest.MonkeyPatch, *, quick_disk: bool
+    directory: Path, protocol: Protocol, patches: pytest.MonkeyPatch
 ) -> dict[str, int]:
     """The usual counts of one write."""
-    limits = NodeLimits(
-        syncs_remembered=1, sync_stall_s_max=60.0, quick_sync_s_max=60.0 if quick_disk else 0.0
-    )
+    limits = NodeLimits(syncs_remembered=1, sync_stall_s_max=60.0, quick_sync_s_max=60.0)
     patches.setattr("dwcp_replica.net.links.FIRST_ROUND_S", 60.0)  # few pings
     patches.setattr("dwcp_replica.api.reply_routes.TIME_NOTICE_MS", math.inf)  # only replies
     per_write: list[Counter[str]] = []
@@ -94,13 +91,8 @@ async def _usual_counts(
 
 
 async def _measured(directory: Path, protocol: Protocol) -> dict[str, int]:
-    counts: list[dict[str, int]] = []
-    for quick_disk in (True, False):
-        with pytest.MonkeyPatch.context() as patches:
-            path = directory / f"{protocol}-{quick_disk}"
-            counts.append(await _usual_counts(path, protocol, patches, quick_disk=quick_disk))
-    quick, slow = counts
-    return {**quick, "threads, slow disk": slow["threads"]}
+    with pytest.MonkeyPatch.context() as patches:
+        return await _usual_counts(directory / protocol, protocol, patches)
 
 
 @pytest.mark.slow

@@ -1,8 +1,7 @@
-"""Decides whether a write to the log is worth a thread, and notices a stalled disk.
+"""Decides whether the event loop waits for a write to the log, and notices a stalled disk.
 
-Handing a write to a thread and getting the answer back costs processor time and context switches:
-for a single write, about a sixth of everything that a replica does. With a fast disk, it is cheaper
-to let the event loop wait for the sync.
+Handing a write to another task, and waking the event loop for its result, costs processor time.
+With a fast disk, it is cheaper to let the event loop wait for the disk's thread.
 """
 
 from __future__ import annotations

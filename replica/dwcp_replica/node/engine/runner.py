@@ -9,8 +9,8 @@ Groups complete strictly in order: nothing of a group is sent before the fdatasy
 of all groups before it, even if the group itself persists nothing.
 
 A small group is completed in the turn of the event loop that filled it: with one write at a time,
-handing work to other tasks and threads would cost more than the work (`_is_light`). Everything else
-is completed by a second task, with the disk on a thread, while the next group fills.
+handing work to another task would cost more than the work (`_is_light`). Everything else
+is completed by a second task, while the next group fills. Writes always run on the disk's thread.
 """
 
 from __future__ import annotations
@@ -334,7 +334,7 @@ class Engine:
                 await self.inbox.filled(loop)
             self._step_some()
             if self._filling:
-                if not self._releasing and self._write_inline():
+                if not self._releasing and await self._write_inline():
                     await self._release_group()
                 else:
                     self._filled.set()
@@ -424,8 +424,8 @@ class Engine:
         await self._release(group, replacement)
         self._releasing = False
 
-    def _write_inline(self) -> bool:
-        """Write a small group on the event loop if the disk is fast. False if it wasn't written."""
+    async def _write_inline(self) -> bool:
+        """Write a small group at once if the disk is fast. False if it wasn't written."""
         group = self._filling
         if not self._is_light(group):
             return False
@@ -434,11 +434,24 @@ class Engine:
                 return False
             self._send_early(group)
             try:
-                self._write(group.persist)
+                await self._write_blocking(group.persist)
             except DiskFull:
                 return False  # nothing was written: the other task waits for room
             group.mark_persisted()
         return True
+
+    async def _write_blocking(self, records: list[Record]) -> None:
+        """Block the event loop for a write, but only briefly, so that a stall can be reported."""
+        write = self._disk.submit(self._write, records)
+        try:
+            write.exception(timeout=self.limits.sync_stall_s_max)
+        except TimeoutError:
+            self._releasing = True  # the other task must not write the same group
+            try:
+                await self._wait_for_disk(asyncio.wrap_future(write))
+            finally:
+                self._releasing = False
+        write.result()
 
     def _is_light(self, group: Ready) -> bool:
         """True if a group takes so little work that stepping may wait for it."""

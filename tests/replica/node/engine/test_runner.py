@@ -206,7 +206,7 @@ async def test_the_loop_leaves_the_log_alone_while_old_segments_are_removed(
         monkeypatch.setattr(system, "sync_data", noted)
         for n in range(5):
             await cluster.http.post(cluster.places[0], client.put(b"k%d" % n))
-        assert threads == {"dwcp-disk" if is_busy else threading.current_thread().name}
+        assert threads == {"dwcp-disk"}
 
 
 async def test_a_log_of_many_small_entries_is_compacted(tmp_path: Path) -> None:
@@ -218,10 +218,13 @@ async def test_a_log_of_many_small_entries_is_compacted(tmp_path: Path) -> None:
         await until(lambda: any(cluster.places[0].data.glob("archive/*.kept")), what="a compaction")
 
 
+@pytest.mark.parametrize("was_quick", [False, True])
 async def test_a_member_reports_its_stalled_disk(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_quick: bool
 ) -> None:
-    limits = NodeLimits(quick_sync_s_max=0.0)
+    limits = NodeLimits(
+        quick_sync_s_max=60.0 if was_quick else 0.0, sync_stall_s_max=0.5, syncs_remembered=1
+    )
     async with Tasks(tmp_path, limits=limits) as cluster:
         client = await cluster.bootstrap()
         place = cluster.places[3]
