@@ -9,6 +9,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+import struct
 import sys
 import time
 from collections.abc import Callable
@@ -27,6 +28,12 @@ with suppress(ImportError):  # Windows has neither
 IS_LINUX: Final = sys.platform == "linux"
 TCP_INFO: Final[int | None] = getattr(socket, "TCP_INFO", None) if IS_LINUX else None
 """The socket option that returns Linux's statistics of a connection."""
+_ROUND_TRIPS: Final = struct.Struct("=68xI76xI")
+"""tcpi_rtt and tcpi_min_rtt in struct tcp_info of linux/tcp.h."""
+_FAR_SHORTEST_US: Final = 5000
+"""The zones of one region are closer than this."""
+_FAR_AVERAGE_US: Final = 60_000
+"""The average includes delayed acknowledgements, which take 40 ms on any link."""
 
 at_fork: Final[Callable[..., None]] = getattr(os, "register_at_fork", lambda **_hooks: None)
 """`os.register_at_fork`, which Windows does not have or need."""
@@ -138,13 +145,33 @@ if sys.platform != "win32":
 def keep_alive(transport: asyncio.BaseTransport) -> None:
     """Send TCP keepalive probes, so that firewalls remember an idle connection.
 
-    It ends after 150 s without an answer. These are the defaults of Go.
+    It ends after 150 s without an answer. These are the defaults of Go. Every new
+    connection passes through here, so this also calls `prefer_bbr`.
     """
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
     set_options(transport, SO_KEEPALIVE=1, TCP_KEEPINTVL=15, TCP_KEEPCNT=9, **{idle: 15})
+    prefer_bbr(transport)
 
 
-def set_options(transport: asyncio.BaseTransport, **options: int) -> None:
+def prefer_bbr(transport: asyncio.BaseTransport) -> None:
+    """Send with BBR if the other side is far away, and the host allows it.
+
+    CUBIC, the default of Linux, slows down at each lost packet, and needs many round trips to
+    recover. That is harmless on short links, where BBR's pacing would only cost time.
+    Routes change, so connections with a heartbeat call this again.
+    """
+    if TCP_INFO is None:
+        return
+    with suppress(AttributeError, OSError, ValueError, struct.error):
+        connection = transport.get_extra_info("socket")
+        info = connection.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _ROUND_TRIPS.size)
+        average_us, shortest_us = _ROUND_TRIPS.unpack(info)
+        # The kernel keeps the shortest round trip for minutes. Only the average shows a new route.
+        if shortest_us >= _FAR_SHORTEST_US or average_us >= _FAR_AVERAGE_US:
+            set_options(transport, TCP_CONGESTION=b"bbr")
+
+
+def set_options(transport: asyncio.BaseTransport, **options: int | bytes) -> None:
     """Set the socket options that this system has, unless the connection has ended."""
     for name, value in options.items():
         level = socket.IPPROTO_TCP if name.startswith("TCP_") else socket.SOL_SOCKET

@@ -26,7 +26,7 @@ from dwcp.net import frame_rules
 from dwcp.net.frame_rules import FrameError
 from dwcp.net.http import Connector, open_session
 from dwcp.net.tls import client_context
-from dwcp.system import abort_transport
+from dwcp.system import abort_transport, prefer_bbr
 
 HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
@@ -126,6 +126,7 @@ class FrameSocket(asyncio.Protocol):
         if self._silent_heartbeats > frame_rules.SILENT_HEARTBEATS_MAX:
             self.abort()
         else:
+            prefer_bbr(self.transport)
             # A pong is a heartbeat that needs no answer (RFC 6455, section 5.5.3).
             self._send(b"", WSMsgType.PING if self._silent_heartbeats > 1 else WSMsgType.PONG)
             self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+from contextlib import closing
 
 import aiohttp
 import psutil
 import pytest
 
+from dwcp import system
 from dwcp.net.http import open_session
 from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -57,3 +59,23 @@ def test_a_library_on_the_event_loop_of_our_servers() -> None:
 
     with asyncio.Runner(loop_factory=EventLoop) as runner:
         runner.run(check())
+
+
+@pytest.mark.parametrize("threshold", [None, "_FAR_SHORTEST_US", "_FAR_AVERAGE_US"])
+async def test_only_a_far_connection_gets_bbr(
+    threshold: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    option = (socket.IPPROTO_TCP, socket.TCP_CONGESTION)
+    if threshold is not None:
+        monkeypatch.setattr(system, threshold, 1)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        try:
+            server.setsockopt(*option, b"bbr")
+        except OSError:
+            pytest.skip("this host does not allow BBR")
+        _, writer = await asyncio.open_connection(*server.getsockname())
+        with closing(writer):
+            connection = writer.get_extra_info("socket")
+            connection.setsockopt(*option, b"reno")
+            system.keep_alive(writer.transport)
+            assert connection.getsockopt(*option, 16).startswith(b"bbr" if threshold else b"reno")

@@ -179,6 +179,8 @@ class WebSocket(asyncio.Protocol):
         if self._silent_heartbeats > frame_rules.SILENT_HEARTBEATS_MAX:
             self._abort()
         elif self._core.state is State.OPEN:
+            if self._transport is not None:
+                system.prefer_bbr(self._transport)
             self._core.send_ping(b"")
             self._flush()
             self._timer = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
