@@ -502,7 +502,8 @@ class SessionCore:
             if self._now_ms >= item.repeat_at_ms.get(member, 0):
                 self._out.send.append((member, item.envelope))
                 if transfer_ms(item.size_bytes) > self.limits.retry_ms:
-                    item.repeat_at_ms[member] = self._now_ms + transfer_ms(item.size_bytes)
+                    # It travels twice: to the leader, and from there to the other members.
+                    item.repeat_at_ms[member] = self._now_ms + 2 * transfer_ms(item.size_bytes)
 
     # --- outcomes --------------------------------------------------------------------------
 

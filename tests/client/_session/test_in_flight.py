@@ -45,10 +45,10 @@ def test_an_ignored_envelope_reaches_the_backups_in_time_and_the_next_one_at_onc
     assert receivers(world, 100) == [0, 1, 2, 3]
 
 
-def test_a_dropped_envelope_is_repeated_once_the_slowest_link_must_have_delivered_it() -> None:
+def test_a_dropped_envelope_is_repeated_once_it_must_have_crossed_two_slow_links() -> None:
     world = opened()
     send(world)
-    assert receivers(world, transfer_ms(10**6)) == [1, 2, 3]
+    assert receivers(world, 2 * transfer_ms(10**6)) == [1, 2, 3]
     assert sorted(receivers(world, transfer_ms(10**6))) == [0, 1, 2, 3]
 
 
