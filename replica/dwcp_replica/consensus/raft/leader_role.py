@@ -37,10 +37,14 @@ from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import AnyElection, Append, Appended, Commit, Prepare, Transfer
 
 ENTRIES_MAX: Final = 64
-ENTRIES_BYTES_MAX: Final = 4 * 1024 * 1024
+ENTRIES_BYTES_MAX: Final = 1024 * 1024
+"""A follower acknowledges nothing until the whole message is there, however slow its link is."""
 BEHIND_MAX: Final = 64
-BEHIND_BYTES_MAX: Final = 2 * 1024 * 1024
-"""If a follower lacks more final entries than this, it fetches them itself (catch-up)."""
+BEHIND_BYTES_MAX: Final = 256 * 1024
+"""If a follower lacks more final entries than this, it fetches them itself (catch-up).
+
+It may do so anyway, so this much can travel twice.
+"""
 QUORUM_ELECTIONS: Final = 2
 """A leader steps down if no quorum has answered for this many election timeouts (check-quorum)."""
 TRANSFER_ELECTIONS: Final = 2
