@@ -13,7 +13,7 @@ from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import OpenSession, Operation, PutRequest
 from dwcp.wire.records import Protocol
 from dwcp_replica.consensus.effects import EVERYONE, Outbound, Submit
-from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX
+from dwcp_replica.consensus.state.timers import TIMEOUT_MS_MAX, TRANSFER_MS_MAX
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_runtime.wire.peer import Bodies
 from dwcp_sim.run import Simulation
@@ -24,6 +24,7 @@ from dwcp_sim.world.network import Link
 
 MB = 1_000_000
 TIMEOUT_MS = 2000
+LOSSY_BYTES_PER_MS = 45
 LINKS = pytest.mark.parametrize(("mbit", "rtt_ms"), [(10, 2), (10, 100), (50, 2), (50, 100)])
 
 
@@ -43,6 +44,7 @@ class Cluster:
         self.world.narrow, self.world.steps_max = True, 10**6
         self.links: list[Link] = []
         self.puts = 0
+        self.patience_ms = 120_000
         for host in self.hosts:
             host.reply_to.clear()
         self.submit(self.hosts[:1], 0, OpenSession(bytes(16), 0))
@@ -58,6 +60,22 @@ class Cluster:
             for peer in host.peers:
                 pair = (host.name, peer.name) if is_uplink else (peer.name, host.name)
                 self.world.links[pair] = self.links[-1]
+
+    def lose_packets(self) -> None:
+        """Give each connection the rate of CUBIC at 150 ms and 3% loss."""
+        self.world.link = Link(75, 75)
+        self.patience_ms *= 2
+        for host in self.hosts:
+            for number, peer in enumerate(host.peers):
+                link = replace(self.world.link, bytes_per_ms=LOSSY_BYTES_PER_MS + 5 * number)
+                self.links.append(link)
+                self.world.links[host.name, peer.name] = link
+
+    def stall(self, time_ms: int) -> None:
+        """Hold up the busy connections, as TCP does when it waits to repeat a packet."""
+        for link in self.links:
+            if link.free_ms > self.world.now_ms + 100:
+                link.free_ms += time_ms
 
     def submit(self, hosts: Sequence[Host], session: int, operation: Operation) -> None:
         signer = self.run.clients[0].session._signer
@@ -82,7 +100,7 @@ class Cluster:
 
     def until(self, done: Callable[[], bool]) -> int:
         began_ms = self.world.now_ms
-        assert self.world.run(began_ms + 120_000, done), self.run.describe_stall()
+        assert self.world.run(began_ms + self.patience_ms, done), self.run.describe_stall()
         return self.world.now_ms - began_ms
 
     def until_executed(self, hosts: Sequence[Host]) -> int:
@@ -111,6 +129,45 @@ def test_a_body_travels_once_although_it_takes_longer_than_the_timeout(cluster: 
     cluster.narrow(cluster.hosts, 2, 100)
     cluster.put(cluster.hosts, 1)
     cluster.check(4000, 3 * MB)
+
+
+def test_a_body_crosses_lossy_links_once(cluster: Cluster) -> None:
+    size = 3 * MB // 2
+    cluster.lose_packets()
+    cluster.put(cluster.hosts[:1], 1, size)
+    for _ in range(6):
+        cluster.put(cluster.hosts, 1, size=10)
+        cluster.wait(1000)
+    cluster.stall(2500)
+    cluster.check(size / LOSSY_BYTES_PER_MS, 3 * size)
+
+
+@pytest.mark.slow
+def test_a_burst_crosses_lossy_links_once(cluster: Cluster) -> None:
+    cluster.lose_packets()
+    cluster.put(cluster.hosts[:1], 3)  # as much as the longest timeout covers
+    cluster.check(3 * MB / LOSSY_BYTES_PER_MS, 9 * MB)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("source", ["log", "state"])
+def test_a_member_catches_up_once_on_lossy_links(
+    cluster: Cluster, source: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count = 4
+    if source == "state":
+        monkeypatch.setattr("dwcp_replica.consensus.rules.collection.KEPT_BYTES_MAX", 0)
+        count = 10
+    cluster.hosts[3].crash()
+    cluster.put(cluster.hosts[:1], count)
+    cluster.until_executed(cluster.hosts[:3])
+    cluster.wait(100)
+    cluster.hosts[3].start()
+    cluster.lose_packets()
+    cluster.wait(8000)
+    cluster.stall(2500)
+    cluster.check(count * MB / LOSSY_BYTES_PER_MS, count * MB)
+    assert bool(cluster.run.checker.transfers) == (source == "state")
 
 
 @pytest.mark.parametrize("backup", [1, 2])
@@ -208,16 +265,21 @@ def test_a_burst_outlives_its_leader(cluster: Cluster, event: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_leader_that_trickles_gains_a_bounded_time(cluster: Cluster) -> None:
+@pytest.mark.parametrize(
+    ("rtt_ms", "gain_ms", "timeouts"), [(20, TRANSFER_MS_MAX, 2), (300, TIMEOUT_MS_MAX, 3)]
+)
+def test_a_leader_that_trickles_gains_a_bounded_time(
+    cluster: Cluster, rtt_ms: int, gain_ms: int, timeouts: int
+) -> None:
     leader, *backups = cluster.hosts
-    cluster.narrow(backups, 1, 20)
+    cluster.narrow(backups, 1, rtt_ms)
     cluster.world.lost_kinds |= {(host.name, "Forward") for host in backups}  # as if ignored
-    for second in range(60):
+    for second in range(90):
         junk = Bodies((bytes([second]) * 150_000,))
         cluster.world.after(1000 * second, leader._send, Outbound(EVERYONE, junk))
     cluster.put(backups, 1, size=10)
     led_ms = cluster.until(lambda: all(host.core.view > 1 for host in backups))
-    assert TRANSFER_MS_MAX < led_ms < TRANSFER_MS_MAX + 2 * TIMEOUT_MS
+    assert gain_ms < led_ms < gain_ms + timeouts * TIMEOUT_MS
     cluster.until_executed(backups)
 
 

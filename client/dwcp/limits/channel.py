@@ -21,7 +21,11 @@ PART_BYTES: Final = 32 * 1024
 QUEUE_FRAMES_MAX: Final = 4096
 QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
 QUEUE_MS_MAX: Final = 15_000
-"""A frame that has waited this long is dropped. Members refuse a proposal after 20 s."""
+"""A frame that has waited this long is dropped, because members refuse old proposals."""
+SHORT_QUEUE_BYTES: Final = 4 * PART_BYTES
+"""So little is kept while a connection is open. Dropping it would save less than it costs."""
+PAUSE_MS_MAX: Final = transfer_ms(4 * PART_BYTES)
+"""The longest pause within a transfer. TCP stands still for seconds if it loses a packet twice."""
 RECONNECT_BYTES_MAX: Final = 512 * 1024
 """A new connection begins with at most this much of the queue."""
 BUFFERED_MS: Final = 100
@@ -112,7 +116,7 @@ class Channel:
         while self._queue and (
             len(self._queue) > QUEUE_FRAMES_MAX
             or self._queue_bytes > QUEUE_BYTES_MAX
-            or now_ms - self._queue[0][1] > self._queue_ms_max
+            or self._is_stale(now_ms)
         ):
             self._under_way.discard(self._pop()[: self._head_bytes])
             self._on_drop(1)
@@ -121,6 +125,12 @@ class Channel:
             if not self._frame:
                 return
             self._write(self._next_part(now_ms))
+
+    def _is_stale(self, now_ms: float) -> bool:
+        if self._write is not None and self._queue_bytes <= SHORT_QUEUE_BYTES:
+            return False
+        _, queued_ms = self._queue[0]
+        return now_ms - queued_ms > self._queue_ms_max
 
     def _pop(self) -> bytes:
         frame, _ = self._queue.popleft()
@@ -180,7 +190,12 @@ class Assembler:
         self._confirm()
         self._parts.append(memoryview(frame)[1:])
         self._size_bytes = size_bytes if mark == PART else 0
-        self.busy_until_ms = -inf if mark == LAST_OF_QUEUE else now_ms + transfer_ms(PART_BYTES)
+        if mark == LAST_OF_QUEUE:
+            self.busy_until_ms = -inf
+        else:
+            # Parts that came early pay for a pause, so the average rate decides.
+            earned_ms = max(self.busy_until_ms, now_ms) + transfer_ms(PART_BYTES)
+            self.busy_until_ms = min(earned_ms, now_ms + PAUSE_MS_MAX)
         if mark == PART:
             return None
         parts, self._parts = self._parts, []

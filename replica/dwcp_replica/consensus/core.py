@@ -43,7 +43,7 @@ from dwcp_replica.consensus.state.output import StepOutput
 from dwcp_replica.consensus.state.peers import ANSWER_BYTES_PER_MS, Peers
 from dwcp_replica.consensus.state.phase import EpochPhase, Phase, Step
 from dwcp_replica.consensus.state.suspicion import Outage, Suspicion
-from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX, Timers
+from dwcp_replica.consensus.state.timers import Timers
 from dwcp_replica.consensus.state.view import CurrentView
 from dwcp_replica.consensus.state_tree import StateTree
 from dwcp_runtime.wire.log import Entry
@@ -198,10 +198,12 @@ class Core:
         )
         is_sending = bool(leaving) if leader == self.me else leader in leaving
         silent_ms = self.now_ms - self.peers.heard_ms.get(leader, 0)
-        # Heartbeats overtake large messages, so these are no excuse for silence.
+        # Heartbeats overtake large messages, so these are no excuse for silence. But they cannot
+        # overtake the leader's parts that TCP already holds, which take seconds on a lossy link.
         if (
             leader != self.me
             and not self.phase.sealed
+            and not self.peers.is_arriving(leader, self.now_ms)
             and silent_ms > timers.timeout_ms() - timers.transfer_ms
         ):
             timers.end_transfer()
@@ -211,7 +213,7 @@ class Core:
 
     def awaits(self, peer: int, since_ms: int, patience_ms: int) -> bool:
         """True if it is too early to ask again. A peer whose data is arriving gets more time."""
-        extra_ms = TRANSFER_MS_MAX if self.peers.is_arriving(peer, self.now_ms) else 0
+        extra_ms = self.timers.transfer_ms_max if self.peers.is_arriving(peer, self.now_ms) else 0
         return self.now_ms - since_ms < patience_ms + extra_ms
 
     def hear(self, member: int) -> None:
@@ -258,6 +260,7 @@ class Core:
             # The leader had nothing to do until now, so the idle time must not count against it.
             self.timers.expect_progress(self.now_ms)
         self.log.append(logged)
+        self.clock.note_entry()
         # Votes for the entry are sent only after this write. A replica that forgot the entry in a
         # crash could vote for another one at its index (epochs.md, On disk first).
         self.out.persist(EntryRecord(entry))

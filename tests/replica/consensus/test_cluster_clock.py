@@ -7,8 +7,10 @@ from collections.abc import Callable
 import pytest
 
 from dwcp.wire.records import Protocol
+from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_replica.consensus.state.cluster_clock import (
     AHEAD_MS,
+    BEHIND_MS,
     CLOSE_MS,
     INHERITED_MS,
     ClusterClock,
@@ -111,6 +113,24 @@ def test_writes_go_on_while_wall_clocks_jump(protocol: Protocol, members: tuple[
         passed_ms = talk.now_ms - began_ms
         assert write(talk) == passed_ms
     assert {replica.status().view for replica in talk.replicas} == {1}
+
+
+@BOTH
+@pytest.mark.parametrize(("transfer_ms", "accepted"), [(0, 0), (BEHIND_MS, IN_FLIGHT_MAX)])
+def test_a_busy_link_excuses_only_the_old_entries_that_can_have_been_under_way(
+    protocol: Protocol, transfer_ms: int, accepted: int
+) -> None:
+    talk = Conversation(protocol=protocol)
+    stamp_ms = write(talk)
+    last = talk.core(1).log.last
+    for _ in range(IN_FLIGHT_MAX + 1):
+        talk.core(0).clock.start(stamp_ms)
+        for backup in map(talk.core, (1, 2, 3)):
+            backup.clock.start(stamp_ms + BEHIND_MS + 5000)
+            backup.timers.allow_for_transfer(transfer_ms, talk.now_ms)
+        talk.submit(0, "k", "v")
+        talk.wait(20)
+    assert talk.core(1).log.last == last + accepted
 
 
 @BOTH

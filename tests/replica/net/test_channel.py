@@ -6,7 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.limits.channel import PART, PART_BYTES, QUEUE_MS_MAX, Assembler, Channel, ClientChannel
+from dwcp.limits import transfer_ms
+from dwcp.limits.channel import (
+    PART,
+    PART_BYTES,
+    PAUSE_MS_MAX,
+    QUEUE_MS_MAX,
+    Assembler,
+    Channel,
+    ClientChannel,
+)
 from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.records import Protocol
 from support.replica.slow_links import measure
@@ -96,6 +105,21 @@ def test_a_client_gets_old_answers_but_no_second_one_to_a_request() -> None:
         ends.channel.put(frame, 0)
     assert ends.carry(QUEUE_MS_MAX + 1) == [LARGE, b"other" + LARGE]
     assert ends.channel.held_bytes == 0
+
+
+def test_small_proposals_outlast_a_large_one_that_leaves_slowly() -> None:
+    ends = Ends()
+    ends.channel.put(LARGE, 0)
+    ends.channel.put(b"proposal", 0, is_ordered=True)
+    assert ends.carry(QUEUE_MS_MAX + 1) == [LARGE, b"proposal"]
+
+
+@pytest.mark.parametrize(("parts", "pause_ms"), [(1, transfer_ms(PART_BYTES)), (99, PAUSE_MS_MAX)])
+def test_early_parts_pay_for_a_limited_pause(parts: int, pause_ms: int) -> None:
+    assembler = Assembler(lambda: None)
+    for _ in range(parts):
+        assembler.take(PART + bytes(PART_BYTES), 0)
+    assert assembler.busy_until_ms == pause_ms
 
 
 def test_a_fast_client_gets_large_parts() -> None:

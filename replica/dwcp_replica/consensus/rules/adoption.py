@@ -17,7 +17,6 @@ from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.log.chain import LogBranch, LogEntry
 from dwcp_replica.consensus.rules import proposals
-from dwcp_replica.consensus.state.timers import TRANSFER_MS_MAX
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.peer import Bodies, FetchBodies
 
@@ -165,7 +164,7 @@ def ask_bodies(core: Core, to: int, headers: tuple[EntryHeader, ...]) -> None:
     core.bodies.want(batches, core.now_ms)
     # On busy links, all members would send the same megabytes, so they take turns. A liar can cause
     # this state, and gains no more time than with any other large message.
-    if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < TRANSFER_MS_MAX:
+    if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < core.timers.transfer_ms_max:
         holders = [m for m, one in core.peers.statuses.items() if one.last >= headers[0].index]
         if any(core.peers.is_arriving(member, core.now_ms) for member in holders):
             return

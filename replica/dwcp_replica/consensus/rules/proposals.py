@@ -23,7 +23,7 @@ from dwcp_replica.consensus.log.limits import (
 from dwcp_replica.consensus.log.request_pool import MEMBER_REQUEST_BYTES_MAX
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, BEHIND_MS, INHERITED_MS
+from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, INHERITED_MS
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
 from dwcp_runtime.wire.switch import Switch, TimedSwitch
 
@@ -153,7 +153,7 @@ def is_skewed(core: Core, stamp_ms: int) -> bool:
     back. An old one may not, or a liar could stop the agreed time, and no session would expire.
     """
     latest_ms = max(core.clock.ms + AHEAD_MS, core.log.stamp_ms)
-    return not core.clock.ms - BEHIND_MS <= stamp_ms <= latest_ms
+    return not core.clock.earliest_ms(core.timers.transfer_ms) <= stamp_ms <= latest_ms
 
 
 def check_envelopes(core: Core, batch: Batch) -> str | None:

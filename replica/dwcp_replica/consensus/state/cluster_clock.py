@@ -16,10 +16,12 @@ it with their own (rules/proposals.py). Readings stay close together by four rul
 
 from __future__ import annotations
 
+from collections import deque
 from statistics import median
 from typing import Final
 
 from dwcp.wire.status import CLOCK_SKEW_S
+from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 AHEAD_MS: Final = 40_000
@@ -51,6 +53,8 @@ class ClusterClock:
         self._readings: dict[int, tuple[int, int]] = {}
         """Each member's last reading, and the engine's time when it arrived."""
         self._ahead_since_ms: int | None = None
+        self._appended_ms = deque([0], maxlen=IN_FLIGHT_MAX)
+        """The readings at which the last entries were appended."""
         self.wall_offsets_ms: dict[int, int] = {}
         """How far this machine's wall clock was ahead of each member's, at its last status."""
 
@@ -64,6 +68,20 @@ class ClusterClock:
             self.ms, min(self.ms + passed_ms, final_ms + AHEAD_MS), final_ms - INHERITED_MS
         )
         self.wall_ms = min(max(wall_ms, 0), WALL_MS_MAX)
+
+    def note_entry(self) -> None:
+        """Note that an entry was appended to the log."""
+        self._appended_ms.append(self.ms)
+
+    def earliest_ms(self, transfer_ms: int) -> int:
+        """The oldest time that a proposal may have, if links have been busy for `transfer_ms`.
+
+        The proposal may have been on its way for that long. But a leader creates it only once the
+        entry IN_FLIGHT_MAX before it is final. Without that limit, a liar could stop the agreed
+        time by keeping a link busy.
+        """
+        sent_ms = max(self.ms - transfer_ms, self._appended_ms[0])
+        return min(sent_ms, self.ms) - BEHIND_MS
 
     def hear(self, member: int, reading_ms: int, wall_ms: int, now_ms: int) -> None:
         """Take another member's clocks from its status (rules 2 and 3)."""

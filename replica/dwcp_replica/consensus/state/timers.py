@@ -19,6 +19,9 @@ EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
 TRANSFER_MS_MAX: Final = 20_000
 """The most that large messages add to any timeout, and so the most that a liar gains with them."""
+TRANSFER_ROUND_TRIPS: Final = 400
+"""On long links, they may add this many round trips instead, up to TIMEOUT_MS_MAX. At 3% loss, TCP
+without BBR carries about 8 kB in each, so a full batch needs most of them."""
 
 
 class Timers:
@@ -34,7 +37,7 @@ class Timers:
       takes itself out of the quorum to which the round trip is measured.
     - A busy replica waits longer, by at most EXTRA_TIMEOUTS_MAX request timeouts. Only its own
       delays count. If the leader's did, a liar could earn more time by being slow.
-    - Time in which large messages are under way is added too, up to TRANSFER_MS_MAX.
+    - Time in which large messages are under way is added too, up to `transfer_ms_max`.
     """
 
     def __init__(self, request_timeout_ms: int) -> None:
@@ -55,6 +58,7 @@ class Timers:
         """How much longer the leader may take, because this replica is busy too."""
         self.transfer_ms = 0
         """For how long large messages have been under way, since the links were last idle."""
+        self.transfer_ms_max = TRANSFER_MS_MAX
         self._busy_ms = self._network_ms = 0
 
     def timeout_ms(self) -> int:
@@ -85,11 +89,13 @@ class Timers:
     def allow_for_network(self, round_trip_ms: int) -> None:
         """Assume that a quorum is this far away. No leader could beat a shorter timeout."""
         self._network_ms = min(ROUND_TRIPS_PER_TIMEOUT * round_trip_ms, TIMEOUT_MS_MAX)
+        lossy_ms = min(TRANSFER_ROUND_TRIPS * round_trip_ms, TIMEOUT_MS_MAX)
+        self.transfer_ms_max = max(TRANSFER_MS_MAX, lossy_ms)
 
     def allow_for_transfer(self, busy_ms: int, now_ms: int) -> None:
         """Add time in which the links were busy. It expires once they were idle for a timeout."""
         if busy_ms:
-            self.transfer_ms = min(self.transfer_ms + busy_ms, TRANSFER_MS_MAX)
+            self.transfer_ms = min(self.transfer_ms + busy_ms, self.transfer_ms_max)
             self._busy_ms = now_ms
         elif now_ms - self._busy_ms > self.timeout_ms() - self.transfer_ms:
             self.end_transfer()

@@ -23,11 +23,12 @@ from dwcp_runtime.wire.log import Entry, batch_digest
 from dwcp_runtime.wire.peer import AnyElection, Entries, Fetch, Status
 
 ENTRIES_MAX: Final = 512
-ENTRIES_BYTES_MAX: Final = 4 * 1024 * 1024
+ENTRIES_BYTES_MAX: Final = 2 * 1024 * 1024
+"""An answer must arrive within `Timers.transfer_ms_max`, or another member is asked too."""
 LINKS_MAX: Final = 16_384
 FETCH_AGAIN_MS: Final = 500
-LAG_MS_MAX: Final = 30_000
-"""A replica whose last final entry is this old fetches entries even while proposals arrive."""
+LAG_MS_MAX: Final = 10_000
+"""A replica that lags by this much more than the longest transfer stops waiting for proposals."""
 
 
 def fetch_missing_state(core: Core) -> None:
@@ -66,7 +67,8 @@ def are_proposals_arriving(core: Core) -> bool:
     """True if the missing entries seem to be on their way, and statuses have overtaken them."""
     has_gap = not (core.phase.active or core.phase.sealed) or core.catch_up.proposed > core.log.last
     # Without this limit, a lying leader could keep a member behind by sending to it slowly.
-    is_recent = core.clock.ms - core.log.stamp_at(core.certificates.final) < LAG_MS_MAX
+    lag_ms = core.clock.ms - core.log.stamp_at(core.certificates.final)
+    is_recent = lag_ms < core.timers.transfer_ms_max + LAG_MS_MAX
     is_leader_sending = core.peers.is_arriving(core.view.primary, core.now_ms)
     return is_leader_sending and is_recent and not has_gap
 
