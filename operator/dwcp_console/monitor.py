@@ -11,6 +11,7 @@ import aiohttp
 import msgspec
 from msgspec import Struct
 
+from dwcp.net.deltas import RecentAnswers
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberClient, MemberError
 from dwcp.wire.epoch_chain import RecordChain
@@ -76,6 +77,7 @@ class Monitor:
     def __init__(self, cluster: Epochs, status: Status) -> None:
         self.cluster = cluster
         self._status = status
+        self._recent = RecentAnswers()
         self._reports: dict[str, StatusView] = {}
         self._problems: dict[str, str] = {}
         self._last_contact_s: dict[str, float] = {}
@@ -126,7 +128,9 @@ class Monitor:
             await asyncio.wait(asked.values(), timeout=PATIENCE_S if is_urgent else ASK_S_MAX)
 
     async def _ask(self, http: aiohttp.ClientSession, member: Member) -> None:
-        client = MemberClient(http, member.name, member.client, timeout_s=ASK_S_MAX)
+        client = MemberClient(
+            http, member.name, member.client, timeout_s=ASK_S_MAX, recent=self._recent
+        )
         try:
             self._reports[member.name] = await client.status(self.cluster.genesis, member.identity)
         except MemberError as error:

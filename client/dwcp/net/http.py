@@ -146,6 +146,7 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
     # MemberClient has its own timeouts. Compression would let few bytes cost much memory and time.
     options = {"timeout": aiohttp.ClientTimeout(), "auto_decompress": False, **options}
     options.setdefault("headers", {"Accept-Encoding": "identity"})
+    options.setdefault("skip_auto_headers", ("Accept", "User-Agent"))  # no member reads them
     return aiohttp.ClientSession(
         connector=connector, trace_configs=[hooks], cookie_jar=cookies, **options
     )

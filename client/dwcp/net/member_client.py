@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, Self, TypeVar
+from urllib.parse import urlencode
 
 import aiohttp
 import msgspec
@@ -22,6 +23,7 @@ from dwcp._session.epoch_follower import ASK_S_MAX
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.net.ask import as_answered
+from dwcp.net.deltas import DELTA_STATUS, SINCE, RecentAnswers, apply_delta, tag_of
 from dwcp.net.tls import Trust
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
@@ -69,6 +71,7 @@ class StartingError(MemberError):
 class HttpResponse(NamedTuple):
     """A complete response."""
 
+    status: int
     headers: Mapping[str, str]
     body: bytes
 
@@ -79,6 +82,7 @@ class MemberClient:
 
     `http` comes from `open_session`. Without `tls`, any certificate is accepted, so use only
     answers that are signed. `timeout_s` grows with the bytes that are sent and that arrive.
+    A caller that asks again and again passes the same `recent` each time: see `poll`.
     """
 
     http: aiohttp.ClientSession
@@ -86,6 +90,7 @@ class MemberClient:
     url: str
     tls: aiohttp.Fingerprint | ssl.SSLContext | None = None
     timeout_s: float = ASK_S_MAX
+    recent: RecentAnswers | None = None
 
     @classmethod
     def of(cls, http: aiohttp.ClientSession, member: Member, trust: Trust | None = None) -> Self:
@@ -99,10 +104,10 @@ class MemberClient:
         # Without a nonce, a replayed status could make a stopped member look ready, and a rolling
         # restart would then take away the quorum.
         nonce = secrets.token_bytes(32)
-        path = f"/dwcp/v1/status?nonce={nonce.hex()}"
+        parameters: dict[str, object] = {"nonce": nonce.hex()}
         if query is not None:
-            path += f"&epoch={query.epoch}&index={query.index}"
-        headers, body = await self.request("GET", path)
+            parameters |= {"epoch": query.epoch, "index": query.index}
+        _, headers, body = await self.poll("/dwcp/v1/status", BRIEF_BYTES_MAX, **parameters)
         if "DWCP-Signature" not in headers:
             raise StartingError(f"{self.name} is starting")
         signed = scope_of(genesis, genesis).signing_bytes("status", nonce + body)
@@ -141,6 +146,19 @@ class MemberClient:
             return plain(_decode_readiness(answer.body).get("reason", ""))
         except msgspec.DecodeError:
             return "nothing that can be read"
+
+    async def poll(self, path: str, bytes_max: int, **parameters: object) -> HttpResponse:
+        """Get a path. With `recent`, only the changes since its last answer cross the network."""
+        if self.recent is None:
+            return await self.request("GET", f"{path}?{urlencode(parameters)}", bytes_max=bytes_max)
+        earlier = self.recent.get(self.url + path)
+        query = urlencode({**parameters, SINCE: tag_of(earlier)})
+        answer = await self.request("GET", f"{path}?{query}", bytes_max=bytes_max)
+        if answer.status == DELTA_STATUS:
+            with contained(f"the answer of {self.name} is malformed"):
+                answer = answer._replace(body=apply_delta(earlier, answer.body, bytes_max))
+        self.recent.keep(self.url + path, answer.body)
+        return answer
 
     async def fetch(
         self, path: str, decode: Callable[[bytes], T], data: bytes = b"", **options: Any
@@ -193,7 +211,7 @@ class MemberClient:
         if is_refusal:
             text = body.decode(errors="replace")
             raise MemberError(f"{self.name} answers {response.status}", text, response.status)
-        return HttpResponse(response.headers, bytes(body))
+        return HttpResponse(response.status, response.headers, bytes(body))
 
 
 @contextmanager

@@ -13,6 +13,7 @@ from typing import Final
 import aiohttp
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.deltas import RecentAnswers
 from dwcp.net.member_client import MemberError, checked_genesis, follow_chain
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
@@ -60,6 +61,7 @@ class Observer:
         self._keyring = Keyring(platform)
         self._genesis = genesis
         self._http = http
+        self._recent = RecentAnswers()
         self.history = HistoryKeeper(platform, genesis)
         self.identities: dict[str, Identity] = {}
         """The verified identities of members that waited when they were last seen."""
@@ -84,9 +86,11 @@ class Observer:
     def probe(self, member: str) -> Probe | None:
         """A probe for the member's current address, or None if it has no address."""
         if (remote := self._remote_members().get(member)) is not None:
-            return remote_probe(self._http, remote)
+            return remote_probe(self._http, remote, self._recent)
         url = self._platform.contact(member).current_url
-        return None if url is None else Probe(self._http, member, url, timeout_s=NEARBY_S_MAX)
+        if url is None:
+            return None
+        return Probe(self._http, member, url, timeout_s=NEARBY_S_MAX, recent=self._recent)
 
     def probes(self) -> dict[str, Probe | None]:
         """The probes of all members, by name."""
@@ -186,7 +190,8 @@ class Observer:
         ]
 
     async def _ask_remote(self, member: Member, chain: RecordChain) -> _Remote:
-        probe, report = remote_probe(self._http, member), None
+        probe = remote_probe(self._http, member, self._recent)
+        report = None
         with suppress(MemberError):
             report = await probe.report(chain.genesis, utc_now(), chain.current, self.history.query)
             if report is not None and report.epoch > chain.current.epoch:

@@ -13,6 +13,7 @@ import aiohttp
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.deltas import RecentAnswers
 from dwcp.net.member_client import MemberError, ask_all, contained
 from dwcp.net.resolve import resolve
 from dwcp.wire.epoch_chain import RecordChain
@@ -36,6 +37,7 @@ class OtherSites:
 
     def __init__(self, http: aiohttp.ClientSession) -> None:
         self._http = http
+        self._recent = RecentAnswers()
         self._polls: Polls[tuple[Site, bool], Heard] = Polls(ASK_EVERY_S)
         self._heard: dict[bytes, Heard] = {}
 
@@ -55,12 +57,13 @@ class OtherSites:
 
     def _probe(self, url: str) -> Probe:
         """No record pins this replica's certificate, so only signed answers count."""
-        return Probe(self._http, url, url)
+        return Probe(self._http, url, url, recent=self._recent)
 
     async def _ask(self, standing: Standing, site: Site) -> Heard:
         last, is_signer = self._heard.get(site.key, Heard()), site in standing.signers
         if not is_signer and standing.sites and (listed := standing.sites.list_of(site.name)):
-            known = [remote_probe(self._http, one.member) for one in listed.members]
+            members = (entry.member for entry in listed.members)
+            known = [remote_probe(self._http, member, self._recent) for member in members]
         else:
             known = [self._probe(last.url)] if last.url else []
         heard = await _first_notice(site, known)

@@ -16,6 +16,7 @@ import aiohttp
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.deltas import RecentAnswers
 from dwcp.net.member_client import (
     BRIEF_BYTES_MAX,
     MemberClient,
@@ -114,19 +115,21 @@ class Probe(MemberClient):
 
     async def notice(self) -> bytes:
         """The notice of its site, unverified. Empty if it has none. Raises MemberError."""
-        return await self.fetch(NOTICE_PATH, bytes, bytes_max=NOTICE_BYTES_MAX)
+        return (await self.poll(NOTICE_PATH, NOTICE_BYTES_MAX)).body
 
     async def leave_notice(self, signed: bytes, site: Signer) -> None:
         """Give the site's own replica this notice, unless it has it. Raises MemberError."""
-        answer = await self.request("GET", NOTICE_PATH, bytes_max=NOTICE_BYTES_MAX)
+        answer = await self.poll(NOTICE_PATH, NOTICE_BYTES_MAX)
         if answer.body != signed:
             sig = site.sign(put_signing_bytes(plain(answer.headers.get(NONCE_HEADER, "")), signed))
             await self.request("PUT", NOTICE_PATH, sig + signed)
 
 
-def remote_probe(http: aiohttp.ClientSession, member: Member) -> Probe:
+def remote_probe(
+    http: aiohttp.ClientSession, member: Member, recent: RecentAnswers | None = None
+) -> Probe:
     """A probe for another site's member. That site chose the address, so TLS is checked."""
-    return Probe.of(http, member, pinned)
+    return Probe(http, member.name, member.client, pinned(member), recent=recent)
 
 
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:

@@ -9,7 +9,9 @@ from typing import Final
 from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.deltas import RecentAnswers
 from dwcp.wire.signing import SIGNATURE_BYTES
+from dwcp_replica.api.polled import as_delta
 from dwcp_replica.api.problems import RequestError, read_body
 from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
 
@@ -24,12 +26,14 @@ class NoticeHandler:
         self._site_key = site_key
         self._notice = b""
         self._until_s = 0.0
+        self._recent = RecentAnswers()
         self._nonce = secrets.token_hex(16)
 
-    async def get(self, _request: web.Request) -> web.Response:
+    async def get(self, request: web.Request) -> web.Response:
         """The notice, which may be empty, and the nonce for the next one."""
         body = self._notice if time.monotonic() < self._until_s else b""
-        return web.Response(body=body, headers={NONCE_HEADER: self._nonce})
+        whole = web.Response(body=body, headers={NONCE_HEADER: self._nonce})
+        return as_delta(request, whole, self._recent)
 
     async def put(self, request: web.Request) -> web.Response:
         """Replace the notice. Each nonce counts once, so nobody can put an old notice back."""

@@ -8,9 +8,11 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
+from dwcp.net.deltas import RecentAnswers
 from dwcp.wire.status import HistoryQuery
 from dwcp_replica.api.host import STOPPING, Host
 from dwcp_replica.api.metrics import CONTENT_TYPE, ReplicaMetrics
+from dwcp_replica.api.polled import as_delta
 from dwcp_replica.api.problems import RequestError
 from dwcp_runtime.probe_settings import QUERY
 from dwcp_runtime.readiness import KubeletProbes
@@ -25,6 +27,7 @@ class ObserveHandler:
     def __init__(self, host: Host, metrics: ReplicaMetrics) -> None:
         self._host = host
         self._metrics = metrics
+        self._recent = RecentAnswers()
         self.kubelet = KubeletProbes(lambda: host.readiness() == STOPPING)
 
     async def healthz(self, _request: web.Request) -> web.Response:
@@ -61,7 +64,8 @@ class ObserveHandler:
         headers = {}
         if signature is not None:
             headers[SIGNATURE_HEADER] = base64.b64encode(signature).decode("ascii")
-        return web.Response(body=body, content_type="application/json", headers=headers)
+        whole = web.Response(body=body, content_type="application/json", headers=headers)
+        return as_delta(request, whole, self._recent)
 
     async def evidence(self, _request: web.Request) -> web.Response:
         """Proofs against members, as a JSON list."""

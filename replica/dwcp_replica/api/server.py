@@ -18,6 +18,7 @@ from dwcp_replica.api.host import Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.notices import NoticeHandler
 from dwcp_replica.api.observe import ObserveHandler
+from dwcp_replica.api.polled import drop_default_headers
 from dwcp_replica.api.problems import Problems, RequestError
 from dwcp_runtime.addresses import is_same_host
 from dwcp_runtime.http_server import Handler, HttpServer, doubt, runner_of
@@ -44,6 +45,7 @@ class ApiServer:
         observe = ObserveHandler(host, metrics)
         self.kubelet = observe.kubelet
         app = web.Application(middlewares=[problems.middleware, self._guard])
+        app.on_response_prepare.append(drop_default_headers)
         app.router.add_get("/healthz", observe.healthz)
         app.router.add_get("/readyz", observe.readyz)
         app.router.add_get("/metrics", observe.metrics)

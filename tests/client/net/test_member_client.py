@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from dwcp.net.deltas import RecentAnswers, make_delta
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberClient, MemberError, ask_all
 from dwcp.net.tls import fingerprint
@@ -68,6 +69,25 @@ async def test_a_hostile_answer_is_one_error_that_is_safe_to_show(sent: bytes) -
             await client.status(MEMBERS.genesis, bytes(32))
     assert str(caught.value).isprintable()
     assert len(str(caught.value)) < 600
+
+
+@pytest.mark.parametrize(
+    ("delta", "words"),
+    [
+        (make_delta(b"", bytes(1_000_000)), "longer than 65536 bytes"),
+        (make_delta(b"", b"{}")[:-1], "incomplete"),
+        (make_delta(b"an answer that we never got", b"{}"), "malformed"),
+        (b"no delta", "malformed"),
+        (make_delta(b"", b'{"name": "liar"}'), "does not verify"),
+    ],
+    ids=["bomb", "cut", "another dictionary", "garbage", "forged"],
+)
+async def test_a_hostile_delta_is_refused(delta: bytes, words: str) -> None:
+    headers = head(len(delta), b"DWCP-Signature: AAAA\r\n").replace(b"200 OK", b"226 IM Used")
+    async with sending([headers + delta]) as client:
+        client.recent = RecentAnswers()
+        with pytest.raises(MemberError, match=words):
+            await client.status(MEMBERS.genesis, bytes(32))
 
 
 @pytest.mark.parametrize(

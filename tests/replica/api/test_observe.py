@@ -10,8 +10,12 @@ import msgspec
 import pytest
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.deltas import RecentAnswers
+from dwcp.net.http import open_session
+from dwcp.net.member_client import BRIEF_BYTES_MAX, MemberClient
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.records import scope_of
+from dwcp.wire.status import HistoryQuery
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_runtime.wire.log import Equivocation
 from support.replica.harness import PATIENT, Place, RawClient, Tasks
@@ -39,6 +43,25 @@ async def test_a_status_is_signed_with_the_callers_nonce(shared_cluster: Tasks) 
         url = f"{shared_cluster.places[0].url}/dwcp/v1/status?nonce={bad}"
         code, body, _ = await shared_cluster.http.call("GET", url)
         assert (code, msgspec.json.decode(body)["error"]) == (400, "nonce")
+
+
+async def test_a_caller_that_polls_gets_only_the_changes(shared_cluster: Tasks) -> None:
+    place = shared_cluster.places[0]
+    record = shared_cluster.running[place.name].record
+    assert record is not None
+    key = record.members[0].identity
+    path = "/dwcp/v1/status"
+    recent = RecentAnswers()
+    async with open_session() as http:
+        client = MemberClient(http, place.name, place.url, timeout_s=30, recent=recent)
+        await client.status(record, key)
+        answer = await client.poll(path, BRIEF_BYTES_MAX)
+        assert int(answer.headers["Content-Length"]) < len(answer.body) / 8
+        assert set(answer.headers) == {"Content-Length", "DWCP-Signature"}
+        status = await client.status(record, key, HistoryQuery(0, 0))
+        assert status.record_hashes == {0: record.hash().hex()}
+        recent.keep(place.url + path, b"an answer from before the member's restart")
+        assert (await client.status(record, key)).name == place.name
 
 
 @pytest.mark.parametrize(

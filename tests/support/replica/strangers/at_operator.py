@@ -36,7 +36,7 @@ class Canned(Probe):
         if self._sign is not None:
             nonce = bytes.fromhex(path.partition("nonce=")[2].partition("&")[0])
             headers["DWCP-Signature"] = self._sign(nonce + self._body)
-        return HttpResponse(headers, self._body)
+        return HttpResponse(200, headers, self._body)
 
 
 def at_once(work: Coroutine[Any, Any, Any]) -> Any:

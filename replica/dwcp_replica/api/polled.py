@@ -1,0 +1,26 @@
+"""Keeps the answers small that callers ask for again and again (see `dwcp.net.deltas`)."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from dwcp.net.deltas import DELTA_STATUS, SINCE, RecentAnswers, make_delta, tag_of
+
+
+def as_delta(request: web.Request, whole: web.Response, recent: RecentAnswers) -> web.Response:
+    """The response as a delta if the caller has asked for one, and otherwise unchanged."""
+    if SINCE not in request.query:
+        return whole
+    answer = whole.body
+    assert isinstance(answer, bytes), "polled answers are not streamed"
+    earlier = recent.get(request.query[SINCE])
+    recent.keep(tag_of(answer), answer)
+    delta = make_delta(earlier, answer)
+    return web.Response(status=DELTA_STATUS, body=delta, headers=whole.headers)
+
+
+async def drop_default_headers(_request: web.Request, response: web.StreamResponse) -> None:
+    """Remove the headers that aiohttp adds to a delta. They are about as long as the delta."""
+    if response.status == DELTA_STATUS:
+        for name in ("Content-Type", "Date", "Server"):
+            response.headers.popall(name, None)
