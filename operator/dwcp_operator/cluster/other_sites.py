@@ -29,6 +29,7 @@ from dwcp_runtime.wire.notices import read_notice
 from dwcp_runtime.wire.site_rules import names_problem
 
 ASK_EVERY_S: Final = 0.4
+NEW_POLICY_PATIENCE_S: Final = 1.0
 FETCH_S_MAX: Final = 60.0
 
 
@@ -40,6 +41,7 @@ class OtherSites:
         self._recent = RecentAnswers()
         self._polls: Polls[tuple[Site, bool], Heard] = Polls(ASK_EVERY_S)
         self._heard: dict[bytes, Heard] = {}
+        self._had_pending = False
 
     async def close(self) -> None:
         """Stop asking."""
@@ -49,11 +51,24 @@ class OtherSites:
         """What is known of each other site, by its key."""
         others = (site for site in standing.everybody if site.key != standing.key)
         signers = standing.signers
-        answers = await self._polls.ask(
-            {(site, site in signers): partial(self._ask, standing, site) for site in others}
-        )
+        questions = {(site, site in signers): partial(self._ask, standing, site) for site in others}
+        resting = [key for key in questions if self._is_settled(standing, site=key[0])]
+        has_pending = standing.pending is not None
+        if has_pending and not self._had_pending:
+            # Otherwise `dwcp up` could say that it waits for a site that has just applied it, too.
+            self._polls.wait_longer(NEW_POLICY_PATIENCE_S)
+        self._had_pending = has_pending
+        answers = await self._polls.ask(questions, resting)
         self._heard = {site.key: heard for (site, _), (heard, _) in answers.items()}
         return self._heard
+
+    def _is_settled(self, standing: Standing, site: Site) -> bool:
+        """True if both sites follow the agreed policy. Then no step waits for the site's notice."""
+        notice = self._heard.get(site.key, Heard()).notice
+        if notice is None or standing.record is None or standing.pending is not None:
+            return False
+        is_current = notice.configuration == standing.record.configuration
+        return is_current and notice.policy == standing.agreed
 
     def _probe(self, url: str) -> Probe:
         """No record pins this replica's certificate, so only signed answers count."""
@@ -64,6 +79,8 @@ class OtherSites:
         if not is_signer and standing.sites and (listed := standing.sites.list_of(site.name)):
             members = (entry.member for entry in listed.members)
             known = [remote_probe(self._http, member, self._recent) for member in members]
+            # The first answer cancels the other questions, which would close their connections.
+            known = [probe for probe in known if probe.url == last.url] or known
         else:
             known = [self._probe(last.url)] if last.url else []
         heard = await _first_notice(site, known)

@@ -87,6 +87,20 @@ async def test_a_question_that_hangs_is_asked_once_and_delays_no_other() -> None
     assert (list(answers), asked) == (["ohio"], [True])
 
 
+async def test_a_resting_site_keeps_its_answer_and_is_asked_at_once_after_the_rest() -> None:
+    asked = []
+
+    async def answer() -> None:
+        asked.append(True)
+
+    polls: Polls[str, None] = Polls(0)
+    for _ in range(3):
+        assert "ohio" in await polls.ask({"ohio": answer}, resting=["ohio"])
+    assert len(asked) == 1
+    await polls.ask({"ohio": answer})
+    assert len(asked) == 2
+
+
 async def test_a_question_that_fails_is_no_answer(caplog: pytest.LogCaptureFixture) -> None:
     async def read(text: str) -> int:
         return int(text)
