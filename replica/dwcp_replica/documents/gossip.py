@@ -2,8 +2,8 @@
 
 New operations are sent at once to FANOUT random members, which do the same (rumor mongering: Demers
 and others 1987). Periodic rounds find everything that this misses. Every ROUND_MS, a member sends a
-digest of each part of its documents to FANOUT others. They answer with the versions of the parts
-that differ (anti-entropy), and documents with different versions are synchronized
+digest of all its documents to FANOUT others. Those with another digest answer with one for each
+part, and get the versions of the parts that differ (anti-entropy). Then documents are synchronized
 (`dwcp.crdt.replication.exchanges`). This also happens whenever a member connects.
 
 The links 0 to CLIENTS-1 are members, by number. Links from CLIENTS on are connections of clients. A
@@ -29,7 +29,7 @@ from dwcp.wire.documents.gossip import (
 )
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.documents.parts import Parts
-from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, Versions, part_of
+from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions, part_of
 
 ROUND_MS: Final = 5_000
 FANOUT: Final = 3
@@ -38,7 +38,7 @@ CLIENTS: Final = 1 << 20
 CONTROL_MAX: Final = 256
 """The maximum number of messages, other than `SyncMessage`, that wait for one link."""
 
-Control = Digests | Versions | ImageRequest | ImagePart | Claim | Receipts | Denied
+Control = RootDigest | Digests | Versions | ImageRequest | ImagePart | Claim | Receipts | Denied
 
 
 class Gossip:
@@ -124,6 +124,8 @@ class Gossip:
                 update = self.exchanges.receive(link, message, size_bytes, now_ms)
                 self._changed(update, link)
                 return update
+            case RootDigest(root) if root != self.parts.root():
+                self.send_control(link, Digests(self.parts.digests()))
             case Digests():
                 self._compare(link, message)
             case Versions():
@@ -165,9 +167,9 @@ class Gossip:
         self.exchanges.tick(now_ms)
         if now_ms >= self._next_round_ms:
             self._next_round_ms = now_ms + ROUND_MS
-            digests = Digests(self.parts.digests())
+            root = RootDigest(self.parts.root())
             for link in self._choose(self.members()):
-                self.send_control(link, digests)
+                self.send_control(link, root)
 
     def next_frame(self, link: Link, now_ms: int) -> bytes | None:
         """Return the next frame for a link, or None."""

@@ -37,6 +37,10 @@ class Parts:
         """The digests of all parts, in order."""
         return tuple(self._digest(part) for part in range(PARTS))
 
+    def root(self) -> bytes:
+        """One digest of all parts."""
+        return digest("document-parts", *self.digests())
+
     def state(self, name: str) -> bytes | None:
         """The version of a document, or None if there is no such document."""
         document = self._documents[part_of(name)].get(name)

@@ -1,6 +1,7 @@
 """The messages with which members find out which of their documents differ.
 
 member A                         member B
+                             <-- RootDigest (if A has the same, that is all)
 Digests (one for each part) -->
                              <-- Versions (of the parts that differ)
 Sync (a summary)            -->
@@ -34,6 +35,12 @@ VERSIONS_MAX: Final = 2048
 Part = Annotated[int, Meta(ge=0, lt=PARTS)]
 
 
+class RootDigest(Struct, frozen=True, array_like=True, tag="doc-root"):
+    """One digest of all documents that a member has."""
+
+    root: Hash
+
+
 class Digests(Struct, frozen=True, array_like=True, tag="doc-digests"):
     """One digest per part, in order, of all documents that a member has."""
 
@@ -63,7 +70,15 @@ class Receipts(Struct, frozen=True, array_like=True, tag="doc-receipts"):
 
 
 GossipMessage = (
-    Digests | Versions | Processed | SyncMessage | ImageRequest | ImagePart | Claim | Receipts
+    RootDigest
+    | Digests
+    | Versions
+    | Processed
+    | SyncMessage
+    | ImageRequest
+    | ImagePart
+    | Claim
+    | Receipts
 )
 """Sent between members."""
 PeerFrame = Frame | GossipMessage | StateSamples

@@ -5,10 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.crdt import Document, Operation
+from dwcp.crdt import Document, DocumentStore, Operation
 from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import SyncMessage
-from dwcp_replica.documents import ROUND_MS
+from dwcp_replica.documents import ROUND_MS, Gossip
 from dwcp_runtime.wire.gossip import decode_frame
 from support.crdt.people import document, rules, signers
 from support.gossip.world import World
@@ -35,6 +35,30 @@ def test_a_new_operation_reaches_all_members_within_one_round_trip() -> None:
     took = world.run(world.converged)
     assert took <= 60, took  # the exchange is open, so updates are pushed
     assert world.document(3).view() == {"body": "first second"}
+
+
+def test_a_round_is_one_short_message_unless_the_documents_differ() -> None:
+    members = [Gossip(DocumentStore(rules()), lambda _: 0, lambda _: None) for _ in range(2)]
+    starter, other = members
+
+    def round_bytes(now_ms: int) -> int:
+        starter.tick(now_ms)
+        sent_bytes = 0
+        for sender, receiver in [(starter, other), (other, starter)] * 6:
+            while frame := sender.next_frame(1, now_ms):
+                receiver.receive(1, decode_frame(frame), len(frame), now_ms)
+                sent_bytes += len(frame)
+        return sent_bytes
+
+    for member in members:
+        member.connect(1)
+    round_bytes(0)
+    other.exchanges.may_read = lambda _: False  # a removed member still hands its documents over
+    starter.store.receive(typed(0, document("notes"), "never announced"))
+    starter.parts.note(starter.store.document("notes"))
+    round_bytes(ROUND_MS)
+    assert other.parts.state("notes") == starter.parts.state("notes")
+    assert 0 < round_bytes(2 * ROUND_MS) < 50
 
 
 @pytest.mark.slow

@@ -62,7 +62,8 @@ def _image(world: World) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "kind", ["Digests", "Versions", "Processed", "SyncMessage", "ImageRequest", "ImagePart"]
+    "kind",
+    ["RootDigest", "Digests", "Versions", "Processed", "SyncMessage", "ImageRequest", "ImagePart"],
 )
 def test_mutated_messages_change_no_document(
     genuine_frames: dict[str, list[bytes]], kind: str

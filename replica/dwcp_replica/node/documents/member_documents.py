@@ -62,7 +62,7 @@ from dwcp_replica.durable.faults import DiskFailure, ForeignDirectory
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.throttle import BYTE_S, CHECK_S, peer_allowance
 from dwcp_runtime.waiting import monotonic_ms
-from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, Versions
+from dwcp_runtime.wire.gossip import Digests, GossipMessage, Receipts, RootDigest, Versions
 
 TICK_S: Final = 0.1
 SAVED_AT_ONCE_MAX: Final = 4096
@@ -266,7 +266,7 @@ class MemberDocuments:
                 self.gossip.close(link, document)
             case Claim() if link >= CLIENTS:
                 self._receipt_waiters.claim(link, message)
-            case Claim() | Digests() | Versions():
+            case Claim() | RootDigest() | Digests() | Versions():
                 self._answer(link, message, size_bytes)
             case Receipts(receipts):
                 self._receipt_waiters.relay(link, receipts)
@@ -409,7 +409,9 @@ class MemberDocuments:
 
     # --- work -----------------------------------------------------------------------------------
 
-    def _answer(self, member: Link, message: Claim | Digests | Versions, size_bytes: int) -> None:
+    def _answer(
+        self, member: Link, message: Claim | RootDigest | Digests | Versions, size_bytes: int
+    ) -> None:
         """Answer a small request that can cost much, unless its sender has used up its share.
 
         Dropping is safe: clients repeat their claims, and members their rounds.
