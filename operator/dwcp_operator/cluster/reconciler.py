@@ -320,6 +320,8 @@ class Reconciler:
         if not exists:
             return False
         self._genesis.refresh()
+        standing = self._genesis.standing
+        self._check.site_count = len(standing.agreed.sites) if standing and standing.agreed else 0
         known, status = self._genesis.membership(), self._platform.state.status
         if known is None:
             self._platform.set_members(None, ())

@@ -29,6 +29,8 @@ PROBE: Final = LeaseKeepAliveRequest(0)
 RETRY: Final = Backoff(500, 5000)
 QUIET_S: Final = 0.9
 """A little less than the time between two rounds."""
+PAUSE_PER_SITE_S: Final = 10.0
+"""Every site checks, and all members vote on each check. Together they check only this often."""
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
@@ -48,9 +50,11 @@ class RequestCheck:
         self.new_key_s_max = 15.0
         """No check can be made while the client's key is replaced. The last result then stands."""
         self.timeout_ms_min = TIMEOUT_MS_MIN
+        self.site_count = 0
+        """The number of sites in the cluster's policy, if it has one."""
         self._names = names
         self._connect = connect
-        self._every_s = every_s
+        self._every_s_min = every_s
         self._task: asyncio.Task[None] | None = None
         self._ended_s = 0.0
         self._pause_s = 0.0
@@ -60,6 +64,10 @@ class RequestCheck:
         """When `_activity` last changed, unless a check has begun since."""
         self.result: RequestResult | None = None
         """The result of the latest check. None if there is none yet."""
+
+    @property
+    def _every_s(self) -> float:
+        return max(self._every_s_min, self.site_count * PAUSE_PER_SITE_S)
 
     def start_if_due(
         self, request_timeout_ms: int, activity: object, *, is_urgent: bool = False

@@ -65,6 +65,17 @@ async def test_a_check_without_an_answer_fails(cluster: Loopback) -> None:
     assert check.result == RequestResult(problem="it got no answer within 0.15 s")
 
 
+async def test_sites_check_less_often(cluster: Loopback) -> None:
+    check = check_of(cluster, ["web"])
+    for site_count, expected_checks in ((4, 0), (0, 1)):
+        check.site_count = site_count
+        assert await problem(check) is None
+        tasks = asyncio.all_tasks()
+        check.start_if_due(10_000, activity=None)
+        assert len(asyncio.all_tasks() - tasks) == expected_checks
+    await check.close()
+
+
 async def test_a_check_comes_early_once_when_writes_stop(cluster: Loopback) -> None:
     checks = []
 
