@@ -20,6 +20,8 @@ from textual.notifications import SeverityLevel
 from textual.widgets import DataTable, Footer, RichLog, Sparkline, Static
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.deltas import RecentAnswers
+from dwcp.net.http import open_session
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_cli import DWCP
@@ -186,6 +188,7 @@ class Top(App[None]):
         for key, words, label in source.actions:
             self.bind(key, f"command({words!r})", description=label)
         self._chain: RecordChain | None = None
+        self._recent = RecentAnswers()
         self._last: Speed | None = None
         self._rates: deque[float] = deque([0.0], maxlen=RATES_KEPT)
         self._unconfirmed: str | None = None
@@ -202,9 +205,14 @@ class Top(App[None]):
 
     async def on_mount(self) -> None:
         """Refresh now, and then every second."""
+        self._http = open_session()
         self.query_one("#members", DataTable).add_columns(*COLUMNS)
         await self.update_view()
         self.set_interval(REFRESH_S, self.update_view)
+
+    async def on_unmount(self) -> None:
+        """Close the connections to the members."""
+        await self._http.close()
 
     async def update_view(self) -> None:
         """Show the current status, and the speed that the members report."""
@@ -218,7 +226,11 @@ class Top(App[None]):
     async def _speed(self, status: dict[str, Any]) -> Speed | None:
         if self._chain is None and (genesis := await asyncio.to_thread(self._source.genesis)):
             self._chain = RecordChain(genesis, Ed25519Verifier())
-        return await ask_speed(self._chain, status, self._source.reachable) if self._chain else None
+        if self._chain is None:
+            return None
+        return await ask_speed(
+            self._http, self._chain, status, self._source.reachable, self._recent
+        )
 
     def _show_status(self, status: dict[str, Any]) -> None:
         conditions = ((c["type"], c["status"], c["message"]) for c in status.get("conditions", []))

@@ -5,13 +5,18 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
-from dwcp.net.http import http_session
+import aiohttp
+
+from dwcp.net.deltas import RecentAnswers
 from dwcp.net.member_client import MemberClient, ask_statuses, follow_chain, is_quorum
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import agreed_highest, liars
 from dwcp.wire.status import StatusView
+
+PATIENCE_S: Final = 0.5
+"""For the members beyond a quorum. Giving up on one closes its connection."""
 
 
 @dataclass(frozen=True)
@@ -24,7 +29,11 @@ class Speed:
 
 
 async def ask_speed(
-    chain: RecordChain, status: dict[str, Any], reachable: Callable[[str], str]
+    http: aiohttp.ClientSession,
+    chain: RecordChain,
+    status: dict[str, Any],
+    reachable: Callable[[str], str],
+    recent: RecentAnswers | None = None,
 ) -> Speed | None:
     """Ask the members for their figures; None if no quorum answers.
 
@@ -35,12 +44,14 @@ async def ask_speed(
     def is_enough(reports: dict[str, StatusView]) -> bool:
         return leader in reports and is_quorum(chain.current, reports)
 
-    async with http_session() as http:
-        clients = [MemberClient(http, m["name"], reachable(m["endpoint"])) for m in members]
-        if (status.get("epoch") or 0) > chain.current.epoch:
-            await follow_chain(chain, lambda _: clients)
-        at_s, record = time.monotonic(), chain.current
-        reports, _ = await ask_statuses(chain, clients, is_enough=is_enough)
+    clients = [
+        MemberClient(http, m["name"], reachable(m["endpoint"]), recent=recent) for m in members
+    ]
+    if (status.get("epoch") or 0) > chain.current.epoch:
+        await follow_chain(chain, lambda _: clients)
+    at_s = time.monotonic()
+    record = chain.current
+    reports, _ = await ask_statuses(chain, clients, is_enough=is_enough, patience_s=PATIENCE_S)
     if not is_quorum(record, reports):
         return None
     # Among a quorum, this lies between the revisions of two honest members.

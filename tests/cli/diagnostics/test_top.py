@@ -14,6 +14,7 @@ from aiohttp.test_utils import RawTestServer
 from click.testing import CliRunner
 from textual.widgets import DataTable, RichLog, Static
 
+from dwcp.net.http import open_session
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import scope_of
 from dwcp_cli.diagnostics.top import LocalSource, Top, top
@@ -109,10 +110,11 @@ async def test_a_leader_can_neither_redirect_top_nor_keep_it_reading(head: bytes
                 writer.write(bytes(65536))
                 await writer.drain()
 
-    async with await asyncio.start_server(liar, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(liar, "127.0.0.1", 0) as server, open_session() as http:
         endpoint = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         status = {"leader": "test-0", "members": [{"name": "test-0", "endpoint": endpoint}]}
-        assert await ask_speed(RecordChain(MEMBERS.genesis, MEMBERS.verifier), status, str) is None
+        chain = RecordChain(MEMBERS.genesis, MEMBERS.verifier)
+        assert await ask_speed(http, chain, status, str) is None
     assert len(requests) == 1
 
 
@@ -127,11 +129,11 @@ async def test_a_lying_leader_cannot_change_the_speed(claimed: int, is_forged: b
 
     chain = RecordChain(MEMBERS.genesis, MEMBERS.verifier)
     scope = scope_of(chain.genesis, chain.genesis)
-    async with RawTestServer(answer) as server:
+    async with RawTestServer(answer) as server, open_session() as http:
         members = [
             {"name": f"test-{n}", "endpoint": str(server.make_url(f"/{n}"))} for n in range(4)
         ]
-        speed = await ask_speed(chain, {"leader": "test-0", "members": members}, str)
+        speed = await ask_speed(http, chain, {"leader": "test-0", "members": members}, str)
     assert (speed and speed.revision) == (None if is_forged else 7)
 
 
