@@ -25,7 +25,6 @@ from aiohttp import WSCloseCode, WSMsgType, web
 from dwcp.net import frame_rules
 from dwcp.net.frame_rules import FrameError
 from dwcp.net.http import Connector, open_session
-from dwcp.net.tls import client_context
 from dwcp.system import abort_transport, prefer_bbr
 
 HELLO_BYTES_MAX: Final = 512
@@ -280,13 +279,11 @@ async def dial(
 
     `certificate` is the SHA-256 of the member's certificate. It is checked before anything is sent.
     """
-    connector, tls = _Dialing(ssl=aiohttp.Fingerprint(certificate)), client_context()
+    connector = _Dialing(ssl=aiohttp.Fingerprint(certificate))
     async with open_session(connector) as session:
         with frame_rules.connecting(aiohttp.ClientError):
             async with asyncio.timeout(timeout_s):
-                ws = await session.ws_connect(
-                    url, ssl=tls, autoping=False, max_msg_size=size_max + 1
-                )
+                ws = await session.ws_connect(url, autoping=False, max_msg_size=size_max + 1)
         socket = FrameSocket(ws, connector.transport, size_max, heartbeat_s)
         try:
             yield socket

@@ -179,6 +179,20 @@ def test_http_sessions_follow_no_redirects() -> None:
     assert openers == ["client/dwcp/net/http.py"], "use its `open_session`"
 
 
+def test_there_is_one_way_to_dial() -> None:
+    """Any other would depend on DNS each time, and could hang at a name's first address."""
+    calls = "getaddrinfo|(create|open|start)_connection|TCPConnector|urlopen|build_opener"
+    dialing = re.compile(rf"\b({calls})\(")
+    found = {str(path.relative_to(ROOT)) for path in MODULES if dialing.search(path.read_text())}
+    assert {path for path in found if not path.startswith("tests/")} == {
+        "client/dwcp/net/dial.py",
+        "client/dwcp/net/resolve.py",
+        "operator/dwcp_operator/local/gateway.py",  # checks a port on the loopback
+        "runtime/dwcp_runtime/event_loop.py",  # implements create_connection
+        "runtime/dwcp_runtime/startup_probe.py",  # checks its own container
+    }
+
+
 def test_optimised_python_is_refused() -> None:
     """Asserts check invariants in production, and `python -O` would remove them."""
     replica = subprocess.run(

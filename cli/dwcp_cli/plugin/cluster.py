@@ -220,7 +220,7 @@ class KubeCluster:
             forward.close()
 
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Like asyncio.run, on a loop that resolves the members' names to forwarded ports.
+        """Like asyncio.run, on a loop that reaches the members through forwarded ports.
 
         Only the address changes. Clients still check certificates against the name or the record.
         """
@@ -231,13 +231,9 @@ class KubeCluster:
         local_address = self.local_address
 
         class Loop(asyncio.SelectorEventLoop):
-            resolves_names = True  # see dwcp.net.resolve
-
-            async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
-                if isinstance(host, str) and (local := local_address(host, port))[0] != host:
-                    # Without flags: AI_ADDRCONFIG can hide the loopback address.
-                    return await super().getaddrinfo(*local, type=options.get("type", 0))
-                return await super().getaddrinfo(host, port, **options)
+            def forwarded(self, host: str, port: int) -> tuple[str, int]:
+                """See `dwcp.net.dial.connect`."""
+                return local_address(host, port)
 
         try:
             with asyncio.Runner(loop_factory=Loop) as runner:

@@ -21,8 +21,9 @@ import msgspec
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.limits import Backoff
 from dwcp.limits.channel import PART_BYTES, Assembler
+from dwcp.net.dial import WrongCertificateError, explained
 from dwcp.net.frame_rules import FrameError
-from dwcp.net.websocket import WebSocket, WrongCertificateError
+from dwcp.net.websocket import WebSocket
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.hello import ClientHello, EpochNotice, GatewayNotice, ServerHello
 from dwcp.wire.shared_replies import SharedReplies
@@ -76,7 +77,7 @@ class Connection(Generic[MessageT]):
         self.traces = False
         self.epoch = self.stamp_ms = 0
         """The epoch and the agreed time that the replica named when it greeted this client."""
-        self.problem = "not tried yet"
+        self._problem = "not tried yet"
         self.faults: Counter[str] = Counter()
         self._identity = identity
         self.url = url
@@ -91,6 +92,11 @@ class Connection(Generic[MessageT]):
         self._socket: WebSocket | None = None
         self._is_key_unknown = False
         self._assembler, self._receipts = Assembler(self._confirm), 0
+
+    @property
+    def problem(self) -> str:
+        """Why the connection is down. It names DNS even before an attempt has timed out."""
+        return "" if self.up else explained(self.url, self._problem)
 
     @property
     def is_receiving(self) -> bool:
@@ -116,7 +122,7 @@ class Connection(Generic[MessageT]):
 
     def mark_closed(self, problem: str) -> None:
         """Mark the connection as down, after its task was cancelled."""
-        self.problem = problem
+        self._problem = problem
         if self.up:
             self._set_state(up=False)
 
@@ -137,22 +143,22 @@ class Connection(Generic[MessageT]):
                     await self._until_ready()
                 self._received(part)
         except WrongCertificateError:
-            self.problem = "its TLS certificate differs from the one in its record"
+            self._problem = "its TLS certificate differs from the one in its record"
             self.faults["certificate"] += 1
         except FrameError as fault:
-            self.problem = f"the member did not speak the protocol ({fault.reason})"
+            self._problem = f"the member did not speak the protocol ({fault.reason})"
             self.faults[fault.reason] += 1
             # The client can learn of a member's new key a moment before the member uses it.
             return fault.reason != "another-member"
         except OSError as error:  # also TimeoutError and ssl.SSLError
             if socket.close_reason == "too-many-connections":
-                self.problem = "it has too many connections: close some clients, or use a gateway"
+                self._problem = "it has too many connections: close some clients, or use a gateway"
                 return True
             if socket.close_reason not in REFUSALS:
                 is_refused = isinstance(error, ConnectionRefusedError)
-                self.problem = "connection refused" if is_refused else str(error) or "no answer"
+                self._problem = "connection refused" if is_refused else str(error) or "no answer"
                 return False
-            self.problem = "it does not know this client's key"
+            self._problem = "it does not know this client's key"
             self._on_refusal()
             # The client can have its new key a moment before this member knows it.
             self._is_key_unknown = socket.close_reason == UNKNOWN_CLIENT
@@ -195,5 +201,5 @@ class Connection(Generic[MessageT]):
     def _set_state(self, *, up: bool) -> None:
         self.up = up
         if up:
-            self.problem = ""
+            self._problem = ""
         self._on_change(self.member, up)

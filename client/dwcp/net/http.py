@@ -8,77 +8,92 @@ fails when aiohttp no longer does so.
 from __future__ import annotations
 
 import asyncio
-import socket
-from typing import Any, Final, cast
+from ssl import CertificateError, SSLContext, SSLError, create_default_context
+from typing import Any, Final
 from weakref import WeakSet
 
 import aiohttp
-from aiohttp.abc import AbstractResolver
 from aiohttp.client_proto import ResponseHandler
 from aiohttp.http import HttpProcessingError
 
 from dwcp import system
-from dwcp.net.resolve import resolve
+from dwcp.net import dial
+from dwcp.net.tls import client_context
 from dwcp.system import abort_transport
 
 SLICE_BYTES: Final = 8192
 _HOOKS: Final = ("set_response_params", "feed_data", "force_close", "exception")
 
 
-class _Resolver(AbstractResolver):
-    """Lets aiohttp look up names with `resolve`."""
+class Connector(aiohttp.BaseConnector):
+    """Connects with `dial.connect`, and leaves no socket open when it closes.
 
-    async def resolve(self, host: str, port: int = 0, family: int = 0) -> list[Any]:  # noqa: ARG002
-        """See AbstractResolver. Our connectors accept both IP families."""
-        same = {"hostname": host, "proto": 0, "flags": socket.AI_NUMERICHOST}
-        return [
-            {
-                **same,
-                "host": ip,
-                "port": at,
-                "family": socket.AF_INET6 if ":" in ip else socket.AF_INET,
-            }
-            for ip, at in await resolve(host, port, socket.AI_ADDRCONFIG)
-        ]
-
-    async def close(self) -> None:
-        """There is nothing to close."""
-
-
-class _Socket(socket.socket):
-    """A socket that only aiohttp or the event loop closes, and never the garbage collector.
-
-    After a reset before the TLS handshake, uvloop 0.23 closes the descriptor but leaves it here.
-    Its number may belong to one of the application's files by now.
-    """
-
-    def __del__(self) -> None:
-        self.detach()
-
-
-class Connector(aiohttp.TCPConnector):
-    """Leaves no socket open when it closes. `options` are those of `aiohttp.TCPConnector`.
+    `ssl` and `local_addr` are as for `aiohttp.TCPConnector`, and `options` as for its base class.
 
     aiohttp forgets a connection as soon as it starts to close it, as after a timeout. But TLS then
     waits up to 30 s for the other side, and the socket leaks if the event loop ends first.
     """
 
-    def __init__(self, **options: Any) -> None:
-        super().__init__(
-            resolver=_Resolver(), socket_factory=lambda to: _Socket(*to[:3]), **options
-        )
+    allowed_protocol_schema_set = frozenset({"http", "https", "ws", "wss"})
+
+    def __init__(
+        self,
+        *,
+        ssl: SSLContext | aiohttp.Fingerprint | bool = True,
+        local_addr: tuple[str, int] | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(**options)
+        self._trust = ssl
+        self._source = local_addr
         self.connected: WeakSet[_Handler] = WeakSet()
         """Weak, because uvloop does not call `connection_lost` if connecting is cancelled."""
         # If aiohttp renamed one of these, the limit would be gone without any sign.
-        if not hasattr(self, "_factory") or not all(hasattr(ResponseHandler, n) for n in _HOOKS):
+        if not all(hasattr(ResponseHandler, n) for n in _HOOKS):
             raise RuntimeError(f"aiohttp {aiohttp.__version__} is not supported: install 3.14")
-        self._factory = cast("Any", lambda: _Handler(self))
+
+    async def _create_connection(
+        self, req: aiohttp.ClientRequest, *_: Any, **_options: Any
+    ) -> ResponseHandler:
+        """The method that aiohttp's documentation tells a connector to override."""
+        host = req.url.raw_host or ""
+        port = req.url.port or 0
+        trust = self._trust if req.ssl is True else req.ssl
+        tls = _context_for(trust) if req.is_ssl() else None
+        pinned = trust.fingerprint if tls and isinstance(trust, aiohttp.Fingerprint) else None
+        try:
+            _transport, handler = await dial.connect(
+                lambda: _Handler(self),
+                host,
+                port,
+                tls=tls,
+                certificate=pinned,
+                server_hostname=req.server_hostname,
+                local_addr=self._source,
+            )
+        except dial.WrongCertificateError as error:
+            raise aiohttp.ServerFingerprintMismatch(
+                pinned or b"", error.shown, host, port
+            ) from None
+        except CertificateError as error:
+            raise aiohttp.ClientConnectorCertificateError(req.connection_key, error) from error
+        except SSLError as error:
+            raise aiohttp.ClientConnectorSSLError(req.connection_key, error) from error
+        except OSError as error:
+            raise aiohttp.ClientConnectorError(req.connection_key, error) from error
+        return handler
 
     async def close(self, **options: Any) -> None:
         """Abort all connections, including those that are closing."""
         while self.connected:
             abort_transport(self.connected.pop().kept_transport)
         await super().close(**options)
+
+
+def _context_for(trust: SSLContext | aiohttp.Fingerprint | bool) -> SSLContext:
+    if isinstance(trust, SSLContext):
+        return trust
+    return create_default_context() if trust is True else client_context()
 
 
 class _Handler(ResponseHandler):
@@ -155,9 +170,9 @@ def open_session(connector: Connector | None = None, **options: Any) -> aiohttp.
 def http_session() -> aiohttp.ClientSession:
     """A session for one-off requests.
 
-    Connections and addresses aren't reused: a replaced Pod has a new address under the same name.
+    Connections aren't reused: a replaced Pod has a new address under the same name.
     """
-    return open_session(Connector(keepalive_timeout=0, use_dns_cache=False))
+    return open_session(Connector(keepalive_timeout=0))
 
 
 async def _refuse_redirect(

@@ -24,6 +24,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.net.ask import as_answered
 from dwcp.net.deltas import DELTA_STATUS, SINCE, RecentAnswers, apply_delta, tag_of
+from dwcp.net.dial import explained, wait_for_first_lookup
 from dwcp.net.tls import Trust
 from dwcp.wire.decoders import canonical_decoder_of, json_decoder_of
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
@@ -185,12 +186,13 @@ class MemberClient:
         `sink` gets the body piece by piece instead. Its errors, such as a full disk, are not the
         member's, and are raised unchanged.
         """
+        await wait_for_first_lookup(self.url)
         now_s, silent = asyncio.get_running_loop().time, f"{self.name} does not answer"
         ends_s = now_s() + self.timeout_s + transfer_ms(len(data)) / 1000
         pause_s_max = self.timeout_s + transfer_ms(TLS_RECORD_BYTES) / 1000
 
         async def in_time(step: Awaitable[T]) -> T:
-            with contained(silent):
+            with contained(silent, self.url):
                 async with asyncio.timeout_at(ends_s):
                     return await step
 
@@ -215,21 +217,21 @@ class MemberClient:
 
 
 @contextmanager
-def contained(what: str) -> Iterator[None]:
+def contained(what: str, address: str = "") -> Iterator[None]:
     """Turn any exception into a MemberError, around code whose input another party controls.
 
-    No list of exceptions would be complete. For example, aiohttp raises ValueError if a name
-    resolves to 0.0.0.0, and the certificate there is another one.
+    No list of exceptions would be complete. `address` is the one that the code connects to.
     """
     try:
         yield
     except TimeoutError as error:
-        raise MemberError(what, "no answer in time") from error
+        raise MemberError(what, explained(address, "no answer in time")) from error
     except aiohttp.ServerFingerprintMismatch as error:
         raise MemberError(what, "its TLS certificate is not the one in its record") from error
     except aiohttp.ClientConnectorError as error:
         is_tls = isinstance(error, aiohttp.ClientSSLError)
-        raise MemberError(what, str(error) if is_tls else "not reachable") from error
+        reason = str(error) if is_tls else "not reachable"
+        raise MemberError(what, explained(address, reason)) from error
     except Exception as error:
         raise MemberError(what, str(error) or type(error).__name__) from error
 

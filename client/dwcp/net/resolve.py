@@ -1,58 +1,141 @@
-"""Looks up the names of members, so that one that hangs delays no other.
+"""Looks up names in the background, and remembers the last addresses of each.
 
 A lookup cannot be cancelled, and event loops have only a few threads for them. A site could keep
 all of those busy with a name server that never answers. Here each name has a thread of its own.
+Its answer is remembered even if everybody has stopped waiting, so the next attempt can use it.
 """
 
 from __future__ import annotations
 
-import asyncio
 import ipaddress
 import socket
 import threading
+import time
 from concurrent.futures import Future
-from contextlib import suppress
-from typing import Any
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Final
 
 from dwcp import system
 
-_Question = tuple[str, int, int]
-_running: dict[_Question, Future[Any]] = {}
+NAMES_MAX: Final = 4096
+"""Beyond this, the name that was unused for longest is forgotten."""
+ADDRESSES_PER_FAMILY_MAX: Final = 8
+"""Each address costs a socket, and a liar chooses how many its name has."""
+OVERDUE_S: Final = 2.0
+"""A lookup that takes longer has probably met a name server that does not answer."""
+_NO_SUCH_NAME: Final = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+
+
+@dataclass(slots=True)
+class Name:
+    """What this process knows about a host name."""
+
+    addresses: tuple[str, ...] = ()
+    """The IP addresses of the last answer, in the order that the system prefers."""
+    answered_s: float = 0.0
+    failure: str | None = None
+    """Why the last lookup failed."""
+
+
+class Lookup:
+    """One question to DNS. When it is `finished`, `name` has the result."""
+
+    def __init__(self, name: Name) -> None:
+        self.name = name
+        self.began_s = time.monotonic()
+        self.finished: Future[None] = Future()
+        # A caller that gives up must not cancel it for the others.
+        self.finished.set_running_or_notify_cancel()
+
+    @property
+    def age_s(self) -> float:
+        """The time since the question was asked."""
+        return time.monotonic() - self.began_s
+
+
+_running: dict[str, Lookup] = {}
 system.at_fork(after_in_child=_running.clear)  # a child process has none of the threads
 
 
-async def resolve(host: str, port: int, flags: int = 0) -> list[tuple[str, int]]:
-    """The IP addresses and ports to try. Raises OSError.
-
-    If the event loop has the attribute `resolves_names`, its own `getaddrinfo` is used.
-    """
-    loop = asyncio.get_running_loop()
-    with suppress(ValueError):
-        return [(str(ipaddress.ip_address(host)), port)]
-    found: Any
-    if hasattr(loop, "resolves_names"):
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
-    else:
-        found = await asyncio.wrap_future(_lookup((host, port, flags)))
-    return [address[:2] for *_, address in found]
+@lru_cache(NAMES_MAX)
+def _remembered(_host: str) -> Name:
+    return Name()
 
 
-def _lookup(question: _Question) -> Future[Any]:
-    """Start a lookup, or join the one that is running."""
-    new: Future[Any] = Future()
-    new.set_running_or_notify_cancel()  # a caller that gives up must not cancel it for the others
-    if (running := _running.setdefault(question, new)) is new:
+def look_up(host: str) -> Lookup:
+    """Start a lookup, or join the one that is running. For an IP address it is finished at once."""
+    if _is_ip_address(host):
+        literal = Lookup(Name((host,), time.monotonic()))
+        literal.finished.set_result(None)
+        return literal
+    new = Lookup(_remembered(host))
+    running = _running.setdefault(host, new)
+    if running is new:
         try:
-            threading.Thread(target=_ask, args=question, name="dwcp-dns", daemon=True).start()
+            threading.Thread(target=_ask, args=(host, new), name="dwcp-dns", daemon=True).start()
         except RuntimeError as error:  # too many threads
-            _running.pop(question).set_exception(OSError(str(error)))
+            _finish(host, str(error))
     return running
 
 
-def _ask(host: str, port: int, flags: int) -> None:
+def is_new(host: str) -> bool:
+    """True for a name until its first lookup has ended."""
+    name = _remembered(host)
+    return not name.addresses and name.failure is None and not _is_ip_address(host)
+
+
+def dns_problem(host: str) -> str | None:
+    """Why DNS has given no address for this host. None if it has, or was never asked."""
+    return None if _remembered(host).addresses else lookup_problem(host)
+
+
+def lookup_problem(host: str) -> str | None:
+    """Like `dns_problem`, but also if an earlier address is remembered."""
+    name = _remembered(host)
+    if name.failure is not None:
+        return f"DNS cannot resolve {host} ({name.failure})"
+    lookup = _running.get(host)
+    if lookup is not None and (not name.addresses or lookup.age_s > OVERDUE_S):
+        return f"DNS does not answer for {host}"
+    return None
+
+
+def _is_ip_address(host: str) -> bool:
     try:
-        found = socket.getaddrinfo(host, port, 0, socket.SOCK_STREAM, 0, flags)
-    except Exception as error:  # noqa: BLE001 - raised in the callers
-        _running.pop((host, port, flags)).set_exception(error)
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+def _ask(host: str, lookup: Lookup) -> None:
+    try:
+        lookup.name.addresses = _addresses_of(host)
+    except socket.gaierror as error:
+        # A deleted Pod has no name, and waiting at its old address would only cost time. But some
+        # systems also say "no such name" after they have waited for a name server in vain.
+        if error.errno in _NO_SUCH_NAME and lookup.age_s < OVERDUE_S:
+            lookup.name.addresses = ()
+        _finish(host, error.strerror or str(error))
+    except Exception as error:  # noqa: BLE001 - a liar may have chosen the name
+        _finish(host, str(error))
     else:
-        _running.pop((host, port, flags)).set_result(found)
+        lookup.name.answered_s = time.monotonic()
+        _finish(host, None)
+
+
+def _addresses_of(host: str) -> tuple[str, ...]:
+    # The flag saves the query for a family that this machine lacks. It can hide the loopback.
+    flags = 0 if host == "localhost" else socket.AI_ADDRCONFIG
+    by_family: dict[int, list[str]] = {}
+    for family, *_, address in socket.getaddrinfo(host, None, 0, socket.SOCK_STREAM, 0, flags):
+        kept = by_family.setdefault(family, [])
+        if len(kept) < ADDRESSES_PER_FAMILY_MAX:
+            kept.append(str(address[0]))
+    return tuple(address for kept in by_family.values() for address in kept)
+
+
+def _finish(host: str, failure: str | None) -> None:
+    _running[host].name.failure = failure
+    _running.pop(host).finished.set_result(None)

@@ -7,7 +7,6 @@ such as `dwcp get` take half as long again.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import ssl
 from collections import deque
 from contextlib import suppress
@@ -20,9 +19,8 @@ from websockets.protocol import Protocol, Side, State
 from websockets.uri import parse_uri
 
 from dwcp import system
-from dwcp.net import frame_rules
+from dwcp.net import dial, frame_rules
 from dwcp.net.frame_rules import FrameError
-from dwcp.net.resolve import resolve
 from dwcp.net.tls import client_context
 from dwcp.system import abort_transport
 from dwcp.wire.decoders import MAX_FRAME_BYTES
@@ -33,10 +31,6 @@ SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
 UNREAD_BYTES_MAX: Final = 256 * 1024
 SLICE_BYTES: Final = 16 * 1024
 """This much is parsed at once, so that a flood of tiny frames cannot stall the event loop."""
-
-
-class WrongCertificateError(ConnectionError):
-    """The replica's certificate differs from the one in its record."""
 
 
 class WebSocket(asyncio.Protocol):
@@ -69,16 +63,10 @@ class WebSocket(asyncio.Protocol):
         with frame_rules.connecting():
             uri = parse_uri(url.replace("http", "ws", 1))
             self._core = ClientProtocol(uri, max_size=MAX_FRAME_BYTES)
-            tls = client_context() if isinstance(trust, bytes) else trust
-            transport = await self._open(uri.host, uri.port, tls)
+            transport = await self._open(uri.host, uri.port, trust)
             system.keep_alive(transport)
             if self._transport is not None and (socket := transport.get_extra_info("socket")):
                 system.private_files[self] = socket.fileno
-            # Before anything is sent: an impostor could otherwise read keys and values.
-            if isinstance(trust, bytes):
-                shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
-                if hashlib.sha256(shown).digest() != trust:
-                    raise WrongCertificateError
             self._core.send_request(self._core.connect())
             self._flush()
             while self._core.state is State.CONNECTING:
@@ -86,21 +74,15 @@ class WebSocket(asyncio.Protocol):
         self.held_bytes = 0
         self._timer = self._loop.call_later(HEARTBEAT_S, self._heartbeat)
 
-    async def _open(self, host: str, port: int, tls: ssl.SSLContext) -> asyncio.Transport:
-        addresses = await resolve(host, port)
-        while True:
-            try:
-                transport, _ = await self._loop.create_connection(
-                    lambda: self, *addresses.pop(0), ssl=tls, server_hostname=host
-                )
-            except BaseException as error:
-                self._abort()  # TLS would wait for the replica to close its side
-                self._transport = None  # uvloop won't call `connection_lost`
-                was_reached = isinstance(error, ssl.SSLError) or self._lost.is_set()
-                if was_reached or not addresses or not isinstance(error, OSError):
-                    raise
-            else:
-                return transport
+    async def _open(self, host: str, port: int, trust: bytes | ssl.SSLContext) -> asyncio.Transport:
+        tls = client_context() if isinstance(trust, bytes) else trust
+        pinned = trust if isinstance(trust, bytes) else None
+        try:
+            transport, _ = await dial.connect(lambda: self, host, port, tls=tls, certificate=pinned)
+        except BaseException:
+            self._transport = None  # uvloop won't call `connection_lost`
+            raise
+        return transport
 
     async def receive(self) -> bytes:
         """The next binary frame. Raises FrameError, and ConnectionError at the end."""

@@ -18,6 +18,7 @@ from urllib.parse import unquote, urlsplit
 from google.protobuf.message import Message
 
 from dwcp import errors, system
+from dwcp.net import dial
 from dwcp.system import abort_transport
 from dwcp.wire.codes import Code
 from dwcp_gateway.auth.tokens import TOO_MANY_REQUESTS
@@ -232,20 +233,17 @@ class GrpcChannel:
             url = urlsplit(endpoint if "//" in endpoint else f"//{endpoint}")
             try:
                 tls = self._tls() if url.scheme == "https" else None
-                async with asyncio.timeout(CONNECT_S):
-                    return await _open(url.hostname or "", url.port or 2379, tls)
+                await dial.wait_for_first_lookup(endpoint)
+                return await _open(url.hostname or "", url.port or 2379, tls)
             except OSError as error:  # includes TimeoutError and ssl.SSLError
-                problems.append(f"{endpoint}: {str(error) or 'no answer'}")
+                problem = dial.explained(endpoint, str(error) or "no answer")
+                problems.append(f"{endpoint}: {problem}")
         raise errors.NotExecuted(f"can't connect to {'; '.join(problems)}")
 
 
 async def _open(host: str, port: int, tls: ssl.SSLContext | None) -> ClientConnection:
-    connection = ClientConnection()
-    try:
-        await asyncio.get_running_loop().create_connection(lambda: connection, host, port, ssl=tls)
-    except BaseException:
-        connection.abort()
-        raise
+    async with asyncio.timeout(CONNECT_S):
+        _, connection = await dial.connect(ClientConnection, host, port, tls=tls)
     return connection
 
 

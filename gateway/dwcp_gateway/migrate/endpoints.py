@@ -52,8 +52,11 @@ class StepRefusedError(Exception):
 
 def ask_proxy(address: tuple[str, int], method: str, path: str) -> dict[str, Any]:
     """The proxy's answer to an HTTP request. Raises NoProxyError, StepRefusedError."""
-    connection = http.client.HTTPConnection(*address, timeout=TIMEOUT_S)
+    from dwcp.net.dial import connect_blocking  # asyncio is slow to import
+
+    connection = http.client.HTTPConnection(*address)
     try:
+        connection.sock = connect_blocking(*address, TIMEOUT_S)
         connection.request(method, path)
         response = connection.getresponse()
         answer: dict[str, Any] = json.loads(response.read())

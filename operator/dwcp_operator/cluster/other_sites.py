@@ -13,9 +13,10 @@ import aiohttp
 import msgspec
 
 from dwcp.identity import Ed25519Verifier
+from dwcp.net import dial
 from dwcp.net.deltas import RecentAnswers
 from dwcp.net.member_client import MemberError, ask_all, contained
-from dwcp.net.resolve import resolve
+from dwcp.net.resolve import dns_problem
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import Member, SignedGenesis, is_complete
 from dwcp.wire.sites import Site, SiteList
@@ -101,15 +102,19 @@ class OtherSites:
 
     async def _ports_problem(self, listed: SiteList) -> str | None:
         async def check(member: Member) -> str | None:
-            what, probe = f"client port at {member.client}", remote_probe(self._http, member)
+            what = "client port"
+            address = member.client
+            probe = remote_probe(self._http, member)
             try:
                 await probe.notice()
-                what = f"peer port at {member.peer}"
+                what = "peer port"
+                address = member.peer
                 with contained(what):
                     async with asyncio.timeout(probe.timeout_s):
                         await _connect(member.peer)
             except MemberError:
-                return f"cannot be reached on its {what}: open it in the firewall"
+                cause = dns_problem(dial.host_of(address)) or "open it in the firewall"
+                return f"cannot be reached on its {what} at {address}: {cause}"
             return None
 
         problems = await asyncio.gather(*(check(one.member) for one in listed.members))
@@ -141,11 +146,9 @@ class OtherSites:
 
 
 async def _connect(address: str) -> None:
-    """Raises OSError. A name server that hangs must not hold the event loop's few threads."""
-    for host, port in await resolve(*split_address(address)):
-        with suppress(OSError):
-            return (await asyncio.open_connection(host, port))[1].close()
-    raise ConnectionError(address)
+    """Check that a port is open. Raises OSError."""
+    transport, _ = await dial.connect(asyncio.Protocol, *split_address(address))
+    transport.close()
 
 
 async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
@@ -162,5 +165,8 @@ async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
 
     answers, _ = await ask_all(probes, ask, lambda got: any(one.notice for one in got.values()))
     problems = (one.problem for one in answers.values() if one.problem)
-    unheard = Heard(problem=max(problems, default=f"does not answer at {site.address}"))
+    silence = f"does not answer at {site.address}"
+    if cause := dns_problem(dial.host_of(site.address)):
+        silence = f"cannot be reached: {cause}"
+    unheard = Heard(problem=max(problems, default=silence))
     return next((one for one in answers.values() if one.notice), unheard)

@@ -14,7 +14,9 @@ import msgspec
 
 from dwcp.limits import Backoff
 from dwcp.limits.channel import QUEUE_BYTES_MAX, Channel
+from dwcp.net.dial import host_of
 from dwcp.net.frame_rules import FrameError
+from dwcp.net.resolve import dns_problem
 from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
@@ -171,7 +173,7 @@ class PeerLink:
         except aiohttp.WSServerHandshakeError:
             return "handshake"
         except (aiohttp.ClientError, OSError):
-            return "unreachable"
+            return "dns" if dns_problem(host_of(url)) else "unreachable"
 
     def _answer(self, challenge: bytes) -> bytes:
         try:

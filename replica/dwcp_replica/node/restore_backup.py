@@ -12,10 +12,10 @@ import logging
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
-from http.client import HTTPException
+from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Final
-from urllib.request import HTTPSHandler, ProxyHandler, build_opener
+from urllib.request import Request
 
 import msgspec
 
@@ -23,6 +23,7 @@ from dwcp.crdt.document import Dump
 from dwcp.documents.errors import DocumentFileError
 from dwcp.documents.file import DocumentFile
 from dwcp.identity import Ed25519Verifier
+from dwcp.net.dial import connect_blocking
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.records import Origin, SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
@@ -83,10 +84,15 @@ def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
     assert files.authority is not None, "a directory has one"
     context = pinning_context(files.authority.read_bytes())
     context.load_cert_chain(files.certificate, files.key, password="")
-    opener = build_opener(ProxyHandler({}), HTTPSHandler(context=context))
-    with opener.open(source, timeout=READ_S_MAX) as response:
-        while piece := response.read(PIECE_BYTES):
-            yield piece
+    request = Request(source)  # noqa: S310 - it only splits the URL
+    with closing(HTTPSConnection(request.host, context=context)) as connection:
+        connection.sock = connect_blocking(connection.host, connection.port, READ_S_MAX, context)
+        connection.request("GET", request.selector)
+        with connection.getresponse() as response:
+            if response.status != 200:
+                raise OSError(f"HTTP Error {response.status}: {response.reason}")
+            while piece := response.read(PIECE_BYTES):
+                yield piece
 
 
 def _import_backup(

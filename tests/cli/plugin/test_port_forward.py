@@ -18,6 +18,7 @@ from websockets.exceptions import ConnectionClosed
 from websockets.http11 import Request, Response
 from websockets.sync.server import ServerConnection, unix_serve
 
+from dwcp.net import dial
 from dwcp_cli.plugin.cluster import KubeCluster
 from dwcp_operator.kube.certificate_authority import authority
 from support.kube.subjects import subject
@@ -73,9 +74,11 @@ def test_tls_is_checked_against_the_members_name(
 ) -> None:
     async def greeting(host: str) -> bytes:
         context = ssl.create_default_context(cafile=tmp_path / "ca.crt")
-        reader, writer = await asyncio.open_connection(host, 7420, ssl=context)
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        transport, _ = await dial.connect(lambda: protocol, host, 7420, tls=context)
         line = await reader.readline()
-        writer.transport.abort()
+        transport.abort()
         return line
 
     assert cluster.run(greeting(HOST)) == b"hello\n"

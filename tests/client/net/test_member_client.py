@@ -104,7 +104,7 @@ async def test_a_hostile_address_is_no_answer(url: str) -> None:
 async def test_a_name_that_points_to_our_own_host_is_no_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """0.0.0.0 reaches this host. aiohttp raises ValueError when it meets another certificate."""
+    """0.0.0.0 reaches this host. The connection's peer is then not the address that was dialed."""
     real, zero = socket.getaddrinfo, socket.inet_ntoa(bytes(4))
     key, pem = self_signed.make_key_pem(), tmp_path / "server.pem"
     pem.write_bytes(key + self_signed.make_certificate_pem(key, "paris"))

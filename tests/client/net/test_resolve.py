@@ -37,10 +37,10 @@ async def test_each_hanging_name_takes_one_thread_and_delays_no_other(
     names = [f"hanging-{number}.test" for number in range(33)]
     calls = [asyncio.create_task(call(name)) for name in names * 2 for call in (dial, fetch)]
     try:
-        await until(lambda: len(asked) >= 2 * len(names), what="all lookups")
+        await until(lambda: len(asked) >= len(names), what="all lookups")
         with pytest.raises(ConnectionRefusedError):
             await dial("honest.test")
-        assert len(asked) == 2 * len(names)
+        assert len(asked) == len(names)
     finally:
         over.set()
         await asyncio.gather(*calls, return_exceptions=True)

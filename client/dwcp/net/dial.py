@@ -1,0 +1,293 @@
+"""The one way to open a TCP connection, for clients, members, gateways and the operator.
+
+Name servers fail, addresses change, and some addresses drop every packet. So:
+
+1. Each connection asks DNS. If the answer comes within `HEAD_START_S`, only that answer is used.
+   A replaced Pod is then never dialed at its old address.
+2. Otherwise the addresses of the last answer are dialed. The lookup goes on in the background,
+   and new addresses join the race when they arrive.
+3. The addresses race as in RFC 8305 (Happy Eyeballs): the IP families take turns, the next attempt
+   starts after `ATTEMPT_DELAY_S`, and the first to connect wins.
+4. The winner may belong to somebody else by now. If its TLS handshake fails or its certificate is
+   wrong, it gets no data, and the race is repeated without it.
+
+Without TLS, nothing would reveal a stranger, so only a recent answer is used in step 2.
+Callers limit the time, and pass their failure to `explained`, which says whether DNS is the cause.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import math
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Final, TypeVar, cast
+from urllib.parse import urlsplit
+
+from aiohappyeyeballs import AddrInfoType, addr_to_addr_infos, start_connection
+
+from dwcp.net.resolve import OVERDUE_S, dns_problem, is_new, look_up, lookup_problem
+from dwcp.system import abort_transport
+
+HEAD_START_S: Final = 0.25
+ATTEMPT_DELAY_S: Final = 0.25
+"""The value that RFC 8305 recommends in section 5."""
+FIRST_LOOKUP_S_MAX: Final = 6.0
+"""The C library waits 5 s for a name server before it asks the next one."""
+PLAINTEXT_AGE_S_MAX: Final = 30.0
+"""The DNS of a Kubernetes cluster may itself serve an answer that is this old."""
+
+ProtocolT = TypeVar("ProtocolT", bound=asyncio.Protocol)
+
+
+class WrongCertificateError(ConnectionError):
+    """The server's certificate differs from the expected one. `shown` is its SHA-256."""
+
+    def __init__(self, shown: bytes) -> None:
+        super().__init__("the server has another TLS certificate")
+        self.shown = shown
+
+
+async def connect(
+    new_protocol: Callable[[], ProtocolT],
+    host: str,
+    port: int,
+    *,
+    tls: ssl.SSLContext | None = None,
+    certificate: bytes | None = None,
+    server_hostname: str | None = None,
+    local_addr: tuple[str, int] | None = None,
+) -> tuple[asyncio.Transport, ProtocolT]:
+    """Open a connection, like asyncio's `create_connection`. Raises OSError.
+
+    `new_protocol` is called at most once. `certificate` is the SHA-256 that the server's must have.
+    If the event loop has a method `forwarded(host, port)`, it says where to connect instead.
+    """
+    assert tls is not None or certificate is None, "only TLS has certificates"
+    loop = asyncio.get_running_loop()
+    tls_name = (server_hostname or host).rstrip(".") if tls else None
+    if hasattr(loop, "forwarded"):
+        host, port = loop.forwarded(host, port)
+    with closing(_Race(host, port, has_tls=tls is not None, local_addr=local_addr)) as race:
+        while True:
+            winner = await race.run()
+            handshake = _Handshake(new_protocol, certificate)
+            try:
+                transport = await handshake.run(winner, tls, tls_name)
+            except OSError as error:
+                if handshake.protocol is not None:
+                    raise
+                race.reject(winner, error)
+            else:
+                return transport, cast("ProtocolT", handshake.protocol)
+
+
+def connect_blocking(
+    host: str, port: int, timeout_s: float, tls: ssl.SSLContext | None = None
+) -> socket.socket:
+    """Open a blocking socket with this timeout. Raises OSError, which is `explained` already.
+
+    Call it outside of an event loop. A failed TLS handshake is not repeated at another address.
+    """
+
+    async def run_race() -> socket.socket:
+        with closing(_Race(host, port, has_tls=tls is not None)) as race:
+            async with asyncio.timeout(timeout_s):
+                return await race.run()
+
+    try:
+        winner = asyncio.run(run_race())
+    except OSError as error:
+        raise ConnectionError(_explained(host, str(error) or "no answer")) from error
+    connected = socket.socket(fileno=winner.detach())
+    connected.settimeout(timeout_s)
+    return tls.wrap_socket(connected, server_hostname=host) if tls else connected
+
+
+async def wait_for_first_lookup(address: str) -> None:
+    """Call this before a short timeout starts, because a new process remembers no addresses.
+
+    It waits only once for each name, so a liar's name server cannot delay every request.
+    """
+    host = host_of(address)
+    if host and is_new(host) and not hasattr(asyncio.get_running_loop(), "forwarded"):
+        lookup = look_up(host)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FIRST_LOOKUP_S_MAX - lookup.age_s):
+                await asyncio.wrap_future(lookup.finished)
+
+
+def host_of(address: str) -> str:
+    """The host in a URL or in HOST:PORT. Empty if the address is malformed."""
+    try:
+        return urlsplit(address if "//" in address else f"//{address}").hostname or ""
+    except ValueError:
+        return ""
+
+
+def explained(address: str, problem: str) -> str:
+    """Why a URL or HOST:PORT was not reached: `problem`, unless DNS is or may be the cause."""
+    host = host_of(address)
+    return _explained(host, problem) if host else problem
+
+
+def _explained(host: str, problem: str) -> str:
+    if cause := dns_problem(host):
+        return cause
+    doubt = lookup_problem(host)
+    if doubt is None or doubt in problem:
+        return problem
+    return f"{problem}; its address may be outdated, because {doubt}"
+
+
+class _Socket(socket.socket):
+    """A socket that only we or the event loop close, and never the garbage collector.
+
+    After a reset before the TLS handshake, uvloop 0.23 closes the descriptor but leaves it here.
+    Its number may belong to one of the application's files by now.
+    """
+
+    def __init__(self, target: AddrInfoType) -> None:
+        family, kind, protocol, _, address = target
+        super().__init__(family, kind, protocol)
+        self.address: str = address[0]
+
+    def __del__(self) -> None:
+        self.detach()
+
+
+class _Race:
+    """Finds an address of one host that accepts a TCP connection. Its owner must `close` it."""
+
+    def __init__(
+        self, host: str, port: int, *, has_tls: bool, local_addr: tuple[str, int] | None = None
+    ) -> None:
+        self._host = host
+        self._port = port
+        self._local = addr_to_addr_infos(local_addr)
+        self._lookup = look_up(host)
+        self._answer = asyncio.wrap_future(self._lookup.finished)
+        self._oldest_s = -math.inf if has_tls else time.monotonic() - PLAINTEXT_AGE_S_MAX
+        self._rejected: dict[str, OSError] = {}
+        self._sockets: list[_Socket] = []
+
+    def close(self) -> None:
+        self._answer.cancel()  # the lookup may outlive the event loop
+        self._rejected.clear()  # the tracebacks refer to this object
+
+    def reject(self, winner: _Socket, error: OSError) -> None:
+        """Leave this address out from now on. If no other one connects, `run` raises `error`."""
+        self._rejected[winner.address] = error
+
+    async def run(self) -> _Socket:
+        """The first socket that connects. Raises OSError."""
+        await self._wait_for_answer(HEAD_START_S)
+        attempts: list[asyncio.Task[socket.socket]] = []
+        try:
+            try:
+                winner = await self._first_connected(attempts)
+            finally:
+                for attempt in attempts:
+                    attempt.cancel()
+                await asyncio.gather(*attempts, return_exceptions=True)
+            self._sockets.remove(winner)
+            return winner
+        finally:
+            while self._sockets:  # also those that connected a moment too late
+                self._sockets.pop().close()
+
+    async def _first_connected(self, attempts: list[asyncio.Task[socket.socket]]) -> _Socket:
+        tried = set(self._rejected)
+        while True:
+            for attempt in attempts:
+                if attempt.done() and attempt.exception() is None:
+                    return cast("_Socket", attempt.result())
+            # Read this first: another thread writes the addresses, and then finishes the lookup.
+            is_answered = self._lookup.finished.done()
+            addresses = self._addresses()
+            if is_answered and not addresses:
+                raise ConnectionError(lookup_problem(self._host) or "DNS gave no address")
+            if untried := [address for address in addresses if address not in tried]:
+                tried.update(untried)
+                attempts.append(asyncio.create_task(self._attempt(untried)))
+            if running := [attempt for attempt in attempts if not attempt.done()]:
+                awaited = running if is_answered else [*running, self._answer]
+                await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+            elif not addresses:
+                await self._answer
+            elif not is_answered and self._lookup.age_s < OVERDUE_S:
+                # No longer than this: a server that only restarts is soon back at its address.
+                await self._wait_for_answer(OVERDUE_S)
+            elif self._rejected:
+                raise self._rejected.popitem()[1]
+            else:
+                await attempts[-1]  # raises its error
+
+    async def _wait_for_answer(self, age_s_max: float) -> None:
+        if not self._lookup.finished.done():
+            await asyncio.wait([self._answer], timeout=max(0, age_s_max - self._lookup.age_s))
+
+    def _addresses(self) -> tuple[str, ...]:
+        name = self._lookup.name
+        return name.addresses if name.answered_s >= self._oldest_s else ()
+
+    async def _attempt(self, addresses: list[str]) -> socket.socket:
+        targets: list[AddrInfoType] = []
+        for address in addresses:
+            targets += addr_to_addr_infos((address, self._port)) or []
+        return await start_connection(
+            targets,
+            local_addr_infos=self._local,
+            happy_eyeballs_delay=ATTEMPT_DELAY_S,
+            socket_factory=self._new_socket,
+        )
+
+    def _new_socket(self, target: AddrInfoType) -> _Socket:
+        self._sockets.append(_Socket(target))
+        return self._sockets[-1]
+
+
+class _Handshake(asyncio.Protocol):
+    """Stands in for the caller's protocol until the server has shown the right certificate."""
+
+    def __init__(
+        self, new_protocol: Callable[[], asyncio.Protocol], certificate: bytes | None
+    ) -> None:
+        self.protocol: asyncio.Protocol | None = None
+        self._new_protocol = new_protocol
+        self._certificate = certificate
+        self._shown = b""
+        self._transport: asyncio.Transport | None = None
+
+    async def run(
+        self, connected: socket.socket, tls: ssl.SSLContext | None, tls_name: str | None
+    ) -> asyncio.Transport:
+        """Hand the socket to the event loop, and wait for TLS. Raises OSError."""
+        try:
+            transport, _ = await asyncio.get_running_loop().create_connection(
+                lambda: self, sock=connected, ssl=tls, server_hostname=tls_name
+            )
+        except BaseException:
+            if self._transport is not None:
+                abort_transport(self._transport)  # TLS would wait for the server to close its side
+            raise
+        if self.protocol is None:
+            abort_transport(transport)
+            raise WrongCertificateError(self._shown) if self._shown else ConnectionResetError
+        return transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        if self._certificate is not None:
+            shown = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            self._shown = hashlib.sha256(shown).digest()
+            if self._shown != self._certificate:
+                return
+        # Not later, in `run`: the server's first bytes can arrive together with its handshake.
+        self.protocol = self._new_protocol()
+        transport.set_protocol(self.protocol)
+        self.protocol.connection_made(transport)
