@@ -23,11 +23,12 @@ from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.net.counters import PeerCounters
 from dwcp_replica.net.hello import HEARTBEAT_S, HELLO_TIMEOUT_S, PEER_PATH, answer, is_from
 from dwcp_replica.net.roster import Roster
-from dwcp_replica.net.tcp_info import sample
+from dwcp_replica.net.tcp_info import is_stalled, sample
 from dwcp_runtime.frame_socket import HELLO_BYTES_MAX, FrameSocket, dial
 from dwcp_runtime.wire.peer import PeerMessage, encode_message, is_proposal
 
 REDIAL: Final = Backoff(50, 2000)
+STALL_CHECK_S: Final = 0.5
 FRESH_S: Final = 5.0
 """A connection older than this may use a member's outdated address."""
 
@@ -191,11 +192,13 @@ class PeerLink:
         self._socket = socket
         self._low_priority.connected(self._number)
         _log.info("peer-connected", extra={"peer": self._peer.name})
+        watchdog = asyncio.create_task(_drop_when_stalled(socket))
         try:
             self.channel.connect(self.write)
             self.channel.flush(_now_ms())
             await socket.serve(self._take_receipt)
         finally:
+            watchdog.cancel()
             self.channel.connect(None)
             self._socket, self.connected = None, False
             self._low_priority.lost(self._number)
@@ -206,6 +209,18 @@ class PeerLink:
 
     def _low_priority_frame(self) -> bytes | None:
         return self._low_priority.next_frame(self._number)
+
+
+async def _drop_when_stalled(socket: FrameSocket) -> None:
+    """Give up a connection that TCP would be slow to resume.
+
+    TCP doubles its wait after each lost retransmission. After an outage of 6 s, it can stay silent
+    for another 6 s. A new connection is tried every second or two.
+    """
+    while socket.is_open:
+        if is_stalled(socket.transport.get_extra_info("socket")):
+            socket.abort(FrameError("stalled"))
+        await asyncio.sleep(STALL_CHECK_S)
 
 
 class PeerDialer:

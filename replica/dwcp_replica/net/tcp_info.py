@@ -13,8 +13,16 @@ from typing import Final, Protocol
 from dwcp.system import TCP_INFO
 from dwcp_replica.consensus.modes.meter import TcpSample
 
+STALLED_TIMEOUTS_MIN: Final = 2
+"""With the original and the tail loss probe, four packets in a row were lost by then."""
+STALLED_WAIT_US_MIN: Final = 2_000_000
+"""If TCP tries again sooner than this, a new connection would gain nothing."""
+
 _BYTES_MIN: Final = 220
+_RETRANSMITS_AT: Final = 2
 _FLAGS_AT: Final = 7
+_RTO_AT: Final = 8
+_LAST_DATA_SENT_AT: Final = 44
 _RTT_AT: Final = 68
 _TOTAL_RETRANS_AT: Final = 100
 _DATA_SEGS_OUT_AT: Final = 156
@@ -38,17 +46,37 @@ class HasOptions(Protocol):
 
 
 def sample(connection: HasOptions) -> TcpSample | None:
-    """The kernel's statistics, or None if they are unavailable or the connection is closed.
+    """The kernel's statistics, or None if they are unavailable or the connection is closed."""
+    return parse(_read(connection))
+
+
+def is_stalled(connection: HasOptions) -> bool:
+    """True if several retransmissions in a row were lost, and the next one is far away.
+
+    A receiver that is slow or has stopped reading causes no retransmissions.
+    """
+    info = _read(connection)
+    if len(info) < _BYTES_MIN or info[_RETRANSMITS_AT] < STALLED_TIMEOUTS_MIN:
+        return False
+    (wait_us,) = struct.unpack_from("=I", info, _RTO_AT)
+    (since_sent_ms,) = struct.unpack_from("=I", info, _LAST_DATA_SENT_AT)
+    (rtt_us,) = struct.unpack_from("=I", info, _RTT_AT)
+    is_last_lost = since_sent_ms * 1000 > 2 * rtt_us
+    return bool(is_last_lost and wait_us >= STALLED_WAIT_US_MIN)
+
+
+def _read(connection: HasOptions) -> bytes:
+    """The struct tcp_info, or no bytes.
 
     A connection may close at any time. Its socket then raises OSError in asyncio and ValueError in
     uvloop, so we check first.
     """
     if TCP_INFO is None or connection.fileno() < 0:
-        return None
+        return b""
     try:
-        return parse(connection.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 256))
+        return connection.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 256)
     except OSError:
-        return None
+        return b""
 
 
 def parse(info: bytes) -> TcpSample | None:

@@ -8,6 +8,7 @@ import dataclasses
 import ssl
 import time
 from pathlib import Path
+from socket import IPPROTO_IP
 
 import aiohttp
 import msgspec
@@ -35,6 +36,7 @@ from support.replica.wait import until
 
 STATUS = Status(epoch=0, view=1, active=True, last=5, prepared=4, final=3, stable=0)
 
+IP_MINTTL = 21  # <linux/in.h>
 CLOSED_EARLY = (1009, 1006)
 """The server closes before reading everything, so the close frame may be lost."""
 
@@ -77,6 +79,17 @@ async def test_the_dialer_retries_until_it_connects_and_reconnects_after_a_loss(
             await until(lambda: dialer.dialer.connected(0), what="connected again")
             dialer.dialer.send_all([(0, STATUS)])
             await until(lambda: second.received, what="a frame after it")
+
+
+@pytest.mark.linux
+async def test_a_connection_that_loses_all_packets_is_replaced(pair: Pair) -> None:
+    async with pair.listener() as listener, Dialing(pair.client) as dialer:
+        await until(lambda: listener.met, what="the connection")
+        accepted = listener.server._sockets[1].transport.get_extra_info("socket")
+        accepted.setsockopt(IPPROTO_IP, IP_MINTTL, 255)  # no packet has such a TTL
+        dialer.dialer.send_all([(0, STATUS)])
+        await until(lambda: len(listener.met) == 2, what="a new connection")
+        assert dialer.seen.failed["stalled"] == 1
 
 
 async def test_a_member_that_connects_to_us_is_redialed_at_once(

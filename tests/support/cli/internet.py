@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import combinations
+from pathlib import Path
 from random import Random
 
 from support.sandbox.host.network import CLONE_NEWNET
@@ -39,6 +40,7 @@ class Host:
         namespace = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         stack.callback(os.close, namespace)
         self.enter = ["nsenter", f"--net=/proc/{os.getpid()}/fd/{namespace}", "--"]
+        self._namespace = namespace
         self.ip = f"192.0.2.{number + 1}"
         self.blocked_ports: set[int] = set()
         self.device = os.open("/dev/net/tun", os.O_RDWR)
@@ -46,6 +48,17 @@ class Host:
         fcntl.ioctl(self.device, TUNSETIFF, struct.pack("16sH22x", b"wan", TUN_WITHOUT_HEADER))
         script = f"link set lo up\naddress add {self.ip}/24 dev wan\nlink set wan up\n"
         run(["ip", "-batch", "-"], stdin=script)
+
+    @contextmanager
+    def visit(self) -> Iterator[None]:
+        """The sockets that this thread creates during the block belong to this host."""
+        libc = ctypes.CDLL(None)
+        with Path("/proc/thread-self/ns/net").open("rb") as home:
+            assert libc.setns(self._namespace, CLONE_NEWNET) == 0
+            try:
+                yield
+            finally:
+                assert libc.setns(home.fileno(), CLONE_NEWNET) == 0
 
 
 class Internet:
