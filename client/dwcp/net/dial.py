@@ -25,7 +25,7 @@ import ssl
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 from urllib.parse import urlsplit
 
 from aiohappyeyeballs import AddrInfoType, addr_to_addr_infos, start_connection
@@ -215,7 +215,9 @@ class _Race:
                 tried.update(untried)
                 attempts.append(asyncio.create_task(self._attempt(untried)))
             if running := [attempt for attempt in attempts if not attempt.done()]:
-                awaited = running if is_answered else [*running, self._answer]
+                awaited: list[asyncio.Future[Any]] = [*running]
+                if not is_answered:
+                    awaited.append(self._answer)
                 await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
             elif not addresses:
                 await self._answer
