@@ -220,6 +220,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `clock_skew_ms`: how far its wall clock is ahead of those of most members (negative: behind)
     - `clocks_disagree`: the members' wall clocks differ, and too few agree to tell which are wrong
     - `links`: the link to each other member. Empty while it starts, or waits for its disk.
+    - `unresolved`: the members that it cannot connect to, because DNS gives no address
     - `loss_percent`: the share of lost packets to each member whose link keeps losing them
     - `disk_stalled`: writes to the log take longer than a request timeout
     - `refusing`: the limits that keep refusing an owner, as in "leases (client/web)"
@@ -282,6 +283,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     clock_skew_ms: int | None = None
     clocks_disagree: bool = False
     links: dict[str, LinkState] = {}
+    unresolved: tuple[str, ...] = ()
     loss_percent: dict[str, Annotated[int, Meta(ge=1, le=100)]] = {}
     disk_stalled: bool = False
     mute: str | None = None

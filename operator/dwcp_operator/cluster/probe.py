@@ -210,6 +210,7 @@ def _report(status: StatusView, now: str, query: HistoryQuery | None) -> Report 
         clock_skew_ms=status.clock_skew_ms,
         clocks_disagree=status.clocks_disagree,
         links=status.links,
+        unresolved=status.unresolved,
         loss_percent=status.loss_percent,
         disk_stalled=status.disk_stalled,
         clock_ms=status.clock_ms,

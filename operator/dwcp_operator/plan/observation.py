@@ -223,6 +223,7 @@ class Report:
     clock_skew_ms: int | None = None
     clocks_disagree: bool = False
     links: Mapping[str, LinkState] = field(default_factory=dict)
+    unresolved: tuple[str, ...] = ()
     loss_percent: Mapping[str, int] = field(default_factory=dict)
     disk_stalled: bool = False
     disk: DiskView | None = None

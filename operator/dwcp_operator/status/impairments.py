@@ -65,7 +65,7 @@ def find_impairments(
             message = f"the disk of {name} is stalled"
             yield Impairment(ImpairmentReason.DISK_STALLED, (name,), message)
     for ends, witnesses in agreed.cuts.items():
-        yield _of_link(ImpairmentReason.LINK_DOWN, ends, "is down", witnesses)
+        yield _of_link(ImpairmentReason.LINK_DOWN, ends, _why_down(ends, reports), witnesses)
     yield from _lossy_links(desired.members, reports)
     yield from _clocks(reports, liars(len(desired.members), desired.trust))
 
@@ -86,6 +86,13 @@ def _of_link(reason: ImpairmentReason, ends: Ends, what: str, witnesses: list[st
     if len(witnesses) == 1:
         message += f" (reported by {witnesses[0]})"
     return Impairment(reason, ends, message)
+
+
+def _why_down(ends: Ends, reports: Mapping[str, Report]) -> str:
+    for caller, called in (ends, ends[::-1]):
+        if caller in reports and called in reports[caller].unresolved:
+            return f"is down: {caller} says that DNS gives it no address for {called}"
+    return "is down"
 
 
 def _lossy_links(names: Sequence[str], reports: Mapping[str, Report]) -> Iterator[Impairment]:

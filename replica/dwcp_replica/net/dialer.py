@@ -91,6 +91,11 @@ class PeerLink:
         """The peer's name."""
         return self._peer.name
 
+    @property
+    def is_unresolved(self) -> bool:
+        """True while there is no connection, because DNS gives no address."""
+        return not self.connected and self._last_reason == "dns"
+
     def renumber(self, number: int) -> None:
         """Follow a change of the peer's key, which gives it a new number."""
         if number != self._number:
@@ -325,6 +330,11 @@ class PeerDialer:
     def leaving(self) -> frozenset[int]:
         """The peers that have not confirmed all large messages."""
         return frozenset(number for number, link in self._numbers.items() if link.channel.is_busy)
+
+    @property
+    def unresolved(self) -> tuple[str, ...]:
+        """The names of the peers for which DNS gives no address."""
+        return tuple(link.name for link in self._links.values() if link.is_unresolved)
 
     @property
     def outbound(self) -> frozenset[int]:

@@ -248,6 +248,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "clock_skew_ms": running.engine.core.clock_skew_ms,
         "clocks_disagree": running.engine.core.clocks_disagree,
         "links": _links(running),
+        "unresolved": running.mesh.dialer.unresolved,
         "loss_percent": _loss_percent(running),
         "disk_stalled": running.engine.is_disk_stalled,
         "clock_ms": running.engine.core.clock_ms,

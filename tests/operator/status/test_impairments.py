@@ -102,6 +102,13 @@ def test_a_dead_member_is_no_cut_link_even_if_a_liar_hears_it(cluster: Cluster) 
     assert cluster.replaced() == ["demo-3"]
 
 
+def test_dns_is_named_as_the_cause_of_a_link_that_is_down(cluster: Cluster) -> None:
+    cluster.misses(1, 2)
+    cluster.says(2, unresolved=(NAMES[1],))
+    (found,) = cluster.seen().impairments
+    assert f"{NAMES[2]} says that DNS gives it no address for {NAMES[1]}" in found.message
+
+
 def test_a_leader_that_ignores_a_member_cannot_get_it_replaced(cluster: Cluster) -> None:
     cluster.misses(1, 0)
     assert cluster.replaced() == []

@@ -139,6 +139,15 @@ async def test_a_member_that_lists_the_address_of_another_does_not_disturb_it(
         assert dialer.dialer.outbound == {0}
 
 
+async def test_a_peer_whose_name_has_no_address_is_reported(pair: Pair) -> None:
+    *others, last = pair.record.members
+    host = "x" * 64  # too long, so no name server is asked
+    pair.client.set_peers([*others, msgspec.structs.replace(last, peer=f"{host}.test:1")])
+    async with Dialing(pair.client) as dialer:
+        await until(lambda: dialer.seen.failed["dns"], what="a failed lookup")
+        assert dialer.dialer.unresolved == (last.name,)
+
+
 async def test_another_key_is_refused_by_the_server(pair: Pair) -> None:
     stranger = pair.local(1, Ed25519Signer.generate())
     async with pair.listener() as listener, Dialing(stranger) as dialer:
