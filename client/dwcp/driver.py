@@ -133,14 +133,16 @@ class Driver:
         self._probe = HistoryProbe(checker, self._history)
         self._usable = frozenset[int]()
         self._connections = [self._connection(n) for n in range(checker.n)]
-        assert self._core.reads is not None, "created with a seed"
-        self._core.reads.is_sending = lambda member: self._connections[member].is_receiving
+        self._core.sources.is_sending = lambda member: self._connections[member].is_receiving
         self._connection_tasks: dict[int, asyncio.Task[None]] = {}
-        self._watches = Subscriptions(checker, self._send_pull, self._history, self._on_lie)
+        self._watches = Subscriptions(
+            checker, self._core.sources, self._send_pull, self._history, self._on_lie
+        )
         self.has_waiter = self._watches.has_waiter
         self._document_file, self._via = document_file, None if via is None else frozenset(via)
         self._documents: Synchronizer | None = None
-        self._claimed_session: int | None = None
+        self._claimed: tuple[int, int] | None = None
+        """The session, and the source of its large replies, as the members were told."""
         self._reported_liars: set[str] = set()
         self._waiters: dict[int, Waiter] = {}
         self._deadlines = Deadlines(self._on_timeout)
@@ -605,9 +607,14 @@ class Driver:
     def _claim_session(self) -> None:
         """Tell the members which session this connection uses, so that it gets the replies."""
         session = self._core.session
-        if session is not None and session != self._claimed_session:
-            self._claimed_session = session
-            self.tell_members(ClaimSession(session, shared=True))
+        if session is None or not self._usable:
+            return
+        source = self._core.sources.choose(self._usable)
+        if (session, source) != self._claimed:
+            self._claimed = (session, source)
+            for connection in self._connections:
+                claim = ClaimSession(session, shared=True, hash_only=connection.member != source)
+                connection.send(msgspec.msgpack.encode(claim))
 
     def tell_members(self, message: msgspec.Struct, only: bytes | None = None) -> None:
         """Send a message that is not signed to each connected member, or to the one with a key."""
@@ -623,6 +630,8 @@ class Driver:
                 if self._spans is not None:
                     self._spans.announce(request.digest())
             self._connections[member].send(encoded[1])
+        for member, release in out.releases:
+            self._connections[member].send(msgspec.msgpack.encode(release))
         for ticket, outcome in out.outcomes:
             self._finish(ticket, outcome)
         for lie in out.lies:
@@ -737,6 +746,7 @@ class Driver:
     def _on_change(self, member: int, up: bool) -> None:
         if up:
             connection = self._connections[member]
+            self._core.sources.connected(member, connection.round_trip_ms)
             self._probe.connected(member)
             self._on_epoch(member, connection.epoch, connection.stamp_ms)
             if self._confirmations.is_quorum_behind:
@@ -761,9 +771,10 @@ class Driver:
         for member in sorted(before - self._usable):
             self._watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())
-        for member in sorted(self._usable - before):
+        # The nearest comes first, or waiting watches would ask several members for their events.
+        for member in sorted(self._usable - before, key=self._core.sources.round_trip_ms):
             self._watches.changed(member, up=True)
-            self._claimed_session = None
+            self._claimed = None
             self._core.connected(member)
             self.on_members()
         self._wake()

@@ -30,7 +30,7 @@ decode_kvs: Final[Callable[[bytes], list[KeyValue]]] = decoder_of(list[KeyValue]
 def first_page(request: RangeRequest) -> PageRequest:
     """The small page with which to start reading a range. Sorting and filters are ignored.
 
-    All members may have to send it. It shows the revision, the rights and any compaction as of now.
+    It shows the revision, the rights and any compaction as of now.
     """
     return PageRequest(
         request.key,
@@ -44,7 +44,7 @@ def first_page(request: RangeRequest) -> PageRequest:
 
 
 def next_page(request: PageRequest, page: PageResponse, revision: int) -> PageRequest:
-    """The large page after `page`, which was read at `revision`. Only one member sends it."""
+    """The large page after `page`, which was read at `revision`."""
     limit = request.limit - page.length if request.limit > 0 else 0
     return replace(
         request, key=page.next_key, limit=limit, revision=revision, serializable=True, small=False

@@ -11,6 +11,7 @@ from typing import Final, Protocol, Self
 
 from dwcp import errors
 from dwcp._session.reply_checker import ReplyChecker
+from dwcp._session.sources import Sources
 from dwcp._watches.broadcast import Interest, Streams
 from dwcp._watches.watch_core import WatchCore
 from dwcp.results import WatchResponse
@@ -175,11 +176,14 @@ class Subscriptions:
     def __init__(
         self,
         checker: ReplyChecker,
+        sources: Sources,
         send: Callable[[int, Pull], None],
         history: Callable[[], Awaitable[tuple[int, int]]],
         on_lie: Callable[[int, str], None],
     ) -> None:
-        self.core = WatchCore(checker)
+        self.core = WatchCore(checker, sources)
+        self._sources = sources
+        self._download_timer: asyncio.TimerHandle | None = None
         self.streams = Streams(self.core)
         self.history = history
         self._send = send
@@ -194,6 +198,7 @@ class Subscriptions:
             watch.fail(self._failure)
             return
         self._watches[watch] = None
+        self._read_clock()
         self.streams.add(watch, resumes=resumes)
         self._carry_out()
 
@@ -211,6 +216,7 @@ class Subscriptions:
     def resume(self, watch: Subscription) -> None:
         """Resume a watch whose consumer has room again."""
         if watch in self._watches:
+            self._read_clock()
             self.streams.resume(watch)
             self._carry_out()
 
@@ -222,6 +228,7 @@ class Subscriptions:
 
     def changed(self, member: int, *, up: bool) -> None:
         """A connection was made or lost."""
+        self._read_clock()
         if up:
             self.core.connected(member)
         else:
@@ -230,11 +237,13 @@ class Subscriptions:
 
     def epoch_changed(self) -> None:
         """The client has verified another epoch record."""
+        self._read_clock()
         self.core.epoch_changed()
         self._carry_out()
 
     def received(self, member: int, message: Page | BusyReply | Rejected) -> None:
         """A member answered a pull."""
+        self._read_clock()
         self.core.received(member, message)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
@@ -250,9 +259,18 @@ class Subscriptions:
 
     def _tick(self) -> None:
         self._timer = None
+        self._read_clock()
         self.core.tick()
         if self.core.needs_tick:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
+        self._carry_out()
+
+    def _read_clock(self) -> None:
+        self._sources.now_ms = int(asyncio.get_running_loop().time() * 1000)
+
+    def _check_downloads(self) -> None:
+        self._download_timer = None
+        self._read_clock()
         self._carry_out()
 
     def _send_if_wanted(self, member: int, pull: Pull) -> None:
@@ -272,3 +290,6 @@ class Subscriptions:
                 self.streams.take(update, time.monotonic())
             for member, what in out.liars:
                 self._on_lie(member, what)
+        if self._download_timer is None and (due_ms := self.core.deadline_ms()) is not None:
+            loop = asyncio.get_running_loop()
+            self._download_timer = loop.call_at(due_ms / 1000, self._check_downloads)

@@ -19,6 +19,7 @@ from dwcp._session.epoch_follower import Confirmations
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.reply_checker import Collector, ReplyChecker
 from dwcp._session.session import SessionCore
+from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import Cancelled, Delivery, WatchCore
 from dwcp.crdt import Outbox, Voters, make_receipt
 from dwcp.wire.chain import VoteSig
@@ -142,15 +143,17 @@ def read(history: History, *, serializable: bool) -> Count:
 
 
 def watch(history: History, *, compacted: bool) -> Count:
-    core = WatchCore(history.checker)
+    core = WatchCore(history.checker, Sources())
     for member in history.checker.current:
         core.connected(member)
     core.add(b"k", b"", 1)
-    request = core.poll().send[0][1].digest()
+    pulls = dict(core.poll().send)
+    for_hashes = next(pull for pull in pulls.values() if pull.hash_only)
     events = encode_events((WatchEvent("PUT", KeyValue(b"k", 1, 1, 1)),))
 
     def say(key: int, epoch: int) -> None:
         number = history.number(key, epoch)
+        request = pulls.get(history.peer(key), for_hashes).digest()
         page = Page(request, (1, LAST), events, 9 * compacted, epoch, number, UNSIGNED)
         core.received(history.peer(key), history.signed(key, page, page_signing_bytes))
 

@@ -17,7 +17,6 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Client, Limits
-from dwcp._session.pages import PAGE_BYTES_MIN
 from dwcp.crdt.replication import exchanges
 from dwcp.directory import GENESIS_FILE
 from dwcp.driver import driver_of
@@ -88,7 +87,7 @@ async def test_large_writes_go_only_to_the_leader_and_a_small_one_overtakes(tmp_
         await puts
 
 
-@pytest.mark.parametrize(("trust", "copies"), [("Byzantine", 4), ("Crash", 1)])
+@pytest.mark.parametrize(("trust", "copies"), [("Byzantine", 2), ("Crash", 1)])
 async def test_a_large_read_does_not_fall_back_to_the_log(
     tmp_path: Path, trust: Trust, copies: int
 ) -> None:
@@ -99,15 +98,14 @@ async def test_a_large_read_does_not_fall_back_to_the_log(
 
 
 async def test_a_large_reply_from_the_log_is_not_repeated(tmp_path: Path) -> None:
-    async with behind_proxy(tmp_path) as (client, links), carrying(client, links, 4 * len(VALUE)):
+    async with behind_proxy(tmp_path) as (client, links), carrying(client, links, 2 * len(VALUE)):
         await client.put("large", "", prev_kv=True)
 
 
 async def test_most_pages_of_a_list_come_from_one_member(tmp_path: Path) -> None:
     async with behind_proxy(tmp_path) as (client, links):
         await asyncio.gather(*(client.put(f"k/{n}", VALUE[:10_000]) for n in range(100)))
-        # All members send the first page, and the small one with which a scan checks each page.
-        async with carrying(client, links, 10**6 + 3 * (PAGE_BYTES_MIN + 15 * 10_000)):
+        async with carrying(client, links, 10**6):
             assert len([one async for one in client.scan("k/", "k0")]) == 100
 
 
@@ -185,8 +183,8 @@ async def test_a_gateway_keeps_a_lease_while_its_one_link_is_full(
                 return len((await call("kv/range", **span))["kvs"])
             return len((await call("kv/deleterange", **span, prev_kv=True))["prev_kvs"])
 
-        # About 10 s at 10 Mbit/s. Most of a list comes from one member, the rest from all four.
-        keys = [f"k/{n}" for n in range(400 if load == "list" else 150)]
+        # About 10 s at 10 Mbit/s. One long reply comes from two members, because it is so slow.
+        keys = [f"k/{n}" for n in range(300 if load == "delete" else 400)]
         await asyncio.gather(*(client.put(key, VALUE[:20_000]) for key in keys))
         link.rate_bps, link.delay_s, link.carried_bytes = 10**7, 0.05, 0
         lease, waits_bytes = (await call("lease/grant", TTL=5))["ID"], []

@@ -8,13 +8,14 @@ from typing import Final
 from msgspec import Struct, field
 
 from dwcp._session.history_guard import Position
+from dwcp._session.large_reply import LargeReply
 from dwcp._session.operation_queue import Group
 from dwcp._session.outcomes import Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp._session.reply_checker import Answer, Collector, Lie, Rejection
 from dwcp.limits import transfer_ms
 from dwcp.results import Answered
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import Envelope
+from dwcp.wire.envelope import Envelope, ReleaseReply
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import Deferred, Dropped, Result, reads_only, writes
 from dwcp.wire.query import Query
@@ -41,6 +42,7 @@ class Output(Struct):
     """What the shell must do, in field order."""
 
     send: list[tuple[int, Envelope | Query]] = field(default_factory=list)
+    releases: list[tuple[int, ReleaseReply]] = field(default_factory=list)
     outcomes: list[tuple[int, TicketOutcome]] = field(default_factory=list)
     lies: list[Lie] = field(default_factory=list)
 
@@ -73,11 +75,24 @@ class InFlight(Struct):
     withdrawn: set[int] = field(default_factory=set)
     records: dict[int, CertifiedRecord] = field(default_factory=dict)
     """For a receipt: the records under which earlier replies may have been signed, by epoch."""
+    large_reply: LargeReply | None = None
 
     @property
     def size_bytes(self) -> int:
         """The size of the envelope's body."""
         return len(self.envelope.body)
+
+    @property
+    def timeout_ms(self) -> int:
+        """The shortest timeout of its callers."""
+        return min((group.timeout_ms for group in self.groups), default=0)
+
+    @property
+    def due_ms(self) -> int:
+        """The time at which something has to be done."""
+        if self.large_reply is None or self.large_reply.download is None:
+            return self.resend_at_ms
+        return min(self.resend_at_ms, self.large_reply.download.due_ms)
 
     def allow_for_transfer(self, now_ms: int) -> None:
         """Give a slow link its time before the envelope goes to all members.
@@ -86,8 +101,7 @@ class InFlight(Struct):
         the other members.
         """
         if not self.broadcast and now_ms + transfer_ms(self.size_bytes) > self.resend_at_ms:
-            timeout_ms = min((group.timeout_ms for group in self.groups), default=0)
-            allowed_ms = int(min(transfer_ms(self.size_bytes), timeout_ms / 2))
+            allowed_ms = int(min(transfer_ms(self.size_bytes), self.timeout_ms / 2))
             self.resend_at_ms = max(self.resend_at_ms, now_ms + allowed_ms)
 
     def progress(self, needed: int) -> TicketProgress:

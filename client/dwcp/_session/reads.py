@@ -13,7 +13,14 @@ confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Others
 
 *A serializable read* takes f+1 replies: one honest replica held this state. It may be old.
 
-*A serializable page at a fixed revision* is sent by only one of the f+1, see pages.py.
+*A serializable page at a fixed revision* takes f+1 replies too, whatever their own revisions. A
+failure is never accepted: members that are behind would agree that the revision is in the future,
+so only the log can tell. They may also have missed a compaction or a change of rights. To see
+those, begin with a small linearizable page, as `Scan` and the gateway do.
+
+Replies are compared by the hash of their results, and only one member is asked for large results
+(sources.py). Its copy serves even if it was read at another revision, as long as the hash is right.
+If a write has changed the results meanwhile, they are fetched as of the accepted revision.
 
 Usually only as many members are asked as must reply: those that were quickest lately. If they are
 slow, all are asked. Replies can differ during concurrent writes. Then all are asked again, and the
@@ -28,17 +35,17 @@ Sans-IO, like session.py, which owns a `Reads`.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from dwcp._session.history_guard import Position
-from dwcp._session.operation_queue import Group, Limits, OperationQueue
-from dwcp._session.outcomes import TicketProgress
-from dwcp._session.pages import Pages, ReadOutput, is_fixed_page
+from dwcp._session.operation_queue import Group, OperationQueue
+from dwcp._session.outcomes import TicketOutcome, TicketProgress
+from dwcp._session.pages import PageSize, fixed_page
+from dwcp._session.pending_query import Copy, PendingQuery, ReadKind, at_revision
 from dwcp._session.reply_checker import (
     NOTHING,
     Finding,
@@ -48,25 +55,24 @@ from dwcp._session.reply_checker import (
     results_of,
 )
 from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
+from dwcp._session.sources import Download, Sources
 from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.results import Answered
 from dwcp.wire.envelope import BusyReply, Rejected, Reply
 from dwcp.wire.operations import (
     Deferred,
     LeaseTimeToLiveResponse,
-    PageHash,
     PageResponse,
-    RangeResponse,
     Result,
-    TxnResponse,
 )
 from dwcp.wire.query import (
     MAX_QUERY_BYTES,
+    SMALL_RESULTS_BYTES,
     Query,
     QueryReply,
+    decode_query_body,
     may_be_old,
     query_signing_bytes,
-    results_hash,
 )
 from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.records import EpochRecord
@@ -88,66 +94,16 @@ SETTLED_BYTES_MAX: Final = 64 * 1024
 COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit for the results that repeat others in one query. A gateway encodes them all at once."""
 
-Content = tuple[int, bytes]
-"""What must match: revision and results."""
+_KINDS: Final[tuple[ReadKind, ...]] = ("page", "serializable", "fast")
 
 
-class _PendingQuery(Struct):
-    """A query in flight, and its digest.
+class ReadOutput(Struct):
+    """The owner's work: queries to send, outcomes to deliver, and groups to put in the log."""
 
-    Equal reads are asked once, and `order` gives the position of each read's result.
-    `others` are members that can still be asked, from `widen_ms` on. `waits_for` are those that
-    have not answered yet. `withdrawn` are cancelled tickets. A `fast` query is linearizable.
-    """
-
-    query: Query
-    request: bytes
-    fast: bool
-    groups: list[Group]
-    order: list[int]
-    waits_for: set[int]
-    others: set[int]
-    began_ms: int
-    widen_ms: int
-    deadline_ms: int
-    seen: Position
-    """What the client had verified when it signed the query."""
-    votes: dict[int, list[QueryReply]] = field(default_factory=dict)
-    busy: set[int] = field(default_factory=set)
-    withdrawn: set[int] = field(default_factory=set)
-    outdated: dict[int, int] = field(default_factory=dict)
-    """The members that have answered in an epoch before `seen`, and that epoch."""
-    rounds: int = 1
-    accepted: tuple[QueryReply, ...] = ()
-    hashed: tuple[bytes, bytes] | None = None
-
-    def hash_of(self, results: bytes) -> bytes:
-        """The `results_hash` of a reply. Most replies are equal, and comparing is much faster."""
-        if self.hashed is None or self.hashed[0] != results:
-            self.hashed = results, results_hash(results)
-        return self.hashed[1]
-
-    def equal_replies(self) -> Iterable[tuple[QueryReply, ...]]:
-        """The replies, grouped by their content. A member has at most one in each group."""
-        by_content: dict[Content, list[QueryReply]] = {}
-        for own in self.votes.values():
-            for vote in own:
-                by_content.setdefault(_content(vote), []).append(vote)
-        return map(tuple, by_content.values())
-
-    def supporters(self, reply: QueryReply, index: int) -> set[int]:
-        """The members that agree with a reply, which an honest one gave at `index` or later.
-
-        In a fast read, a member with an older state agrees that the reply is new enough. An equal
-        revision alone does not show that: leases and rights change without a new one.
-        """
-        return {
-            member
-            for member, own in self.votes.items()
-            for vote in own
-            if _content(vote) == _content(reply)
-            or (self.fast and (vote.revision < reply.revision or vote.index < index))
-        }
+    send: list[tuple[int, Query]] = field(default_factory=list)
+    answers: list[tuple[int, TicketOutcome]] = field(default_factory=list)
+    ordered: list[Group] = field(default_factory=list)
+    lies: list[Lie] = field(default_factory=list)
 
 
 class Reads:
@@ -158,7 +114,7 @@ class Reads:
         genesis: EpochRecord,
         signer: Signer,
         checker: ReplyChecker,
-        limits: Limits,
+        sources: Sources,
         seed: bytes,
     ) -> None:
         assert len(seed) == SEED_BYTES, f"a seed has {SEED_BYTES} bytes"
@@ -166,88 +122,90 @@ class Reads:
         """How reads ended: "fast", "serializable", or the reason why they went through the log."""
         self._genesis_hash = genesis.hash()
         self._is_crash_trust = genesis.trust == "Crash"
-        self._now_ms = 0
+        self._sources = sources
+        limits = sources.limits
         self._members: Sequence[int] = ()
         """Those that were connected at the last poll."""
-        self.is_sending: Callable[[int], bool] = lambda _member: False
-        """Tells whether a part of a member's next message has arrived. The shell sets it."""
         self._read_ms = limits.read_ms + self._is_crash_trust * transfer_ms(TLS_RECORD_BYTES)
         self._signer = signer
         self._checker = checker
         self._limits = limits
         self._seed = seed
         self._queries = 0
-        self._quickest: dict[bool, set[int]] = {False: set(), True: set()}
+        self._quickest: dict[ReadKind, set[int]] = {kind: set() for kind in _KINDS}
         """For each kind, the members whose replies were enough when all were asked."""
-        self._sent: Counter[bool] = Counter()
+        self._sent: Counter[ReadKind] = Counter()
         limits = replace(limits, envelope_bytes_max=min(limits.envelope_bytes_max, READS_BYTES_MAX))
-        self._waiting = {fast: OperationQueue(limits) for fast in (False, True)}
-        self._pacers = {fast: RequestPacer(limits.apart_ms, FULL_QUERY) for fast in (False, True)}
-        self._asked: dict[bytes, _PendingQuery] = {}
-        self._settled: OrderedDict[bytes, _PendingQuery] = OrderedDict()
-        self._answered: list[_PendingQuery] = []
+        self._waiting = {kind: OperationQueue(limits) for kind in _KINDS}
+        self._pacers = {kind: RequestPacer(limits.apart_ms, FULL_QUERY) for kind in _KINDS}
+        self._pacers["page"] = RequestPacer(0, FULL_QUERY)  # pages never share a query
+        self._asked: dict[bytes, PendingQuery] = {}
+        self._fetches: dict[bytes, PendingQuery] = {}
+        """The queries that have a `fetch`, by its digest."""
+        self._settled: OrderedDict[bytes, PendingQuery] = OrderedDict()
+        self._answered: list[PendingQuery] = []
         """Answered since the last poll. The next poll supplies the time."""
         self._out = ReadOutput()
-        self._pages = Pages(checker, limits, self._sign)
+        self._page_size = PageSize(limits.read_ms)
 
     # --- what the owner asks -------------------------------------------------------------------
 
     @property
     def idle(self) -> bool:
         """True if no read is queued or in flight."""
-        return not self.callers and self._pages.idle
+        return not (self._asked or self._waiting["page"].groups or self.callers)
 
     @property
     def callers(self) -> int:
-        """How many calls are queued for a query or in flight."""
-        queued = len(self._waiting[True].groups) + len(self._waiting[False].groups)
-        return queued + sum([len(asked.groups) for asked in self._asked.values()])
+        """How many calls are queued for a query or in flight, apart from pages."""
+        queued = len(self._waiting["fast"].groups) + len(self._waiting["serializable"].groups)
+        return queued + sum([len(asked.groups) for asked in self._asked.values() if not asked.page])
 
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
         if self.idle:
             return None
-        times = [a.widen_ms if a.others else a.deadline_ms for a in self._asked.values()]
+        times = [asked.due_ms for asked in self._asked.values()]
         times += [
-            self._pacers[fast].due_ms(*queue.load)
-            for fast, queue in self._waiting.items()
-            if self._may_send(queue)
+            self._pacers[kind].due_ms(*queue.load)
+            for kind, queue in self._waiting.items()
+            if queue.groups and self._may_send(queue)
         ]
-        return min(times + self._pages.deadlines_ms(), default=None)
+        return min(times, default=None)
 
     def progress(self, ticket: int) -> TicketProgress | None:
         """A ticket's progress, or None if it is unknown here."""
-        for fast, queue in self._waiting.items():
+        for kind, queue in self._waiting.items():
             if ticket in queue.groups:
-                return TicketProgress(sent=False, needed=self._replies_needed(fast=fast))
+                return TicketProgress(sent=False, needed=self._replies_needed(kind=kind))
         for asked in self._asked.values():
             if any(group.ticket == ticket for group in asked.groups):
                 return TicketProgress(
                     sent=True,
                     matching=max(map(len, asked.equal_replies()), default=0),
-                    needed=self._replies_needed(fast=asked.fast),
+                    needed=self._replies_needed(kind=asked.kind),
                     heard=frozenset(asked.votes),
                     busy=frozenset(asked.busy),
                 )
-        return self._pages.progress(ticket)
+        return None
 
     # --- inputs --------------------------------------------------------------------------------
 
     def add(self, group: Group) -> None:
         """Queue reads for one query. Raises errors.Busy."""
-        fast = not may_be_old(group.operations)
-        if not fast and is_fixed_page(group.operations):
-            self._pages.add(group)
+        if not may_be_old(group.operations):
+            self._waiting["fast"].add(group)
+        elif fixed_page(group.operations):
+            self._waiting["page"].add(group)
         else:
-            self._waiting[fast].add(group)
+            self._waiting["serializable"].add(group)
 
     def withdraw(self, ticket: int) -> bool:
         """Forget a ticket. Returns True if it had not been sent yet."""
         for asked in self._asked.values():
             if any(group.ticket == ticket for group in asked.groups):
                 asked.withdrawn.add(ticket)
-        is_queued = any(queue.withdraw(ticket) for queue in self._waiting.values())
-        return is_queued or self._pages.withdraw(ticket)
+        return any(queue.withdraw(ticket) for queue in self._waiting.values())
 
     def use_key(self, signer: Signer) -> None:
         """Sign further queries with this key."""
@@ -263,16 +221,18 @@ class Reads:
         for asked in list(self._asked.values()):
             asked.waits_for.discard(member)
             asked.others.discard(member)
+            asked.senders.discard(member)
             self._judge(asked)
 
     def tick(self, now_ms: int) -> None:
         """Send slow queries to more members, and give up those that have timed out."""
-        self._now_ms = now_ms
         for asked in list(self._asked.values()):
+            if asked.accepted:
+                continue
             if asked.others and now_ms >= asked.widen_ms:
                 self._widen(asked)
             # Under Crash trust only the leader sends the result, so the others' speed says nothing.
-            if self._is_crash_trust and any(map(self.is_sending, asked.waits_for)):
+            if self._is_crash_trust and any(map(self._sources.is_sending, asked.waits_for)):
                 asked.deadline_ms = now_ms + self._read_ms
             elif now_ms >= asked.deadline_ms:
                 self._fall_back(asked, "late")
@@ -280,55 +240,78 @@ class Reads:
     def received(self, member: int, message: ReplicaMessage) -> Finding | None:
         """Handle a message from `member`. Returns None if it matches no query."""
         request = message.request
-        asked = self._asked.get(request) or self._settled.get(request)
+        asked = self._asked.get(request) or self._settled.get(request) or self._fetches.get(request)
         if asked is None:
-            return self._pages.received(member, message)
+            return None
         if not 0 <= member < self._checker.n:
             return Finding(refused="not-a-member")
+        if isinstance(message, QueryReply):
+            message = asked.with_hash(message)
+        if member in asked.senders:
+            self._take_from_sender(asked, member, message)
+        finding = self._count(asked, member, message) if request == asked.request else NOTHING
+        # After the agreement only the results matter, whatever else is wrong with their message.
+        if finding.refused and asked.download is not None:
+            finding = NOTHING
+        if asked.request in self._asked and not finding.refused:
+            self._judge(asked)
+        return finding
+
+    def _take_from_sender(self, asked: PendingQuery, member: int, message: ReplicaMessage) -> None:
+        """Keep a sender's results. They need no signature, because their hash decides."""
+        if isinstance(message, QueryReply):
+            if message.is_hash_only:
+                return  # it announces the results
+            asked.keep_results(member, message, self._sources.now_ms)
+        asked.senders.remove(member)
+
+    def _count(self, asked: PendingQuery, member: int, message: ReplicaMessage) -> Finding:
+        """Check a member's answer to a query, and note its vote or its refusal."""
+        self._sources.replied(member, self._sources.now_ms - asked.began_ms)
         if isinstance(message, QueryReply) and self._is_known(asked, member, message):
             return NOTHING
-        hashed = asked.hash_of(message.results) if isinstance(message, QueryReply) else b""
+        hashed = message.hash if isinstance(message, QueryReply) else b""
         if (reason := self._checker.refuse(member, message, asked.query.sig, hashed)) is not None:
             if reason == "another-epoch":
                 asked.waits_for.discard(member)
             return Finding(refused=reason)
         asked.waits_for.discard(member)
-        finding = NOTHING
         match message:
-            case QueryReply():
-                finding = self._vote(asked, member, message)
+            case QueryReply() if asked.page is None or _may_be_page(message):
+                return self._vote(asked, member, message)
             case BusyReply() | Rejected():
                 asked.busy.add(member)
             case Reply():
                 return Finding(refused="another-request")
-        return finding if asked.accepted else Finding(lies=(*finding.lies, *self._judge(asked)))
+        return NOTHING
 
     def poll(self, now_ms: int, connected: Iterable[int]) -> ReadOutput | None:
         """Batch waiting reads into queries if there is room, and return all output, if any."""
-        self._now_ms = now_ms
         if self.idle and not (self._answered or self._out.ordered or self._out.send):
             return None
         members = self._members = sorted(self._checker.members.intersection(connected))
-        if not self._pages.idle:
-            self._pages.poll(now_ms, members, self._out, self.counts)
+        for asked in list(self._asked.values()):
+            if asked.download is not None:
+                self._fetch(asked, asked.download)
         for asked in self._answered:
-            waiting, took_ms = len(self._waiting[asked.fast].groups), now_ms - asked.began_ms
-            self._waiting[asked.fast].window.remove(asked.groups[0].ticket, now_ms)
-            self._pacers[asked.fast].answered(len(asked.groups), waiting, took_ms, now_ms)
+            waiting, took_ms = len(self._waiting[asked.kind].groups), now_ms - asked.began_ms
+            self._waiting[asked.kind].window.remove(asked.groups[0].ticket, now_ms)
+            self._pacers[asked.kind].answered(len(asked.groups), waiting, took_ms, now_ms)
         self._answered.clear()
-        for fast, queue in self._waiting.items():
-            self._pacers[fast].note_waiting(len(queue.groups), now_ms)
-            if queue.groups and self._pacers[fast].due_ms(*queue.load) > now_ms:
+        for kind, queue in self._waiting.items():
+            self._pacers[kind].note_waiting(len(queue.groups), now_ms)
+            if not queue.groups or self._pacers[kind].due_ms(*queue.load) > now_ms:
                 continue
+            count_max = 1 if kind == "page" else 0
             while self._may_send(queue):
-                if not (groups := queue.fold(now_ms, self._out.answers)):
+                if not (groups := queue.fold(now_ms, self._out.answers, count_max)):
                     break
-                is_cut_off = len(members) < self._replies_needed(fast=fast)
+                is_cut_off = len(members) < self._replies_needed(kind=kind)
                 if is_cut_off or groups[0].size_bytes > READS_BYTES_MAX:
                     queue.window.remove(groups[0].ticket)
                     self._order(groups, "too-few-connected" if is_cut_off else "too-large")
                 else:
-                    self._ask(groups, members, now_ms, fast=fast)
+                    self._ask(groups, members, now_ms, kind=kind)
         self._limit_grace(now_ms)
         out, self._out = self._out, ReadOutput()
         return out
@@ -337,15 +320,19 @@ class Reads:
 
     def _may_send(self, queue: OperationQueue) -> bool:
         # Each kind always has one place: fast reads keep theirs for long if a quorum is silent.
-        has_room = len(self._asked) < self._limits.in_flight_max or not queue.window.sent
+        # Pages have places of their own.
+        pages = self._waiting["page"]
+        in_flight = sum([asked.page is None for asked in self._asked.values()])
+        has_room = queue is pages or in_flight < self._limits.in_flight_max or not queue.window.sent
         # A new client waits for its connections, or its first read would go through the log.
         return bool(self._members) and (has_room or queue.has_vital) and queue.may_send
 
-    def _replies_needed(self, *, fast: bool) -> int:
+    def _replies_needed(self, *, kind: ReadKind) -> int:
         """How many replies a query needs. The newest record decides, also for queries in flight."""
-        return self._checker.quorum if fast and not self._is_crash_trust else self._checker.f + 1
+        needs_quorum = kind == "fast" and not self._is_crash_trust
+        return self._checker.quorum if needs_quorum else self._checker.f + 1
 
-    def _forget_outdated(self, asked: _PendingQuery) -> None:
+    def _forget_outdated(self, asked: PendingQuery) -> None:
         """Drop the replies that do not count under the newest record.
 
         Any epoch's reply shows a true state. But only a member that has entered the newest epoch
@@ -353,7 +340,7 @@ class Reads:
         """
         asked.votes, epoch = self._checker.counted(asked.votes), self._checker.epoch
         asked.waits_for &= self._checker.members
-        if asked.fast and any(own[0].epoch != epoch for own in asked.votes.values()):
+        if asked.kind == "fast" and any(own[0].epoch != epoch for own in asked.votes.values()):
             asked.votes = {m: own for m, own in asked.votes.items() if own[0].epoch == epoch}
 
     def _limit_grace(self, now_ms: int) -> None:
@@ -375,69 +362,88 @@ class Reads:
         return Query(self._signer.public_key, body, sig)
 
     def _ask(
-        self, groups: Sequence[Group], members: Sequence[int], now_ms: int, *, fast: bool
+        self, groups: Sequence[Group], members: Sequence[int], now_ms: int, *, kind: ReadKind
     ) -> None:
         positions: dict[bytes, int] = {}
         order = [
             positions.setdefault(one, len(positions)) for group in groups for one in group.encoded
         ]
-        query = self._sign(positions)
-        self._pacers[fast].sent(now_ms)
-        self._sent[fast] += 1
-        targets = self._quickest[fast].intersection(members)
-        if len(targets) < self._replies_needed(fast=fast) or not self._sent[fast] % ASK_ALL_EVERY:
+        queue = self._waiting[kind]
+        page = fixed_page(groups[0].operations) if kind == "page" else None
+        if page is not None:
+            page = self._page_size.apply(page, len(queue.window.sent))
+        query = self._sign(positions if page is None else [msgspec.msgpack.encode(page)])
+        self._pacers[kind].sent(now_ms)
+        self._sent[kind] += 1
+        targets = self._quickest[kind].intersection(members)
+        # Under Crash trust only the leader answers a fast read, wherever it is.
+        is_for_leader = kind == "fast" and self._is_crash_trust
+        candidates = targets if is_for_leader and targets else members
+        source = self._sources.choose(candidates, preferred=targets)
+        if len(targets) < self._replies_needed(kind=kind) or not self._sent[kind] % ASK_ALL_EVERY:
             targets = set(members)
-        read_ms, queue = self._limits.read_ms, self._waiting[fast]
+        targets.add(source)
+        for_others = replace(query, hash_only=not is_for_leader)
+        read_ms = self._limits.read_ms
+        timeout_ms = max(read_ms, *[group.timeout_ms for group in groups])
         # With a backlog, all members are slow, and asking more of them would double the work.
         slow_ms = (
             round(min(2 * queue.window.usual_ms, self._limits.retry_ms)) if queue.groups else 0
         )
         request = query.digest()
-        self._asked[request] = _PendingQuery(
-            query,
-            request,
-            fast,
-            list(groups),
-            order,
-            targets,
-            set(members) - targets,
-            now_ms,
-            now_ms + max(read_ms // WIDEN_SHARE, slow_ms),
-            now_ms + max(read_ms, *[group.timeout_ms for group in groups]),
-            self._checker.position,
+        self._asked[request] = PendingQuery(
+            query=for_others,
+            request=request,
+            kind=kind,
+            page=page,
+            groups=list(groups),
+            order=order,
+            waits_for=targets,
+            others=set(members) - targets,
+            source=source,
+            senders=set(targets) if is_for_leader else {source},
+            began_ms=now_ms,
+            widen_ms=now_ms + max(read_ms // WIDEN_SHARE, slow_ms),
+            timeout_ms=timeout_ms,
+            deadline_ms=now_ms + timeout_ms,
+            seen=self._checker.position,
         )
-        self._out.send.extend((member, query) for member in sorted(targets))
+        for member in sorted(targets):
+            self._out.send.append((member, query if member == source else for_others))
 
-    def _widen(self, asked: _PendingQuery) -> None:
+    def _widen(self, asked: PendingQuery) -> None:
         """Ask the remaining members."""
         self._out.send.extend((member, asked.query) for member in sorted(asked.others))
         asked.waits_for |= asked.others
+        if not asked.query.hash_only:
+            asked.senders |= asked.others
         asked.others = set()
-        self._quickest[asked.fast] = set()
+        self._quickest[asked.kind] = set()
 
     @staticmethod
-    def _is_known(asked: _PendingQuery, member: int, reply: QueryReply) -> bool:
+    def _is_known(asked: PendingQuery, member: int, reply: QueryReply) -> bool:
         """True if the reply cannot change anything, so its signature need not be checked."""
         if not asked.accepted and member in asked.waits_for:
             return False
         own = asked.votes.get(member, ())
-        known = map(_content, (*own, *asked.accepted[:1]))
-        return _content(reply) in known or len(own) >= ROUNDS_MAX
+        known = map(asked.content, (*own, *asked.accepted[:1]))
+        return asked.content(reply) in known or len(own) >= ROUNDS_MAX
 
-    def _vote(self, asked: _PendingQuery, member: int, reply: QueryReply) -> Finding:
-        if asked.fast and reply.epoch < asked.seen.epoch:
+    def _vote(self, asked: PendingQuery, member: int, reply: QueryReply) -> Finding:
+        if asked.kind == "fast" and reply.epoch < asked.seen.epoch:
             self._note_outdated(asked, member, reply.epoch)
         own = asked.votes.setdefault(member, [])
         for vote in own:
-            if contradict(vote, reply):
+            if asked.contradict(vote, reply):
                 return Finding(lies=(Lie(member, (vote, reply), ()),))
-        if len(own) < ROUNDS_MAX and _content(reply) not in map(_content, own):
+        if len(own) < ROUNDS_MAX and asked.content(reply) not in map(asked.content, own):
             own.append(reply)
-        if asked.accepted and contradict(asked.accepted[0], reply):
+            asked.keep_results(member, reply, self._sources.now_ms)
+        if asked.request in self._settled and asked.contradict(asked.accepted[0], reply):
             return Finding(lies=(Lie(member, (reply,), asked.accepted),))
         return NOTHING
 
-    def _note_outdated(self, asked: _PendingQuery, member: int, epoch: int) -> None:
+    def _note_outdated(self, asked: PendingQuery, member: int, epoch: int) -> None:
         """Check the history if a quorum still serves an epoch that had ended before the query."""
         checker = self._checker
         record = checker.records.record(epoch)
@@ -448,17 +454,21 @@ class Reads:
         if list(asked.outdated.values()).count(epoch) >= checker.quorum:
             checker.history.check_epoch(asked.seen, epoch)
 
-    def _judge(self, asked: _PendingQuery) -> tuple[Lie, ...]:
+    def _judge(self, asked: PendingQuery) -> None:
         """Answer when enough members agree, give up when they no longer can."""
+        if asked.accepted:
+            self._settle_if_complete(asked)
+            return
         self._forget_outdated(asked)
-        needed, f = self._replies_needed(fast=asked.fast), self._checker.f
+        needed, f = self._replies_needed(kind=asked.kind), self._checker.f
         if len(asked.votes) >= needed:
             for equal in asked.equal_replies():
                 # f+1 members, including an honest one, had executed at least this far
                 index = agreed_highest((reply.index for reply in equal), f, 0)
                 if len(equal) > f and len(members := asked.supporters(equal[0], index)) >= needed:
-                    self._quickest[asked.fast] = members
-                    return self._settle(asked, equal, index)
+                    self._quickest[asked.kind] = members
+                    self._accept(asked, equal, index)
+                    return
             # The missing replies may never come, and those that were behind may have caught up.
             if asked.rounds < ROUNDS_MAX and self._checker.may_be_faulty(asked.waits_for):
                 asked.rounds += 1
@@ -470,41 +480,77 @@ class Reads:
             # The missing replies may still prove that the history went back.
             elif len(asked.waits_for.union(asked.outdated)) < needed or not asked.waits_for:
                 self._fall_back(asked, "different")
-        return ()
 
-    def _settle(
-        self, asked: _PendingQuery, best: tuple[QueryReply, ...], index: int
-    ) -> tuple[Lie, ...]:
-        if asked.fast:
-            self._checker.history.check_read(asked.seen, best[0].revision)
-        self._checker.history.advance(best[0].revision, index)
-        results = results_of(best[0].results)
+    def _accept(self, asked: PendingQuery, equal: tuple[QueryReply, ...], index: int) -> None:
+        asked.accepted = equal
+        asked.index = index
+        if asked.kind == "fast":
+            self._checker.history.check_read(asked.seen, asked.revision)
+        if asked.accepted_copy() is None:
+            asked.download = Download(self._sources, [asked.source], asked.timeout_ms)
+        else:
+            self._settle_if_complete(asked)
+
+    def _fetch(self, asked: PendingQuery, download: Download) -> None:
+        """Ask another member for the accepted results, if it is time for that."""
+        # The source may only have answered too early, and it is the cheapest to ask.
+        candidates = {asked.source, *asked.holders()}.intersection(self._members)
+        source = download.next_source(asked.senders, candidates, self._checker.f)
+        if source is not None:
+            if asked.fetch is None:
+                reads = decode_query_body(asked.query.body).operations
+                fixed = [at_revision(read, asked.revision) for read in reads]
+                asked.fetch = self._sign(map(msgspec.msgpack.encode, fixed))
+                self._fetches[asked.fetch.digest()] = asked
+            asked.senders.add(source)
+            self._out.send.append((source, asked.fetch))
+        elif download.is_exhausted:
+            has_time = self._sources.now_ms < asked.began_ms + asked.timeout_ms
+            if not (has_time and any(map(self._sources.is_sending, asked.senders))):
+                self._fall_back(asked, "late" if asked.senders else "different")
+
+    def _settle_if_complete(self, asked: PendingQuery) -> None:
+        """Answer the callers if the accepted results have arrived."""
+        if (copy := asked.accepted_copy()) is None:
+            return
+        self._measure(asked, copy)
+        self._checker.history.advance(asked.revision, asked.index)
+        results = results_of(copy.results)
         if results is None or len(results) != max(asked.order) + 1:
             self._fall_back(asked, "unfit")
-            return ()
+            return
         # Many equal reads of a large value would expand one small answer into a huge one.
-        if _is_multiplied(results, len(best[0].results), asked.order):
+        if _is_multiplied(results, len(copy.results), asked.order):
             self._fall_back(asked, "too-large")
-            return ()
-        asked.accepted = best
-        del self._asked[asked.request]
-        if age_s := agreed_highest((reply.age_s for reply in best), self._checker.f, 0):
+            return
+        self._remove(asked)
+        if age_s := agreed_highest((reply.age_s for reply in asked.accepted), self._checker.f, 0):
             results = tuple(_aged(result, age_s) for result in results)
-        self._share_out(asked, index, results)
+        self._share_out(asked, results)
         self._answered.append(asked)
-        self._remember(asked)
-        return tuple(
-            Lie(member, (vote,), best)
+        if len(copy.results) <= SETTLED_BYTES_MAX:
+            self._remember(asked)
+        self._out.lies += [
+            Lie(member, (vote,), asked.accepted)
             for member, own in sorted(asked.votes.items())
             for vote in own
-            if contradict(vote, best[0])
-        )
+            if asked.contradict(vote, asked.accepted[0])
+        ]
 
-    def _share_out(self, asked: _PendingQuery, index: int, results: tuple[Result, ...]) -> None:
+    def _measure(self, asked: PendingQuery, copy: Copy) -> None:
+        """Learn from the time that the results have taken."""
+        if asked.download is not None:
+            asked.download.finish(copy.member, len(copy.results))
+        if asked.page is not None:
+            took_ms = copy.arrived_ms - asked.began_ms - self._sources.round_trip_ms(copy.member)
+            self._page_size.arrived(asked.page, len(copy.results), took_ms)
+
+    def _share_out(self, asked: PendingQuery, results: tuple[Result, ...]) -> None:
         """Give each group its results, and queue the deferred reads again."""
         is_cut = type(results[-1]) is Deferred
         results = tuple(map(results.__getitem__, asked.order))
-        end, revision = 0, asked.accepted[0].revision
+        end = 0
+        revision = asked.revision
         deferred: list[Group] = []
         for group in asked.groups:
             start, end = end, end + len(group.operations)
@@ -514,23 +560,29 @@ class Reads:
             if is_cut and (rest := group.deferred(own)):
                 deferred.append(rest)
             else:
-                answered = Answered(index, revision, group.done + own, ordered=False)
+                answered = Answered(asked.index, revision, group.done + own, ordered=False)
                 self._out.answers.append((group.ticket, answered))
         if deferred:
-            self._waiting[asked.fast].put_back(deferred)
-        self.counts["fast" if asked.fast else "serializable"] += len(asked.groups) - len(deferred)
+            self._waiting[asked.kind].put_back(deferred)
+        outcome = "fast" if asked.kind == "fast" else "serializable"
+        self.counts[outcome] += len(asked.groups) - len(deferred)
 
-    def _remember(self, asked: _PendingQuery) -> None:
+    def _remember(self, asked: PendingQuery) -> None:
         """Remember a settled query for a while, so that late lies are detected."""
-        if len(asked.accepted[0].results) <= SETTLED_BYTES_MAX:
-            self._settled[asked.request] = asked
-            if len(self._settled) > SETTLED_MAX:
-                self._settled.popitem(last=False)
+        self._settled[asked.request] = asked
+        if len(self._settled) > SETTLED_MAX:
+            self._settled.popitem(last=False)
 
-    def _fall_back(self, asked: _PendingQuery, why: str) -> None:
+    def _remove(self, asked: PendingQuery) -> None:
         del self._asked[asked.request]
-        answered_ms = self._now_ms if asked.votes or asked.busy else None
-        self._waiting[asked.fast].window.remove(asked.groups[0].ticket, answered_ms)
+        asked.senders.clear()
+        if asked.fetch is not None:
+            del self._fetches[asked.fetch.digest()]
+
+    def _fall_back(self, asked: PendingQuery, why: str) -> None:
+        self._remove(asked)
+        answered_ms = self._sources.now_ms if asked.votes or asked.busy else None
+        self._waiting[asked.kind].window.remove(asked.groups[0].ticket, answered_ms)
         self._order((group for group in asked.groups if group.ticket not in asked.withdrawn), why)
 
     def _order(self, groups: Iterable[Group], why: str) -> None:
@@ -539,16 +591,11 @@ class Reads:
             self.counts[why] += 1
 
 
-def contradict(one: QueryReply, other: QueryReply) -> bool:
-    """True if one of two replies must be a lie: same state, different contents.
-
-    A failure or a deferral may depend on more than the keys (how far the history is kept), and
-    proves nothing. Neither do leases, accounts and all else that changes without a new revision.
-    """
-    if one.revision != other.revision or one.results == other.results:
-        return False
-    results = (*(results_of(one.results) or ()), *(results_of(other.results) or ()))
-    return set(map(type, results)) <= {RangeResponse, TxnResponse, PageResponse, PageHash}
+def _may_be_page(reply: QueryReply) -> bool:
+    """False for a failure. Honest members always send one whole, because it is small."""
+    if reply.is_hash_only or len(reply.results) > SMALL_RESULTS_BYTES:
+        return True
+    return [type(result) for result in results_of(reply.results) or ()] == [PageResponse]
 
 
 def _aged(result: Result, age_s: int) -> Result:
@@ -556,10 +603,6 @@ def _aged(result: Result, age_s: int) -> Result:
     if type(result) is LeaseTimeToLiveResponse and result.ttl > 0:
         return replace(result, ttl=max(1, result.ttl - age_s))
     return result
-
-
-def _content(reply: QueryReply) -> Content:
-    return (reply.revision, reply.results)
 
 
 def _is_multiplied(results: Sequence[Result], size_bytes: int, order: Sequence[int]) -> bool:

@@ -24,6 +24,7 @@ primary is that of the (f+1)-th highest view seen: at least one honest replica h
 A large envelope gets more time, and travels once on a connection. It is repeated only if the member
 refused it, if its reply was unusable, or if even the slowest link must have delivered it. A small
 envelope keeps its short time-out, so it overtakes large ones through the other members.
+Large results come from one member, and as hashes from the others (large_reply.py).
 
 A session is opened through the log when there is something to send; after a long idle time, or
 when replicas reject it, the next one is opened. Opening is harmless to repeat: a nonce
@@ -60,6 +61,7 @@ from dwcp._session.in_flight import (
     ended,
     share_out,
 )
+from dwcp._session.large_reply import LargeReply
 from dwcp._session.operation_queue import Group, Limits, OperationQueue, group_of, shed, users_of
 from dwcp._session.outcomes import Broken, Declined, TicketOutcome, TicketProgress, Unknown
 from dwcp._session.reads import Reads
@@ -75,13 +77,17 @@ from dwcp._session.reply_checker import (
 )
 from dwcp._session.request_pacer import FULL_ENVELOPE, RequestPacer
 from dwcp._session.request_sampler import SAMPLE_BYTES_MAX, RequestSampler
+from dwcp._session.sources import Sources
 from dwcp.errors import Busy
 from dwcp.limits import Backoff, Owner, transfer_ms
 from dwcp.wire.codes import ANSWER_DROPPED, SESSION_EVICTED
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
+    LARGE_REPLY_BYTES,
     Envelope,
+    ReleaseReply,
     Reply,
+    ReplyHash,
     envelope_signing_bytes,
 )
 from dwcp.wire.epoch_chain import CertifiedRecord
@@ -126,6 +132,7 @@ class SessionCore:
         seed: bytes | None = None,
     ) -> None:
         self.limits = limits or Limits()
+        self.large_reply_bytes = LARGE_REPLY_BYTES
         self.lies: dict[int, Lie] = {}
         self.refused: Counter[str] = Counter()
         self._genesis = genesis
@@ -134,9 +141,10 @@ class SessionCore:
         self.checker = ReplyChecker(genesis, verifier)
         self._waiting = OperationQueue(self.limits)
         self.check_room = self._waiting.check_room
+        self.sources = Sources(self.limits)
         self.reads: Reads | None = None
         if seed is not None:
-            self.reads = Reads(genesis, signer, self.checker, self.limits, seed)
+            self.reads = Reads(genesis, signer, self.checker, self.sources, seed)
         self._out = Output()
         self._next_ticket = 1
         self._session: int | None = None
@@ -218,7 +226,7 @@ class SessionCore:
 
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
-        times = [item.resend_at_ms for item in self._in_flight.values()]
+        times = [item.due_ms for item in self._in_flight.values()]
         if self._waiting.groups and self._connected and self._reopen_at_ms is not None:
             times.append(self._reopen_at_ms)
         if self._session_wanted_ms is not None:
@@ -326,6 +334,7 @@ class SessionCore:
     def disconnected(self, member: int, now_ms: int) -> None:
         """A member has disconnected. Send the requests that went only to it to all others."""
         self._connected.discard(member)
+        self.sources.now_ms = now_ms
         if self.reads is not None:
             self.reads.disconnected(member)
         for item in self._in_flight.values():
@@ -337,7 +346,7 @@ class SessionCore:
 
     def tick(self, now_ms: int) -> None:
         """Resend the envelopes whose retry time has passed."""
-        self._now_ms = now_ms
+        self._now_ms = self.sources.now_ms = now_ms
         if self.reads is not None:
             self.reads.tick(now_ms)
         for item in list(self._in_flight.values()):
@@ -346,8 +355,32 @@ class SessionCore:
             item.collector.forget_busy()
             self._resend(item, now_ms)
 
-    def received(self, member: int, message: ReplicaMessage, now_ms: int) -> bool:
+    def received(self, member: int, message: ReplicaMessage | ReplyHash, now_ms: int) -> bool:
         """Take a message from the connection to `member`. False if it needs no `poll`."""
+        self.sources.now_ms = now_ms
+        if isinstance(message, ReplyHash):
+            self._take_large(member, message.reply.request, message, now_ms)
+        elif type(message) is Reply and len(message.results) > self.large_reply_bytes:
+            self._take_large(member, message.request, message, now_ms)
+        else:
+            return self._take(member, message, now_ms)
+        return True
+
+    def _take_large(
+        self, member: int, request: bytes, message: Reply | ReplyHash, now_ms: int
+    ) -> None:
+        if (item := self._in_flight.get(request)) is not None:
+            if item.large_reply is None:
+                source = self.sources.choose(self._connected | {member})
+                item.large_reply = LargeReply(self.sources, source, item.timeout_ms)
+            for signer, reply in item.large_reply.add(member, message):
+                self._take(signer, reply, now_ms)
+        elif isinstance(message, ReplyHash):
+            self._out.releases.append((member, ReleaseReply(request)))
+        else:
+            self._take(member, message, now_ms)
+
+    def _take(self, member: int, message: ReplicaMessage, now_ms: int) -> bool:
         if isinstance(message, _CARRY_VIEW) and 0 <= member < self.checker.n:
             seen = (message.epoch, min(message.view, 2**62))
             self._views[member] = max(self._views.get(member, (0, 1)), seen)
@@ -377,8 +410,9 @@ class SessionCore:
         """Batch waiting operations into envelopes if there is room, and return all output."""
         if self.checker.history.proof:
             return Output()
-        self._now_ms = now_ms
+        self._now_ms = self.sources.now_ms = now_ms
         self._poll_reads(now_ms)
+        self._fetch_large_replies()
         if self._is_blocked() and self._waiting.has_vital:
             self._session = None  # its envelopes stay in flight, and are repeated as before
         waiting = self._waiting.groups
@@ -408,9 +442,17 @@ class SessionCore:
         for group in out.ordered:
             self._queue(group)
 
+    def _fetch_large_replies(self) -> None:
+        for request, item in self._in_flight.items():
+            if item.large_reply is not None:
+                source = item.large_reply.next_source(self.checker.f, self._connected)
+                if source is not None:
+                    self._out.releases.append((source, ReleaseReply(request, is_wanted=True)))
+
     def _report(self, lies: Sequence[Lie]) -> None:
         for lie in lies:
             self.lies.setdefault(lie.member, lie)
+            self.sources.avoid(lie.member)
             self._out.lies.append(lie)
 
     def _queue(self, group: Group) -> None:
@@ -534,6 +576,11 @@ class SessionCore:
     def _settle(self, item: InFlight, now_ms: int) -> None:
         """Complete a request: free its place, acknowledge it, and keep its collector."""
         del self._in_flight[item.collector.request]
+        if item.large_reply is not None:
+            release = ReleaseReply(item.collector.request)
+            self._out.releases += [(member, release) for member in item.large_reply.hashes]
+            if item.collector.answer is not None:
+                item.large_reply.finish(item.collector.answer.results)
         self._last_used_ms = now_ms
         if item.session:
             took_ms = now_ms - item.started_ms

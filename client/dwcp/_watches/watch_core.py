@@ -6,9 +6,13 @@ the same history, so claims of different length can be compared revision by revi
     quiet    f+1 members claim that nothing happened up to a revision
     events   f+1 members report exactly the same events for the next revision that has any
 
-At least one of them is honest and has executed what it reports. Up to f silent members cause no
-delay. A member whose signed report contradicts f+1 others has lied, and is not asked again. A
-member that reconnects is pulled from the watch's current position.
+At least one of them is honest and has executed what it reports. A member whose signed report
+contradicts f+1 others has lied, and is not asked again. A member that reconnects is pulled from the
+watch's current position.
+
+Events are compared with hashes in place of their long keys and values, and only one member is asked
+for the whole events (sources.py). If it does not send them, one more member after another is pulled
+again for them. Other silent members cause no delay.
 
 Honest members may differ in `prev_kv`, which is left out once it is compacted: one member renders
 an event before it executes the compaction, another one after it. A revision that lacks any is
@@ -48,6 +52,7 @@ import msgspec
 from msgspec import Struct, field
 
 from dwcp._session.reply_checker import ReplyChecker
+from dwcp._session.sources import Download, Sources
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import BusyReply, Rejected
 from dwcp.wire.quorum import agreed_highest
@@ -61,6 +66,8 @@ from dwcp.wire.watch import (
     WatchEvent,
     decode_events,
     encode_events,
+    has_long_field,
+    hashed_events,
     size_bytes_of,
 )
 
@@ -75,7 +82,7 @@ COMPACTION_TICKS_MAX: Final = 3
 TOO_MANY_LIARS: Final = "too many members sent wrong events: check the cluster, and watch again"
 
 RevisionEvents = tuple[int, bytes]
-"""A revision and its encoded events."""
+"""A revision and its encoded `hashed_events`."""
 
 
 class Delivery(Struct, frozen=True):
@@ -124,6 +131,9 @@ class _Claims(Struct):
     asked: bytes | None = None
     prompt_at: int = 0
     revisions: deque[RevisionEvents] = field(default_factory=deque)
+    whole: dict[int, bytes] = field(default_factory=dict)
+    """The encoded events of those `revisions` that the member has sent without hashes."""
+    hash_only: bool = True
     part: list[WatchEvent] = field(default_factory=list)
     part_bytes: int = 0
     ahead_bytes: int = 0
@@ -131,6 +141,11 @@ class _Claims(Struct):
     is_denied: bool = False
     is_too_large: bool = False
     """The revision after `last_complete` exceeds REVISION_BYTES_MAX."""
+
+    def whole_events(self, agreed: RevisionEvents) -> bytes | None:
+        """The member's next events, if it has sent them whole and they are the agreed ones."""
+        is_agreed = self.revisions and self.revisions[0] == agreed
+        return self.whole.get(agreed[0]) if is_agreed else None
 
     @property
     def has_stopped(self) -> bool:
@@ -172,12 +187,15 @@ class _Watch(Struct):
 class WatchCore:
     """All watches of one client, whose `checker` follows the epochs."""
 
-    def __init__(self, checker: ReplyChecker) -> None:
+    def __init__(self, checker: ReplyChecker, sources: Sources) -> None:
         self.revision_bytes_max = REVISION_BYTES_MAX
         self.lies: dict[int, str] = {}
         """A description of each detected lie, by member number."""
         self.refused: Counter[str] = Counter()
         self._checker = checker
+        self._sources = sources
+        self._downloads: dict[int, Download] = {}
+        """For each watch whose next revision is agreed, but known only by its hashes."""
         self._ignored: set[int] = set()
         """The liars that are not asked any more: at most f."""
         self._connected: set[int] = set()
@@ -213,6 +231,7 @@ class WatchCore:
     def remove(self, number: int) -> None:
         """End a watch; pages that still come for it are dropped."""
         watch = self._watches.pop(number, None)
+        self._downloads.pop(number, None)
         if watch is not None:
             for member, claims in watch.claims.items():
                 self._forget(member, claims)
@@ -222,7 +241,10 @@ class WatchCore:
         watch = self._watches.get(number)
         if watch is not None and watch.paused != paused:
             watch.paused = paused
-            self._pull_all(watch)
+            if paused:  # nobody is pulled, so nobody is late
+                self._downloads.pop(number, None)
+            else:
+                self._advance(watch)
 
     def request_progress(self, number: int, revision: int = 1) -> None:
         """Request a progress notification at `revision` or later, even if there are no events."""
@@ -274,6 +296,7 @@ class WatchCore:
         for watch in self._watches.values():
             if (claims := watch.claims.get(member)) is not None:
                 self._forget(member, claims)
+                self._fetch(watch)
 
     def tick(self) -> None:
         """Reset the counts of empty pages, and pull from members that were busy or sent too many.
@@ -293,6 +316,10 @@ class WatchCore:
     def needs_tick(self) -> bool:
         """True while a watch waits to see whether it can pass a reported compaction."""
         return any(watch.compaction_ticks for watch in self._watches.values())
+
+    def deadline_ms(self) -> int | None:
+        """The time at which the next `poll` matters."""
+        return min((download.due_ms for download in self._downloads.values()), default=None)
 
     def is_mine(self, member: int, request: bytes) -> bool:
         """True if the request is a pull that was sent to this member."""
@@ -323,6 +350,9 @@ class WatchCore:
 
     def poll(self) -> WatchOutput:
         """Return and clear all output."""
+        for number, download in self._downloads.items():
+            if self._sources.now_ms >= download.due_ms:
+                self._fetch(self._watches[number])
         out, self._out = self._out, WatchOutput()
         return out
 
@@ -341,9 +371,31 @@ class WatchCore:
                 self._end(one, Code.INTERNAL, TOO_MANY_LIARS)
         if watch.number in self._watches:
             self._pull_all(watch)
+            self._fetch(watch)
+
+    def _fetch(self, watch: _Watch) -> None:
+        """Ask another member for the whole events of the agreed revision, if it is time."""
+        if (download := self._downloads.get(watch.number)) is None:
+            return
+        usable = {m for m in self._connected - self._ignored if not watch.claims[m].has_stopped}
+        behind = {m for m in usable if watch.claims[m].last_complete <= watch.delivered}
+        awaited = {member for member in behind if not watch.claims[member].hash_only}
+        if (source := download.next_source(awaited, usable, self._checker.f)) is not None:
+            self._forget(source, watch.claims[source])
+            watch.claims[source] = _Claims((watch.delivered, LAST))
+            self._pull(watch, source)
+
+    def _is_source(self, watch: _Watch, member: int) -> bool:
+        download = self._downloads.get(watch.number)
+        if download is not None and member in download.asked:
+            return True
+        return member == self._sources.choose(self._connected - self._ignored)
 
     def _restart_if_undecided(self, watch: _Watch) -> None:
         """Drop answers that decide nothing, if the members that are missing may all be faulty."""
+        download = self._downloads.get(watch.number)
+        if download is not None and not download.is_exhausted:
+            return
         answered = [
             member
             for member, claims in watch.claims.items()
@@ -375,6 +427,8 @@ class WatchCore:
             return
         is_prompted = watch.heard is not None and member not in watch.heard
         claims.prompt_at = watch.progress_revision if is_prompted else 0
+        if not claims.part:  # all events of a revision must have the same form
+            claims.hash_only = not self._is_source(watch, member)
         pull = Pull(
             watch.number,
             watch.key,
@@ -384,6 +438,7 @@ class WatchCore:
             watch.prev_kv,
             claims.prompt_at,
             watch.resumes,
+            claims.hash_only,
         )
         claims.asked = pull.digest()
         self._asked[member, claims.asked] = watch
@@ -462,8 +517,15 @@ class WatchCore:
         if revision > watch.delivered:
             events = tuple(claims.part)
             lacks_any = watch.prev_kv and any(map(_lacks_previous, events))
-            data = encode_events(_without_previous(events) if lacks_any else events)
-            claims.revisions.append((revision, data))
+            if lacks_any:
+                events = _without_previous(events)
+            hashed = data = encode_events(events)
+            if not any(map(has_long_field, events)):
+                claims.whole[revision] = data
+            elif not claims.hash_only:
+                claims.whole[revision] = data
+                hashed = encode_events(hashed_events(events))
+            claims.revisions.append((revision, hashed))
             claims.ahead_bytes += len(data)
         claims.part = []
         claims.part_bytes = 0
@@ -485,12 +547,12 @@ class WatchCore:
             votes = Counter(c.revisions[0] for c in claims if c.revisions)
             # f liars could report the same forged events, so one more member must agree.
             agreed = next((reported for reported, n in votes.items() if n >= self._needed), None)
-            if agreed is None:
+            if agreed is None or (data := self._whole_events(watch, agreed)) is None:
                 break
-            revision, data = agreed
+            revision, hashed = agreed
             watch.delivered = began = revision
             self._out.updates.append(Delivery(watch.number, revision, decode_events(data)))
-            self._settle(watch, revision, data)
+            self._settle(watch, revision, hashed)
         is_progress_due = (
             watch.heard is not None
             and len(watch.heard - self._ignored) >= self._needed
@@ -512,10 +574,24 @@ class WatchCore:
         else:
             self._check_compacted(watch)
 
+    def _whole_events(self, watch: _Watch, agreed: RevisionEvents) -> bytes | None:
+        """The events that have the agreed hashes. If nobody has sent them, begin to wait."""
+        download = self._downloads.get(watch.number)
+        for member, claims in watch.claims.items():
+            if (data := claims.whole_events(agreed)) is not None:
+                if download is not None:
+                    download.finish(member, claims.ahead_bytes)
+                return data
+        if download is None and not watch.paused:
+            first = [member for member, claims in watch.claims.items() if not claims.hash_only]
+            self._downloads[watch.number] = Download(self._sources, first)
+        return None
+
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Check all claims up to `revision` against the result: `data` there, nothing before."""
         self._checker.history.advance(revision)
         watch.resumes = True
+        self._downloads.pop(watch.number, None)
         for member, claims in watch.claims.items():
             if member in self._ignored:
                 continue
@@ -526,7 +602,7 @@ class WatchCore:
             )
             if reported is not None:
                 claims.revisions.popleft()
-                claims.ahead_bytes -= len(reported[1])
+                claims.ahead_bytes -= len(claims.whole.pop(reported[0], reported[1]))
             truth = None if data is None else (revision, data)
             if not _agree(reported, truth) and (
                 reported is not None or claims.last_complete >= revision
@@ -555,6 +631,7 @@ class WatchCore:
             self.lies[member] = description
             self._out.liars.append((member, description))
         self._ignored.add(member)
+        self._sources.avoid(member)
 
 
 def _is_late(watch: _Watch, claims: _Claims, page: Page) -> bool:
@@ -576,6 +653,8 @@ def _page_problem(
         if not before <= revision <= page.upto[0]:
             return "sent events out of order"
         before = revision
+        if claims.hash_only and has_long_field(event):
+            continue  # the key may be a hash
         covered = key == watch.key if not watch.range_end else key >= watch.key
         if not covered or (watch.range_end not in (b"", b"\0") and key >= watch.range_end):
             return "sent events of keys that are not watched"

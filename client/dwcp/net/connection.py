@@ -25,12 +25,15 @@ from dwcp.net.dial import WrongCertificateError, explained
 from dwcp.net.frame_rules import FrameError
 from dwcp.net.websocket import WebSocket
 from dwcp.wire.decoders import decoder_of
+from dwcp.wire.envelope import ReplyHash
 from dwcp.wire.hello import ClientHello, EpochNotice, GatewayNotice, ServerHello
 from dwcp.wire.shared_replies import SharedReplies
 from dwcp.wire.watch import Page
 
 RECONNECT: Final = Backoff(50, 5000)
 CONNECT_S_MAX: Final = 10.0
+HANDSHAKE_ROUND_TRIPS: Final = 3
+"""One each for TCP, TLS and WebSocket."""
 UNKNOWN_CLIENT: Final = "hello-unknown-client"
 REFUSALS: Final = (UNKNOWN_CLIENT, "revoked")
 """The close reasons that a replica sends to an unknown or revoked client."""
@@ -39,7 +42,7 @@ _random: Final = random.SystemRandom()
 
 
 _decode_hello: Callable[[bytes], ServerHello] = decoder_of(ServerHello)
-Incoming = ReplicaMessage | SharedReplies | Page | EpochNotice | GatewayNotice
+Incoming = ReplicaMessage | ReplyHash | SharedReplies | Page | EpochNotice | GatewayNotice
 """What a replica sends over a connection."""
 _decode_message: Callable[[bytes], Any] = decoder_of(Incoming)
 MessageT = TypeVar("MessageT")
@@ -75,6 +78,8 @@ class Connection(Generic[MessageT]):
         self.member = member
         self.up = False
         self.traces = False
+        self.round_trip_ms = 0.0
+        """An estimate, from the time that the connection took to open."""
         self.epoch = self.stamp_ms = 0
         """The epoch and the agreed time that the replica named when it greeted this client."""
         self._problem = "not tried yet"
@@ -130,11 +135,13 @@ class Connection(Generic[MessageT]):
         """Serve one connection. True if the next attempt would probably end in the same way."""
         socket = WebSocket()
         self._is_key_unknown = False
+        began_s = time.monotonic()
         try:
             async with asyncio.timeout(CONNECT_S_MAX):
                 await socket.connect(f"{self.url.rstrip('/')}{self._path}", self._trust)
             async with asyncio.timeout(CONNECT_S_MAX):
                 self._greet(socket, await socket.receive())
+            self.round_trip_ms = (time.monotonic() - began_s) * 1000 / HANDSHAKE_ROUND_TRIPS
             self._socket = socket
             self._set_state(up=True)
             while True:

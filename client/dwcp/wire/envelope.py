@@ -34,6 +34,8 @@ MAX_ENVELOPE_OPERATIONS: Final = 4096
 USER_BYTES_MAX: Final = 64
 REPLICA_WINDOW: Final = 64
 """How many envelopes of one session may wait for the client to acknowledge their replies."""
+LARGE_REPLY_BYTES: Final = 64 * 1024
+"""A reply with larger results is signed and sent alone, and only one member has to send them."""
 
 SAMPLE_MS: Final = 250
 """After waiting this long in total for the leader alone, a client sends one request to all."""
@@ -88,10 +90,12 @@ class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
     """Tells a replica that this connection uses a session. It replaces any earlier claim.
 
     The connection then gets the session's replies. With `shared`, they may come as SharedReplies.
+    With `hash_only`, large ones may come as a ReplyHash.
     """
 
     session: Count
     shared: bool = False
+    hash_only: bool = False
 
 
 class Reply(Struct, frozen=True, array_like=True, tag="reply"):
@@ -109,6 +113,33 @@ class Reply(Struct, frozen=True, array_like=True, tag="reply"):
     view: Count
     member: Count
     sig: Signature
+
+
+class ReplyHash(Struct, frozen=True, array_like=True, tag="reply-hash"):
+    """A signed reply without its results, and their `results_hash`.
+
+    A write cannot be repeated to get its results. So the replica keeps them until `ReleaseReply`,
+    or until the connection ends.
+    """
+
+    reply: Reply
+    hash: Hash
+
+    @classmethod
+    def of(cls, reply: Reply) -> ReplyHash:
+        """Leave out the results of a reply."""
+        return cls(msgspec.structs.replace(reply, results=b""), results_hash(reply.results))
+
+    def with_results(self, results: bytes) -> Reply:
+        """The whole reply. Its signature is valid only with the right results."""
+        return msgspec.structs.replace(self.reply, results=results)
+
+
+class ReleaseReply(Struct, frozen=True, array_like=True, tag="release-reply"):
+    """Answers a ReplyHash. The replica sends the whole reply if it `is_wanted`, and forgets it."""
+
+    request: Hash
+    is_wanted: bool = False
 
 
 class BusyReply(Struct, frozen=True, array_like=True, tag="busy"):
@@ -156,6 +187,11 @@ def envelope_signing_bytes(genesis: bytes, body: bytes) -> bytes:
     return envelope_scope(genesis).signing_bytes("envelope", body)
 
 
+def results_hash(results: bytes) -> bytes:
+    """The hash of a reply's results, as its signature covers it."""
+    return digest("results", results)
+
+
 def reply_signing_bytes(scope: Scope, reply: Reply) -> bytes:
     """The bytes that a replica signs: the answer and its epoch.
 
@@ -164,7 +200,7 @@ def reply_signing_bytes(scope: Scope, reply: Reply) -> bytes:
     # The request's digest is signed, so that nobody can present this answer as that of another
     # request.
     numbers = struct.pack(">3Q", reply.index, reply.revision, reply.epoch)
-    payload = reply.request + numbers + digest("results", reply.results)
+    payload = reply.request + numbers + results_hash(reply.results)
     return scope.signing_bytes("reply", payload)
 
 

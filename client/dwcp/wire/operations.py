@@ -103,8 +103,7 @@ class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
     """Like a RangeRequest, but read only the first keys: up to `size_bytes`, and at least one key.
 
     Members send at most MAX_PAGE_BYTES. A `small` page has at most 16 KiB, and may be empty.
-    `count` asks for the number of all keys in the range, if the page ends at `limit`. With
-    `hash_only`, the answer is a PageHash.
+    `count` asks for the number of all keys in the range, if the page ends at `limit`.
     """
 
     key: bytes
@@ -115,7 +114,6 @@ class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
     keys_only: bool = False
     small: bool = False
     count: bool = False
-    hash_only: bool = False
     size_bytes: Count = PAGE_BYTES
 
 
@@ -405,12 +403,6 @@ class PageResponse(Struct, frozen=True, array_like=True, tag="page"):
     count: Count = 0
 
 
-class PageHash(Struct, frozen=True, array_like=True, tag="page_hash"):
-    """The `query.results_hash` of a reply that has only the PageResponse."""
-
-    hash: bytes
-
-
 class Preview(Struct, frozen=True, array_like=True, tag="preview"):
     """A version of a key, with only the beginning of its value. Version 0 is a deletion."""
 
@@ -644,7 +636,6 @@ Result = (
     PutResponse
     | RangeResponse
     | PageResponse
-    | PageHash
     | ListResponse
     | HistoryResponse
     | LastChangesResponse

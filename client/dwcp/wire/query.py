@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from dwcp.wire.decoders import canonical_decoder_of
-from dwcp.wire.envelope import envelope_scope
+from dwcp.wire.envelope import envelope_scope, results_hash
 from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nests_too_deep
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 MAX_QUERY_BYTES: Final = 256 * 1024
 """The maximum size of a query's body. Queries contain only keys, so this is enough for many."""
+SMALL_RESULTS_BYTES: Final = 4096
+"""Every member sends results up to this size. That costs little, and no member is waited for."""
 
 
 Read = KeyOperation
@@ -38,11 +40,16 @@ class QueryBody(Struct, frozen=True, array_like=True):
 
 
 class Query(Struct, frozen=True, array_like=True, tag="query"):
-    """A signed query. `body` is the MessagePack of a QueryBody, exactly as it was signed."""
+    """A signed query. `body` is the MessagePack of a QueryBody, exactly as it was signed.
+
+    With `hash_only`, a WebSocket leaves out large results. It is not signed, so one signature
+    serves for all members.
+    """
 
     client: PublicKey
     body: bytes
     sig: Signature
+    hash_only: bool = False
 
     def digest(self) -> bytes:
         """The request's identifier, like `Envelope.digest`."""
@@ -56,6 +63,8 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
     and `results` are equal. `index` is the last entry that the replica executed. It is signed but
     not compared, because entries without writes increase it as well. Neither is `age_s`, the whole
     seconds since the replica executed that entry.
+
+    `hash` is the `results_hash` of large results. The signature is valid with and without them.
     """
 
     request: Hash
@@ -67,6 +76,17 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
     member: Count
     sig: Signature
     age_s: Count = 0
+    hash: Annotated[bytes, Meta(max_length=32)] = b""
+
+    @property
+    def is_hash_only(self) -> bool:
+        """True if the results were left out."""
+        return not self.results and bool(self.hash)
+
+    def without_results(self) -> QueryReply:
+        """The same signed reply, with only the hash of its results."""
+        hashed = self.hash or results_hash(self.results)
+        return msgspec.structs.replace(self, results=b"", hash=hashed)
 
 
 def may_be_old(operations: Sequence[Operation]) -> bool:
@@ -90,11 +110,6 @@ _decode_body: Callable[[bytes], QueryBody] = canonical_decoder_of(QueryBody)
 def query_signing_bytes(genesis: bytes, body: bytes) -> bytes:
     """The bytes that a client signs."""
     return envelope_scope(genesis).signing_bytes("query", body)
-
-
-def results_hash(results: bytes) -> bytes:
-    """The hash of a reply's results, as its signature covers it."""
-    return digest("results", results)
 
 
 def query_reply_signing_bytes(scope: Scope, reply: QueryReply, hashed: bytes = b"") -> bytes:

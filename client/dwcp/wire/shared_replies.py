@@ -17,8 +17,6 @@ from dwcp.wire.signing import Hash, Scope, Signer, digest
 
 SHARED_REPLIES_MAX: Final = 32
 SALT_BYTES: Final = 16
-RESULTS_BYTES_MAX: Final = 64 * 1024
-"""A reply with larger results is signed and sent alone, so that frames stay small."""
 
 
 class SharedReply(Reply, frozen=True, array_like=True, tag="shared-reply"):

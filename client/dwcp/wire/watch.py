@@ -22,6 +22,7 @@ from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
 
 LAST: Final = 2**32
 """A position after all events of a revision."""
+_HASH_BYTES: Final = 32
 
 Place = tuple[Count, Annotated[int, Meta(ge=0, le=LAST)]]
 """A revision, and a position among its events. (revision, LAST) is the end of the revision."""
@@ -49,6 +50,8 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
 
     As in etcd, a watch cannot start at a compacted position. `resumes` means that the watch has
     started already. It can then skip compacted revisions in which none of its keys changed.
+
+    With `hash_only`, the page has `hashed_events`.
     """
 
     watch: Count
@@ -59,6 +62,7 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     prev_kv: bool = False
     prompt_at: Count = 0
     resumes: bool = False
+    hash_only: bool = False
 
     def digest(self) -> bytes:
         """The request's identifier."""
@@ -113,6 +117,39 @@ decode_events: Callable[[bytes], tuple[WatchEvent, ...]] = decoder_of(tuple[Watc
 def encode_events(events: tuple[WatchEvent, ...]) -> bytes:
     """Encode events in their canonical form."""
     return msgspec.msgpack.encode(events)
+
+
+def hashed_events(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
+    """Replace each key and value by its hash, unless it is shorter than that.
+
+    The length thus shows what is a hash, and different events stay different. A hash of the whole
+    page would not do, because members end their pages at different places.
+    """
+    return tuple([_hashed_event(event) if has_long_field(event) else event for event in events])
+
+
+def has_long_field(event: WatchEvent) -> bool:
+    """True if `hashed_events` changes this event, or has changed it."""
+    if event.prev_kv is not None and _is_long(event.prev_kv):
+        return True
+    return _is_long(event.kv)
+
+
+def _is_long(kv: KeyValue) -> bool:
+    return len(kv.value) >= _HASH_BYTES or len(kv.key) >= _HASH_BYTES
+
+
+def _hashed_event(event: WatchEvent) -> WatchEvent:
+    prev_kv = None if event.prev_kv is None else _hashed_kv(event.prev_kv)
+    return WatchEvent(event.type, _hashed_kv(event.kv), prev_kv)
+
+
+def _hashed_kv(kv: KeyValue) -> KeyValue:
+    return msgspec.structs.replace(kv, key=_hashed_field(kv.key), value=_hashed_field(kv.value))
+
+
+def _hashed_field(data: bytes) -> bytes:
+    return data if len(data) < _HASH_BYTES else digest("event-field", data)
 
 
 def size_bytes_of(event: WatchEvent) -> int:

@@ -1,7 +1,7 @@
 """Reads ranges of any size, in pages at one revision.
 
 The first page is small, and is read as the caller has asked: usually linearizably. For most ranges
-it is the only one. The others are large, and f+1 members confirm each (dwcp._session.pages).
+it is the only one. The others are large, and f+1 members confirm each (dwcp._session.reads).
 """
 
 from __future__ import annotations

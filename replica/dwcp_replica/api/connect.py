@@ -4,6 +4,7 @@ The server first sends a nonce and its public key. The client answers with its o
 signature over both. The handshake uses keys because member numbers change between epochs. After
 that, this connection carries the replies of the session that it claims (reply_routes.py).
 Large answers leave in parts, which the client confirms with empty frames (limits/channel.py).
+A client that gets large results from another member asks this one only for their hashes.
 """
 
 from __future__ import annotations
@@ -22,10 +23,17 @@ from aiohttp import WSCloseCode, web
 from sortedcontainers import SortedDict
 
 from dwcp.limits import Owner
-from dwcp.limits.channel import QUEUE_FRAMES_MAX, ClientChannel
+from dwcp.limits.channel import PART_BYTES, QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.net.frame_rules import FrameError
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, ClaimSession, Envelope
+from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
+from dwcp.wire.envelope import (
+    MAX_ENVELOPE_BYTES,
+    ClaimSession,
+    Envelope,
+    ReleaseReply,
+    Reply,
+    ReplyHash,
+)
 from dwcp.wire.hello import (
     GATEWAY_NOTICE_S,
     GATEWAYS_LISTED_MAX,
@@ -39,7 +47,7 @@ from dwcp.wire.hello import (
     TraceNote,
     client_hello_signing_bytes,
 )
-from dwcp.wire.query import Query
+from dwcp.wire.query import SMALL_RESULTS_BYTES, Query, QueryReply
 from dwcp.wire.watch import Page, Pull
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import TOO_LARGE, decode_frame
@@ -57,6 +65,8 @@ BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
 _SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
 """Larger pages wait for the link, because thousands of watches can have one at the same time."""
+WITHHELD_BYTES_MAX: Final = MAX_FRAME_BYTES
+"""The limit for the results that wait for a ReleaseReply. Further replies are sent whole."""
 TOO_MANY: Final = "too-many-connections"
 
 Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
@@ -163,7 +173,7 @@ class _AnswerWriter:
     """Sends answers to a client, after the work that is running now.
 
     A slow client must not delay others. If too much is queued, this calls `on_overflow`.
-    `backlog` has the last known unsent bytes of its owner's writers, at most `bytes_max` in all.
+    `backlog` has the last known held bytes of its owner's writers, at most `bytes_max` in all.
     """
 
     def __init__(
@@ -179,6 +189,9 @@ class _AnswerWriter:
         self._frames: list[tuple[bytes, Answer | None]] = []
         self._closing: asyncio.Task[None] | None = None
         self._queued_bytes = 0
+        self.hash_only = False
+        self._withheld: dict[bytes, tuple[ReplyHash, bytes]] = {}
+        self._withheld_bytes = 0
         self.channel = ClientChannel(lambda: None, lambda _count: on_overflow())
         self.channel.connect(socket.send)
 
@@ -186,6 +199,11 @@ class _AnswerWriter:
     def unsent_bytes(self) -> int:
         """What waits for receipts or in the socket. A client can confirm without reading."""
         return self.channel.held_bytes + self._socket.unsent_bytes if self._socket.is_open else 0
+
+    @property
+    def held_bytes(self) -> int:
+        """All that is kept for the client, including withheld results."""
+        return self.unsent_bytes + self._withheld_bytes if self._socket.is_open else 0
 
     def has_room(self) -> bool:
         """False while much data waits to be sent."""
@@ -200,7 +218,39 @@ class _AnswerWriter:
 
     def answer(self, answer: Answer) -> None:
         """Send an answer, unless a large one to the same request is still on its way."""
-        self.put(encode_answer(answer), answer)
+        if answer.request in self._withheld:  # the store may have dropped these results
+            hashed, _ = self._withheld[answer.request]
+            self.put(encode_answer(hashed))
+        else:
+            self.put(encode_answer(answer), answer)
+
+    def answer_query(self, query: Query, answer: Answer) -> None:
+        """Send the answer to a query, without large results if the client wants only a hash."""
+        if type(answer) is QueryReply and len(answer.results) > SMALL_RESULTS_BYTES:
+            # On a slow link, our vote must not wait for the results, or we would seem silent.
+            if query.hash_only or len(answer.results) > PART_BYTES:
+                self.put(encode_answer(answer.without_results()))
+            if query.hash_only:
+                return
+        self.answer(answer)
+
+    def withhold(self, reply: Reply) -> bool:
+        """See Receiver."""
+        if reply.request not in self._withheld:
+            if not self.hash_only or self._withheld_bytes + len(reply.results) > WITHHELD_BYTES_MAX:
+                return False
+            self._withheld[reply.request] = (ReplyHash.of(reply), reply.results)
+            self._withheld_bytes += len(reply.results)
+        self.answer(reply)
+        return True
+
+    def release(self, release: ReleaseReply) -> None:
+        """Send or forget a withheld reply."""
+        if release.request in self._withheld:
+            hashed, results = self._withheld.pop(release.request)
+            self._withheld_bytes -= len(results)
+            if release.is_wanted:
+                self.answer(hashed.with_results(results))
 
     def end(self) -> None:
         """See Receiver."""
@@ -217,11 +267,11 @@ class _AnswerWriter:
             if is_page or answer is None or not self.channel.carries(answer.request):
                 is_ordered = is_page and len(frame) > _SMALL_PAGE_BYTES
                 self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
-        if self.unsent_bytes and self in (backlog := self._backlog):
-            backlog[self] = self.unsent_bytes
+        if self.held_bytes and self in (backlog := self._backlog):
+            backlog[self] = self.held_bytes
             # Asking all writers each time would stall a member that sends notices to thousands.
             if sum(backlog.values()) > self._bytes_max:
-                backlog.update({one: one.unsent_bytes for one in backlog})
+                backlog.update({writer: writer.held_bytes for writer in backlog})
                 if sum(backlog.values()) > self._bytes_max:
                     max(backlog, key=backlog.__getitem__).on_overflow()
 
@@ -311,10 +361,13 @@ class ConnectHandler:
             case Envelope() as envelope:
                 service.replies.asked(client, envelope, answers)
                 service.admit(envelope, answers.answer, client)
-            case ClaimSession(session, shared):
+            case ClaimSession(session, shared, hash_only):
+                answers.hash_only = hash_only
                 service.replies.claim(client, session, answers, shared=shared)
+            case ReleaseReply() as release:
+                answers.release(release)
             case Query() as query:
-                service.ask(query, answers.answer, client)
+                service.ask(query, partial(answers.answer_query, query), client)
             case Pull() as pull:
                 service.watch(client, pull, answers.answer, answers.has_room)
             case TraceNote() as note if self._on_trace is not None:

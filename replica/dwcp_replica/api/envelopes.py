@@ -18,6 +18,7 @@ from dwcp.wire.envelope import (
     ClaimSession,
     Envelope,
     Rejected,
+    ReleaseReply,
     Reply,
 )
 from dwcp.wire.hello import GatewayNote, RefusalNote, TraceNote
@@ -41,7 +42,9 @@ STATUS_BY_REASON: Final[dict[str, int]] = {
 """Any other reason for which an envelope is rejected is a 400."""
 
 _decode: Callable[[bytes], Envelope | Query] = decoder_of(Envelope | Query)
-_Frame = Envelope | ClaimSession | Query | Pull | TraceNote | RefusalNote | GatewayNote
+_Frame = (
+    Envelope | ClaimSession | ReleaseReply | Query | Pull | TraceNote | RefusalNote | GatewayNote
+)
 _decode_frame: Callable[[bytes], _Frame] = decoder_of(_Frame)
 
 

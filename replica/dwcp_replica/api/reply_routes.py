@@ -10,7 +10,7 @@ from typing import Final, Protocol
 import msgspec
 
 from dwcp.wire.committed_reply import Committed
-from dwcp.wire.envelope import BusyReply, Envelope, Rejected, Reply
+from dwcp.wire.envelope import LARGE_REPLY_BYTES, BusyReply, Envelope, Rejected, Reply, ReplyHash
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.hello import EpochNotice
 from dwcp.wire.query import QueryReply
@@ -28,7 +28,7 @@ TIME_NOTICE_MS: Final = 15_000
 _encoder = msgspec.msgpack.Encoder()
 
 
-def encode_answer(answer: Answer | SharedReplies | EpochNotice) -> bytes:
+def encode_answer(answer: Answer | ReplyHash | SharedReplies | EpochNotice) -> bytes:
     """The frame of an answer."""
     return _encoder.encode(answer)
 
@@ -38,6 +38,10 @@ class Receiver(Protocol):
 
     def put(self, frame: bytes) -> None:
         """Queue a frame."""
+        ...
+
+    def withhold(self, reply: Reply) -> bool:
+        """Send only the hash of a large reply, or return False if it has to be sent whole."""
         ...
 
     def end(self) -> None:
@@ -162,6 +166,8 @@ class ReplyRoutes:
         if session and not outlets:
             asking = self._claims.keys() & self._outlets.get(client, ())
             outlets = {one for one in asking if isinstance(self._claims[one][1], bytes)}
+        if outlets and type(reply) is Reply and len(reply.results) > LARGE_REPLY_BYTES:
+            outlets = {outlet for outlet in outlets if not outlet.withhold(reply)}
         if outlets:
             frame = encode_answer(reply)
             for outlet in outlets:

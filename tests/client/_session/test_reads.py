@@ -16,6 +16,7 @@ from dwcp._session.session import SessionCore
 from dwcp.results import Answered
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse
 from dwcp.wire.codes import Code
+from dwcp.wire.envelope import results_hash
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import (
     Compare,
@@ -28,7 +29,7 @@ from dwcp.wire.operations import (
     RangeResponse,
     TxnRequest,
 )
-from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes, results_hash
+from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes
 from dwcp.wire.records import scope_of
 from support.client.asking import Asking
 from support.client.members import results
@@ -38,6 +39,10 @@ OLD_READ = RangeRequest(b"k", serializable=True)
 NOTHING = results(RangeResponse())
 OLD = results(RangeResponse((KeyValue(b"k", 2, 2, 1, b"old"),), count=1))
 NEW = results(RangeResponse((KeyValue(b"k", 2, 3, 2, b"new"),), count=1))
+
+
+def for_hash(query: Query) -> Query:
+    return msgspec.structs.replace(query, hash_only=True)
 
 
 @pytest.mark.parametrize("n", [4, 7, 10])
@@ -119,7 +124,9 @@ def test_when_the_quickest_members_differ_or_are_silent_the_others_are_asked() -
             due_ms = asking.core.deadline_ms()
             assert due_ms is not None
             asking.now_ms = due_ms
-        assert asking.poll() == [(member, query) for member in range(0 if differ else 2, 4)]
+        assert asking.poll() == [
+            (member, for_hash(query)) for member in range(0 if differ else 2, 4)
+        ]
         asking.say(3, query, OLD)
         asking.poll()
         outcome = asking.outcomes[ticket]
@@ -163,7 +170,7 @@ def test_members_that_are_behind_are_asked_again(revision: int) -> None:
         asking.say(0, query, new, revision=revision, index=8)
         for member in (1, 2):
             asking.say(member, query, old, revision=2, index=7)
-        assert asking.poll() == [(member, query) for member in range(3)]
+        assert asking.poll() == [(member, for_hash(query)) for member in range(3)]
         assert not asking.outcomes
     asking.say(1, query, new, revision=revision, index=8)
     asking.poll()

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 import msgspec
 
 from dwcp.wire.envelope import Reply, decode_results
-from dwcp.wire.operations import PageHash, PageResponse, RangeResponse, Result
+from dwcp.wire.operations import PageResponse, RangeResponse, Result
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
@@ -80,8 +80,6 @@ def falsified(result: Result) -> Result:
         return RangeResponse(kvs=kvs, more=result.more, count=result.count)
     if isinstance(result, PageResponse):
         return PageResponse(msgspec.msgpack.encode(()), 0)
-    if isinstance(result, PageHash):
-        return PageHash(result.hash[::-1])
     return result
 
 

@@ -7,7 +7,7 @@ from dwcp._session.outcomes import TicketOutcome
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
 from dwcp.wire.envelope import Envelope, decode_body
-from dwcp.wire.query import Query, Read
+from dwcp.wire.query import SMALL_RESULTS_BYTES, Query, Read
 from support.client.members import Members
 
 
@@ -40,11 +40,18 @@ class Asking:
         assert [m for m, _ in sends] == list(range(self.members.n))
         query = sends[0][1]
         assert isinstance(query, Query)
-        assert all(sent is query for _, sent in sends)
+        assert all(sent.sig is query.sig for _, sent in sends)
         return ticket, query
 
     def say(self, member: int, query: Query, content: bytes, **more: int) -> None:
         reply = self.members.query_reply(member, query, content, **more)
+        self.core.received(member, reply, self.now_ms)
+
+    def serve(self, member: int, query: Query, content: bytes, **more: int) -> None:
+        """Like `say`, but leave out large results if the query asks for that."""
+        reply = self.members.query_reply(member, query, content, **more)
+        if query.hash_only and len(content) > SMALL_RESULTS_BYTES:
+            reply = reply.without_results()
         self.core.received(member, reply, self.now_ms)
 
     def is_ordered(self, ticket: int) -> bool:

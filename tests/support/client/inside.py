@@ -14,6 +14,7 @@ from dwcp.documents._sync.synchronizer import Synchronizer
 from dwcp.documents.doc import Doc
 from dwcp.documents.file import DocumentFile
 from dwcp.driver import driver_of
+from dwcp.net.websocket import WebSocket
 from dwcp.subscription import Subscriptions
 
 
@@ -49,7 +50,7 @@ def queue_of(client: Client) -> OperationQueue:
     return session_core_of(client)._waiting
 
 
-def sockets_of(client: Client) -> list[object]:
+def sockets_of(client: Client) -> list[WebSocket | None]:
     """One for each member. A connection that was made again has another socket."""
     return [connection._socket for connection in driver_of(client)._connections]
 
@@ -87,3 +88,10 @@ def is_sending_to_log(synchronizer: Synchronizer) -> bool:
 
 def database_of(file: DocumentFile) -> sqlite3.Connection:
     return file._db
+
+
+def make_nearest(client: Client, nearest: int) -> None:
+    """Let the client believe that only this member is in its region."""
+    core = driver_of(client)._core
+    for member in core.checker.current:
+        core.sources.connected(member, 0 if member == nearest else 100)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import Delivery, WatchCore
 from dwcp.identity import Ed25519Signer
 from dwcp.results import WatchResponse
@@ -59,7 +60,7 @@ class Watching:
         self.keys = {s.public_key: s for s in self.members.signers}
         self.checker = self.members.checker
         self.asked: dict[int, Pull] = {}
-        self.core = WatchCore(self.checker)
+        self.core = WatchCore(self.checker, Sources())
         for member in self.checker.current:
             self.core.connected(member)
         self.watch = self.core.add(b"k", b"\0", 1, prev_kv=True)

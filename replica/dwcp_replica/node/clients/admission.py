@@ -14,16 +14,19 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.wire.codes import Code
 from dwcp.wire.committed_reply import Committed
 from dwcp.wire.envelope import (
+    LARGE_REPLY_BYTES,
     BusyReply,
     Envelope,
     EnvelopeBody,
     Rejected,
     Reply,
     reply_signing_bytes,
+    results_hash,
     signed_refusal,
 )
 from dwcp.wire.operations import Failure
 from dwcp.wire.query import (
+    SMALL_RESULTS_BYTES,
     Query,
     QueryBody,
     QueryReply,
@@ -33,7 +36,6 @@ from dwcp.wire.query import (
 )
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.shared_replies import (
-    RESULTS_BYTES_MAX,
     SALT_BYTES,
     SHARED_REPLIES_MAX,
     SharedReplies,
@@ -267,7 +269,7 @@ class Admission:
     def _may_share(self, outcome: Outcome) -> bool:
         return (
             self.genesis.trust != "Crash"  # there, each reply carries its own proof
-            and len(outcome.results) <= RESULTS_BYTES_MAX
+            and len(outcome.results) <= LARGE_REPLY_BYTES
             and self.replies.may_share(outcome.client, outcome.session, outcome.request)
             and not self._was_removed_before(outcome.index)
         )
@@ -343,8 +345,9 @@ class Admission:
         reply = QueryReply(
             request, index, revision, results, self._epoch, view, self.me, unsigned, age_s
         )
-        sig = self._signer.sign(query_reply_signing_bytes(self._scope, reply))
-        return msgspec.structs.replace(reply, sig=sig)
+        hashed = results_hash(results) if len(results) > SMALL_RESULTS_BYTES else b""
+        sig = self._signer.sign(query_reply_signing_bytes(self._scope, reply, hashed))
+        return msgspec.structs.replace(reply, sig=sig, hash=hashed)
 
     def _reply(self, outcome: Outcome) -> Reply | Committed | None:
         """The answer, with its proof under Crash trust; None if this replica cannot give one."""

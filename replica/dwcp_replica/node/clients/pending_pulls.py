@@ -22,7 +22,7 @@ from msgspec.structs import replace
 from dwcp.limits import FairQueue, Owner
 from dwcp.wire.envelope import BusyReply, Rejected
 from dwcp.wire.operations import Failure
-from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events
+from dwcp.wire.watch import LAST, Page, Place, Pull, encode_events, hashed_events
 from dwcp_replica.api.reply_routes import Answer
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.limits import NodeLimits
@@ -66,6 +66,11 @@ class _WaitingPull:
 
 def _weight(pull: Pull) -> int:
     return 1 + (len(pull.key) + len(pull.range_end)) // SLOT_BYTES
+
+
+def _question(pull: Pull) -> Pull:
+    """The part of a pull that says which events match."""
+    return replace(pull, prompt_at=0, resumes=False, hash_only=False)
 
 
 class PendingPulls:
@@ -118,7 +123,7 @@ class PendingPulls:
         waiting = _WaitingPull(
             client, pull, request, answer, has_room, time.monotonic(), pull.after
         )
-        if old and replace(old.pull, prompt_at=pull.prompt_at, resumes=pull.resumes) == pull:
+        if old and _question(old.pull) == _question(pull):
             # the same question again: what was examined may be compacted by now
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
             waiting.quiet = old.quiet
@@ -254,7 +259,8 @@ class PendingPulls:
             waiting.pull = pull if pull.resumes else replace(pull, resumes=True)
             return
         self._drop((waiting.answer, waiting.pull.watch))
-        waiting.answer(self._sign(waiting.request, pulled, encode_events(pulled.events)))
+        events = hashed_events(pulled.events) if pull.hash_only else pulled.events
+        waiting.answer(self._sign(waiting.request, pulled, encode_events(events)))
 
     def _refuse(self, waiting: _WaitingPull, failure: Failure) -> None:
         self._drop((waiting.answer, waiting.pull.watch))

@@ -154,7 +154,7 @@ def _metered(rules: OperationRules) -> _Applier:
             return failures.ANSWER_TOO_LARGE, 0
         if size_bytes:
             store.meter.charge(0, written_bytes=size_bytes)
-        return result if rules.shorten is None else rules.shorten(operation, result), size_bytes
+        return result, size_bytes
 
     return apply
 

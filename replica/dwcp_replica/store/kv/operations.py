@@ -21,7 +21,6 @@ from dwcp.wire.codes import Code
 from dwcp.wire.documents import frontiers, names, strategies
 from dwcp.wire.documents.operations import decode_operation
 from dwcp.wire.operations import Failure, Result
-from dwcp.wire.query import results_hash
 from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import browse, txn
@@ -29,7 +28,7 @@ from dwcp_replica.store.kv.access import AccessRule, AccessTable, Caller
 from dwcp_replica.store.kv.frontiers import documents_max
 from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
-from dwcp_replica.store.layout import NO_CHANGE, clamped, encode
+from dwcp_replica.store.layout import NO_CHANGE, clamped
 from dwcp_replica.store.meter import WorkMeter
 
 _LEASE_ID_BYTES: Final = 9
@@ -67,8 +66,6 @@ class OperationRules:
     """The size of a result. By default, that of its versions if a transaction can have it, or 0."""
     returns_settings: bool = False
     """True if the size is that of the result's encoding instead, which takes more work."""
-    shorten: Callable[[Any, Result], Result] | None = None
-    """Gets the operation and its result once that is paid for, and returns what is sent."""
     audit: Callable[[Any, Any], dict[str, Any]] | None = lambda *_: {}
     """Gets a write that has added nothing to `Mvcc.changed`, and its result. Returns fields of its
     `TrailChange`, without values, payloads or passwords. None if the trail leaves it out."""
@@ -150,11 +147,6 @@ def _delete_document(store: Tables, one: names.DocumentDeleteRequest, *_: object
     return store.frontiers.delete(one.document)
 
 
-def _hash_page(request: wire.PageRequest, result: Result) -> Result:
-    is_hashed = request.hash_only and type(result) is wire.PageResponse
-    return wire.PageHash(results_hash(encode((result,)))) if is_hashed else result
-
-
 # --- the audit trail ------------------------------------------------------------------------------
 
 
@@ -205,7 +197,6 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         _by_keys,
         txn.check_key,
         answer_bytes=lambda _, page: len(page.kvs) + len(page.next_key),
-        shorten=_hash_page,
     ),
     wire.ListRequest: OperationRules(
         lambda s, one, *_: browse.list_keys(s.keys, one),

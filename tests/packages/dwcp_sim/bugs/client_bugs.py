@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from msgspec import structs
 
-from dwcp._session import pages
 from dwcp._session.epoch_follower import RecordRequests
+from dwcp._session.pending_query import Copy, PendingQuery
 from dwcp._session.reply_checker import results_of
 from dwcp._watches import watch_core
 from dwcp.wire.codes import ANSWER_DROPPED
@@ -60,13 +60,29 @@ def watch_accuses_after_compaction(patches: Patches) -> None:
 
 
 def page_not_compared_with_hashes(patches: Patches) -> None:
-    """A client counts the hashes that confirm a page, but does not compare them with it."""
+    """A client counts the hashes that confirm a page or another read, but takes any data."""
 
-    def agreeing(self: pages._PendingPage) -> dict[int, pages._Vote]:
-        has_page = any(vote.page is not None for vote in self.votes.values())
-        return dict(self.votes) if has_page else {}
+    def accepted_copy(self: PendingQuery) -> Copy | None:
+        if any(reply.results for reply in self.accepted):
+            return self.copies[self.accepted[0].hash]
+        return next(iter(self.copies.values()), None)
 
-    patches.set(pages._PendingPage, "agreeing", agreeing)
+    patches.set(PendingQuery, "accepted_copy", accepted_copy)
+
+
+def events_not_compared_with_hashes(patches: Patches) -> None:
+    """A watch waits for equal hashes of a revision, but then takes anybody's events."""
+    original = watch_core._Claims.whole_events
+
+    def whole_events(self: watch_core._Claims, agreed: watch_core.RevisionEvents) -> bytes | None:
+        return original(self, agreed) if self.hash_only else self.whole.get(agreed[0])
+
+    patches.set(watch_core._Claims, "whole_events", whole_events)
+
+
+def watch_waits_for_one_source(patches: Patches) -> None:
+    """A watch never asks another member for the events that the nearest one withholds."""
+    patches.set(watch_core.WatchCore, "_fetch", lambda *_: None)
 
 
 def evicted_request_always_sent_again(patches: Patches) -> None:
@@ -96,6 +112,8 @@ LOSSY: Final = Setting(
 
 COMPACTING: Final = Setting(n=4, operations=60, liars={}, watching=True)
 FALSE_PAGES: Final = Setting(n=4, liars={1: "mixed-reads"}, fast_reads=True, bulk=True)
+FALSE_EVENTS: Final = Setting(n=4, liars={0: "mixed-reads"}, faults=(), watching=True)
+WITHHELD_EVENTS: Final = Setting(n=4, liars={0: "stale-reads"}, faults=(), watching=True)
 
 BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
     ("dropped-answer-not-reported", dropped_answer_not_reported, LOSSY, 200),
@@ -103,5 +121,7 @@ BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = (
     ("records-asked-of-one-member", records_asked_of_one_member, HUNG_AT_AN_EPOCH, 20),
     ("watch-accuses-after-compaction", watch_accuses_after_compaction, COMPACTING, 100),
     ("page-not-compared-with-hashes", page_not_compared_with_hashes, FALSE_PAGES, 20),
+    ("events-not-compared-with-hashes", events_not_compared_with_hashes, FALSE_EVENTS, 20),
+    ("watch-waits-for-one-source", watch_waits_for_one_source, WITHHELD_EVENTS, 20),
 )
 """(name, bug, setting, number of seeds), for the table in planted_bugs.py."""

@@ -102,6 +102,8 @@ READING: Final = Setting(
     network=Link(1, 80),
     fast_reads=True,
 )
+READING_BEHIND: Final = replace(READING, faults=(Cut((1,), 300, FAULTS_MS - 300),))
+"""An honest member is cut off from the others, so it shows the same old state as the liar."""
 MIXED_READS: Final = replace(READING, liars={2: "mixed-reads"})
 READING_AGAIN: Final = replace(
     READING,
@@ -308,9 +310,9 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("stale-reads", quorum_bugs.stale_reads, ANY, 30),
     ("lost-writes", quorum_bugs.lost_writes, ANY, 30),
     ("one-reply-is-enough", quorum_bugs.one_reply_is_enough, lying("wrong-replies", 2), 30),
-    ("fast-reads-of-f+1", quorum_bugs.fast_reads_of_f_plus_1, READING, 60),
+    ("fast-reads-of-f+1", quorum_bugs.fast_reads_of_f_plus_1, READING_BEHIND, 60),
     ("fast-reads-without-waiting", quorum_bugs.fast_reads_without_waiting, READING, 60),
-    ("fast-reads-of-the-majority", quorum_bugs.fast_reads_of_the_majority, READING, 60),
+    ("fast-reads-of-the-majority", quorum_bugs.fast_reads_of_the_majority, READING_BEHIND, 60),
     ("fast-reads-without-results", quorum_bugs.fast_reads_without_results, MIXED_READS, 30),
     ("fast-reads-without-revision", quorum_bugs.fast_reads_without_revision, MIXED_READS, 30),
     ("fast-reads-while-replaying", quorum_bugs.fast_reads_while_replaying, READING_AGAIN, 200),

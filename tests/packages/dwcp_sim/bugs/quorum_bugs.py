@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec import structs
 
-from dwcp._session import reads
+from dwcp._session.pending_query import PendingQuery
 from dwcp._session.reads import Reads
 from dwcp._session.reply_checker import ReplyChecker
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
@@ -321,17 +321,17 @@ def fast_reads_without_waiting(patches: Patches) -> None:
 
 def fast_reads_of_the_majority(patches: Patches) -> None:
     """A client takes f+1 equal replies, although another one in the quorum is newer."""
-    patches.set(reads._PendingQuery, "supporters", lambda self, *_: set(self.votes))
+    patches.set(PendingQuery, "supporters", lambda self, *_: set(self.votes))
 
 
 def fast_reads_without_results(patches: Patches) -> None:
     """Replies to a fast read count as equal if they have the same revision, whatever the result."""
-    patches.set(reads, "_content", lambda reply: (reply.revision, b""))
+    patches.set(PendingQuery, "content", lambda _, reply: (reply.revision, b""))
 
 
 def fast_reads_without_revision(patches: Patches) -> None:
     """Replies to a fast read count as equal if they have the same result, of whatever revision."""
-    patches.set(reads, "_content", lambda reply: (0, reply.results))
+    patches.set(PendingQuery, "content", lambda _, reply: (0, reply.hash))
 
 
 def fast_reads_while_replaying(patches: Patches) -> None:

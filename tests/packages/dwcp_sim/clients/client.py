@@ -14,7 +14,7 @@ from dwcp._session.reply_checker import Lie, ReplicaMessage
 from dwcp._session.session import SessionCore
 from dwcp.client import DEADLINE_MS
 from dwcp.results import Answered
-from dwcp.wire.envelope import Envelope
+from dwcp.wire.envelope import Envelope, ReleaseReply, Reply, ReplyHash
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import OpenSession, Operation, reads_only
 from dwcp.wire.query import Query
@@ -24,8 +24,10 @@ from dwcp_sim.clients.watcher import Watcher
 from dwcp_sim.clients.workload import Workload
 from dwcp_sim.scenario import Scenario
 from dwcp_sim.world.host import Host
+from dwcp_sim.world.limits import SMALL_RESULTS_BYTES
 from dwcp_sim.world.network import World
 
+RELEASE_MS = 20
 RETRY_MS = 300
 """Shorter than in a real client, as are the members' timeouts: lost requests are repeated soon."""
 
@@ -68,6 +70,9 @@ class SimClient:
         self.session = SessionCore(
             genesis, *keys, Limits(retry_ms=RETRY_MS, read_ms=scenario.read_ms), seed
         )
+        self.session.large_reply_bytes = SMALL_RESULTS_BYTES
+        self._withheld: dict[tuple[int, bytes], Reply] = {}
+        """What the members' ends of the connections keep, by member and request."""
         self.workload = Workload(
             name,
             random,
@@ -101,6 +106,8 @@ class SimClient:
         self._hosts = hosts
         for host in hosts:
             host.reply_to[self._key] = self.receive
+            if host.liar is not None and (place := self._place(host.identity)) is not None:
+                self.session.sources.connected(place, 0)  # the worst case: liars are nearest
         self._connect_members()
         self._world.after(self._random.randint(1, 50), self._next)
 
@@ -111,7 +118,9 @@ class SimClient:
     def watch(self) -> None:
         """Start to watch all keys."""
         checker = self.session.checker
-        self.watcher = Watcher(self._world, self._key, checker, self._hosts, self._fetch_records)
+        self.watcher = Watcher(
+            self._world, self._key, checker, self.session.sources, self._hosts, self._fetch_records
+        )
 
     def share_key(self, programs: int = 30) -> None:
         """Start programs with this client's key, which open a session and are then killed."""
@@ -155,9 +164,27 @@ class SimClient:
         place = self._place(sender)
         if place is None:
             return
+        if type(message) is Reply and len(message.results) > SMALL_RESULTS_BYTES:
+            source = self.session.sources.choose(self.session.checker.current)
+            if place != source or not self._sends_data(place):
+                self._withheld[place, message.request] = message
+                self._take(place, ReplyHash.of(message))
+                return
+        self._take(place, message)
+
+    def _take(self, place: int, message: ReplicaMessage | ReplyHash) -> None:
         self.session.received(place, message, self._world.now_ms)
         self._fetch_records()
         self._poll_session()
+
+    def _sends_data(self, place: int) -> bool:
+        return all(host.sends_data for host in self._hosts if self._place(host.identity) == place)
+
+    def _release_reply(self, place: int, release: ReleaseReply) -> None:
+        """A connection loses nothing. If it breaks, a real member repeats its reply whole."""
+        reply = self._withheld.pop((place, release.request), None)
+        if reply is not None and release.is_wanted and self._sends_data(place):
+            self._world.after(RELEASE_MS, self._take, place, reply)
 
     def knows(self, identities: set[bytes]) -> bool:
         """True if the client has seen a record that contains one of these members."""
@@ -236,6 +263,8 @@ class SimClient:
             self._send(member, envelope)
             for ticket in self.session.tickets_of(envelope.digest()):
                 self._tickets[ticket].requests.add(envelope.digest())
+        for member, release in out.releases:
+            self._release_reply(member, release)
         for ticket, outcome in out.outcomes:
             call = self._tickets.pop(ticket)
             call.outcome = outcome

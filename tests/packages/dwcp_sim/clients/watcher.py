@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from dwcp._session.reply_checker import ReplyChecker
+from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import Cancelled, Delivery, WatchCore
 from dwcp.wire.watch import Page, WatchEvent
 from dwcp_replica.consensus.coverage import sometimes
@@ -28,6 +29,7 @@ class Watcher:
         world: World,
         client: bytes,
         checker: ReplyChecker,
+        sources: Sources,
         hosts: Sequence[Host],
         follow: Callable[[], None],
     ) -> None:
@@ -39,7 +41,8 @@ class Watcher:
         self._checker = checker
         self._hosts = hosts
         self._follow = follow
-        self._core = WatchCore(checker)
+        self._core = WatchCore(checker, sources)
+        self._sources = sources
         self._epoch = checker.epoch
         self._watch()
         self._reconnect()
@@ -51,6 +54,7 @@ class Watcher:
 
     def received(self, sender: bytes, page: Page) -> None:
         """A page arrives from the member with this key."""
+        self._sources.now_ms = self._world.now_ms
         place = self._place(sender)
         if place is not None:
             self._enter()
@@ -74,6 +78,7 @@ class Watcher:
 
     def _reconnect(self) -> None:
         """Reconnect to all members. Requests from before are lost with the connection."""
+        self._sources.now_ms = self._world.now_ms
         self._enter()
         self._core.tick()
         for host in self._hosts:

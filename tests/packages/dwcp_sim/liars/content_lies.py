@@ -8,6 +8,7 @@ from dwcp.wire.chain import Certificate, EntryHeader, VoteSig
 from dwcp.wire.envelope import Envelope, Reply
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord
+from dwcp.wire.watch import WatchEvent
 from dwcp_replica.consensus.effects import EVERYONE, Outbound
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.log import Batch, DoubleVote, Entry, Equivocation, batch_digest, decode_batch
@@ -99,8 +100,13 @@ class WrongReplies(Liar):
 class StaleReads(Liar):
     """Answers fast reads from an earlier state, and other requests honestly.
 
-    It sends its COMMITs only to the primary, so that the other members are behind.
+    It sends its COMMITs only to the primary, so that the other members are behind. It signs the
+    hashes of large results and of events, and withholds the data.
     """
+
+    def sends_data(self) -> bool:
+        """Send only hashes."""
+        return False
 
     def alter(self, out: Outbound) -> list[Outbound]:
         """Send COMMITs only to the primary."""
@@ -114,7 +120,17 @@ class StaleReads(Liar):
 
 
 class MixedReads(Liar):
-    """Answers fast reads with random combinations of old, new and invented data."""
+    """Answers fast reads with random combinations of old, new and invented data.
+
+    It also changes the values of events, but signs their true hashes.
+    """
+
+    def events(self, events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
+        """Reverse the values."""
+        replace = msgspec.structs.replace
+        return tuple(
+            replace(event, kv=replace(event.kv, value=event.kv.value[::-1])) for event in events
+        )
 
     def query_reply(self, reply: QueryReply, older: QueryReply) -> QueryReply:
         """Change the value, the revision, or both."""

@@ -467,6 +467,11 @@ class Host:
     def _answer_query(self, query: Query) -> None:
         self._send_to_client(query.client, self.reads.reply_to(query))
 
+    @property
+    def sends_data(self) -> bool:
+        """False if this member gives clients only the hashes of large data."""
+        return self.liar is None or self.liar.sends_data()
+
     def may_read(self, operations: tuple[Read, ...]) -> bool:
         """True if this member has executed everything that it may have confirmed earlier."""
         held, applied = not self.store.is_fetching_state, self.store.applied_index

@@ -19,6 +19,7 @@ from dwcp.wire.epoch_chain import slot_signing_bytes
 from dwcp.wire.query import QueryReply
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
+from dwcp.wire.watch import WatchEvent
 from dwcp_replica.consensus.effects import EVERYONE, Input, Outbound
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.epochs import EpochReady, Panic, Seal, SlotChange, SlotProposal, SlotVote
@@ -132,6 +133,14 @@ class Liar:
     def query_reply(self, reply: QueryReply, _older: QueryReply) -> QueryReply:
         """Return the answer to a fast read. `_older` is the answer from an earlier state."""
         return reply
+
+    def sends_data(self) -> bool:
+        """Return False to withhold large results and whole events, and send only hashes."""
+        return True
+
+    def events(self, events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
+        """Return the events for a watch that wants them whole."""
+        return events
 
     def on_timer(self) -> None:
         """Send messages of the liar's own. Called every `timer_every_ms`."""

@@ -20,6 +20,8 @@ from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 
+SMALL_RESULTS_BYTES: Final = 256
+"""Larger results of queries and envelopes come from one member, and as hashes from the others."""
 REQUEST_BYTES_MAX: Final = 3072
 MESSAGE_BYTES_MAX: Final = 32 * 1024
 """The maximum size of a liar's message. In production, a frame can have 16 MiB."""

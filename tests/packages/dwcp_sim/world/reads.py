@@ -1,4 +1,4 @@
-"""Answers fast reads and watches for a simulated member. Lying members can change the reads."""
+"""Answers fast reads and watches for a simulated member. Lying members can change both."""
 
 from __future__ import annotations
 
@@ -9,10 +9,11 @@ import msgspec
 
 from dwcp.wire.operations import PageRequest, RangeRequest
 from dwcp.wire.query import Query, QueryReply, Read, decode_query_body, query_reply_signing_bytes
-from dwcp.wire.watch import LAST, Page, Pull, encode_events, page_signing_bytes
+from dwcp.wire.watch import LAST, Page, Pull, encode_events, hashed_events, page_signing_bytes
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.store.kv.watch_events import needs_answer, read_page
 from dwcp_sim.world.host import Host
+from dwcp_sim.world.limits import SMALL_RESULTS_BYTES
 
 PAGE_BYTES_MAX: Final = 1024
 PAGE_EVENTS_MAX: Final = 8
@@ -53,6 +54,8 @@ class MemberReads:
         host = self._host
         reply = _chosen(host, query)
         sig = host.signer.sign(query_reply_signing_bytes(host.scope, reply))
+        if len(reply.results) > SMALL_RESULTS_BYTES and (query.hash_only or not host.sends_data):
+            reply = reply.without_results()
         return msgspec.structs.replace(reply, sig=sig)
 
     def ask(self, client: bytes, pull: Pull, answer: Callable[[bytes, Page], None]) -> None:
@@ -73,15 +76,20 @@ class MemberReads:
         for client, (pull, answer) in list(self._waiting.items()):
             keys = host.store.key_store.keys
             seen = read_page(keys, pull, bytes_max=PAGE_BYTES_MAX, events_max=PAGE_EVENTS_MAX)
-            if not needs_answer(pull, seen):
+            if not needs_answer(pull, seen) or not (pull.hash_only or host.sends_data):
                 continue
             if seen.upto[1] < LAST and not seen.compact_revision:
                 sometimes("a watch was answered in several pages")
             del self._waiting[client]
+            events = seen.events
+            if pull.hash_only:
+                events = hashed_events(events)
+            elif host.liar is not None:
+                events = host.liar.events(events)
             page = Page(
                 pull.digest(),
                 seen.upto,
-                encode_events(seen.events),
+                encode_events(events),
                 seen.compact_revision,
                 host.record.epoch,
                 host.number,

@@ -17,10 +17,10 @@ from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits.channel import Assembler
 from dwcp.net.connection import Incoming
-from dwcp.wire.envelope import ClaimSession, Envelope, Rejected, Reply
+from dwcp.wire.envelope import LARGE_REPLY_BYTES, ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
-from dwcp.wire.shared_replies import RESULTS_BYTES_MAX, SHARED_REPLIES_MAX, SharedReplies
+from dwcp.wire.shared_replies import SHARED_REPLIES_MAX, SharedReplies
 from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.limits import NodeLimits
 from support.replica.counts import Counts
@@ -78,7 +78,7 @@ async def test_sessions_that_ask_for_it_get_one_frame_and_one_signature(tmp_path
     async with raft(tmp_path) as cluster, AsyncExitStack() as stack:
         await cluster.bootstrap(PATIENT)
         ann, bob, old = await open_sessions(cluster, stack, shared=[True, True, False])
-        first = ann[0].put(b"large", bytes(RESULTS_BYTES_MAX))
+        first = ann[0].put(b"large", bytes(LARGE_REPLY_BYTES))
         puts = [client.put(b"k") for client, _ in (ann, bob, old) for _ in range(3)]
         order(cluster, [first, *puts, ann[0].envelope(RangeRequest(b"large"))])
 

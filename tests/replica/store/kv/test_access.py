@@ -84,7 +84,7 @@ CASES: list[tuple[ClientRights, Any, bool]] = [
     (READER, ChangesRequest(b"a/", b"a0", 1, 2), True),
     (READER, ChangesRequest(b"a/", b"\0", 1, 2), False),
     (READER, PageRequest(b"a/", b"a0"), True),
-    (READER, PageRequest(b"a/", b"c", hash_only=True), False),
+    (READER, PageRequest(b"a/", b"c"), False),
     (WRITER, ListRequest(b"a/"), False),
     (WRITER, HistoryRequest(b"a/k"), False),
     (ClientRights(admin=True), ListRequest(b""), False),

@@ -6,6 +6,7 @@ import msgspec
 
 from dwcp._session.epoch_follower import Confirmations
 from dwcp._session.reply_checker import ReplicaMessage, ReplyChecker, content_of
+from dwcp._session.sources import Sources
 from dwcp._watches.watch_core import WatchCore, WatchOutput
 from dwcp.net.connection import Incoming
 from dwcp.wire.committed_reply import Committed
@@ -204,7 +205,7 @@ class WatchAnswers:
 
     def __init__(self) -> None:
         members = MEMBERS
-        self._core = WatchCore(ReplyChecker(members.genesis, members.verifier))
+        self._core = WatchCore(ReplyChecker(members.genesis, members.verifier), Sources())
         for member in range(4):
             self._core.connected(member)
         self._core.add(b"k", b"", 1)

@@ -1,0 +1,64 @@
+"""Joins the large results of an envelope, which one member sends, with the hashes of the others.
+
+A member signs the hash of the results. So its `ReplyHash` and anybody's copy of the results make an
+ordinary signed reply, which is then checked and counted like any other. Nothing is trusted here.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from dwcp._session.sources import Download, Sources
+from dwcp.wire.envelope import Reply, ReplyHash, results_hash
+
+
+class LargeReply:
+    """The newest hash and the newest results of each member, for one envelope."""
+
+    def __init__(self, sources: Sources, source: int, timeout_ms: int) -> None:
+        self.hashes: dict[int, ReplyHash] = {}
+        self.download: Download | None = None
+        self._sources = sources
+        self._source = source
+        self._senders = {source}
+        self._timeout_ms = timeout_ms
+        self._copies: dict[int, tuple[bytes, bytes]] = {}
+        """Results, each after its hash."""
+
+    def add(self, member: int, message: Reply | ReplyHash) -> list[tuple[int, Reply]]:
+        """Return the replies that this message completes, with their members."""
+        if isinstance(message, ReplyHash):
+            self.hashes[member] = message
+            if self.download is None or member not in self.download.asked:
+                self._senders.discard(member)
+            results = dict(self._copies.values()).get(message.hash)
+            return [] if results is None else [(member, message.with_results(results))]
+        self._senders.discard(member)
+        hashed = results_hash(message.results)
+        self._copies[member] = (hashed, message.results)
+        confirming = [
+            (other, signed.with_results(message.results))
+            for other, signed in self.hashes.items()
+            if signed.hash == hashed and other != member
+        ]
+        return [(member, message), *confirming]
+
+    def next_source(self, f: int, connected: set[int]) -> int | None:
+        """The member to ask for the results now, if any. It takes f+1 equal hashes."""
+        counts = Counter(signed.hash for signed in self.hashes.values())
+        holders = {m for m, signed in self.hashes.items() if counts[signed.hash] > f}
+        if self.download is None:
+            if not holders:
+                return None
+            self.download = Download(self._sources, [self._source], self._timeout_ms)
+        self._senders &= connected
+        source = self.download.next_source(self._senders, holders & connected, f)
+        if source is not None:
+            self._senders.add(source)
+        return source
+
+    def finish(self, accepted: bytes) -> None:
+        """Judge the sources, now that these results are accepted."""
+        senders = [member for member, (_, results) in self._copies.items() if results == accepted]
+        if senders and self.download is not None:
+            self.download.finish(senders[0], len(accepted))
