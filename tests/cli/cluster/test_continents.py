@@ -80,7 +80,7 @@ def test_pbft_is_chosen_and_writes_take_little_more_than_the_delays(sites: list[
     assert "with PBFT" in sites[0].ok("links")
     # Every cluster starts with PBFT. It stays because of what the members have measured.
     for site in sites:
-        assert re.fullmatch("Internet: .* to a quorum, above 50 ms", site.status()["modeReason"])
+        assert re.fullmatch("Internet: .* to a quorum, above 4 ms", site.status()["modeReason"])
     assert max(ratios) <= 1.2
 
 
@@ -117,7 +117,10 @@ def test_a_document_merges_soon_after_a_partition(sites: list[Site], network: In
             network.cut_off, cut_s = {0, 1}, time.monotonic()
             texts = {site: f"({site.name} {length_s})" for site in (sites[0], sites[3])}
             for site, text in texts.items():
-                site.ok("doc edit", "notes", "--append", f"body={text}")
+                # Neither side has a quorum, for which the command would wait without --via.
+                side = sites[:2] if site in sites[:2] else sites[2:]
+                via = [f"--via=ledger-{reachable.name}-0" for reachable in side]
+                site.ok("doc edit", "notes", "--append", f"body={text}", *via)
             time.sleep(max(0, cut_s + length_s - time.monotonic()))
             assert texts[sites[0]] not in views[sites[3]].read_text()
             network.cut_off, healed_s = set(), time.monotonic()
