@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import os
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -18,7 +19,7 @@ from typing import Final, TypeVar
 
 import grpc
 
-from compare import loads, marks, results
+from compare import loads, marks, regions, results
 from compare.everyday import LOADS
 from compare.large import DELETES, LISTS, Cost, Store
 from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, PYTHON_PUTS
@@ -30,7 +31,9 @@ GROUPS: Final = {"etcd": (LOADS, ["pages"], DELETES), "lists": (LISTS,)}
 """The cases of a part. Each group gets new clusters, which have no history to compact."""
 RATES: Final = {"python": (DATACENTER, ETCD), "cometbft": (INTERNET, COMET)}
 """The parts that measure the Python client's rates, and the systems that they compare."""
-PARTS: Final = (*GROUPS, *RATES)
+LOCAL_PARTS: Final = (*GROUPS, *RATES)
+REGIONS: Final = "regions"
+PARTS: Final = (*LOCAL_PARTS, REGIONS)
 T = TypeVar("T")
 
 
@@ -105,12 +108,23 @@ def run(part: str, groups: Sequence[Sequence[str]], options: argparse.Namespace)
         results.save(part, reached, [asdict(figure) for figure in figures], **about)
 
 
+def run_regions(options: argparse.Namespace) -> None:
+    """Like `run`, for the part that has one round of a fixed length."""
+    measured = regions.measure(options.place)
+    reached = list(marks.of_regions(measured))
+    print(*(mark.row() for mark in reached), sep="\n", flush=True)
+    if options.write:
+        results.save(REGIONS, reached, commit=results.commit(options.commit), **measured)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     known = f"parts ({', '.join(PARTS)}) or single cases ({', '.join(CASES)})"
-    parser.add_argument("names", nargs="*", default=list(PARTS), help=f"{known}; default: all")
+    parser.add_argument(
+        "names", nargs="*", default=list(LOCAL_PARTS), help=f"{known}; default: all but {REGIONS}"
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=3.0, help="of a load that measures a rate")
     parser.add_argument("--scale", type=float, default=1.0, help="of the lists and deletes")
@@ -119,14 +133,18 @@ def main() -> None:
     options = parser.parse_args()
     if not set(options.names) <= {*PARTS, *CASES}:
         parser.error(f"name {known}")
+    if REGIONS in options.names and os.geteuid() != 0:
+        parser.error(f"{REGIONS} creates network namespaces: run it as root")
     if options.write and (options.scale != 1 or not set(options.names) <= set(PARTS)):
         parser.error("--write needs whole parts at their full size")
     if options.write:
         options.commit = results.commit()
         if options.commit.endswith(results.CHANGED):
             parser.error("--write records the commit that it measures: commit your changes first")
-    for part in filter(options.names.__contains__, PARTS):
+    for part in filter(options.names.__contains__, LOCAL_PARTS):
         run(part, GROUPS.get(part, ()), options)
+    if REGIONS in options.names:
+        run_regions(options)
     if cases := [name for name in CASES if name in options.names]:
         run("", [cases], options)
 

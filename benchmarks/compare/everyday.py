@@ -74,7 +74,7 @@ LOADS: Final = {
     "puts": _case("puts, {} callers", "put", MANY, 8, 1),
     "python-puts": Case(f"the Python client's puts, {MANY} callers", _python_puts, None),
     "compare": _case("compare-and-put, {} callers", "compare", MANY, 8, 1.5),
-    "gets": _case("90% gets, {} callers", "get", 64, 8, 2),
+    "gets": _case("90% gets, {} callers", "mixed", 64, 8, 2),
     "ranges": _case("transactions with a range of limit 10, {} callers", "range", 64, 8, 1.3),
     "leases": _case("renewing {} leases", "renew", 3000, 100, 4),
     "lock": _case("a lock with {} contenders", "lock", 20, 20, 6),

@@ -8,7 +8,9 @@ from statistics import median
 from compare.large import Case, Cost
 from compare.loads import Figure
 from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
+from compare.regions_page import DWCP, ratio_away
 from compare.results import Mark
+from compare.tables import Run
 
 Load = tuple[str, str, int]
 """A system, a load, and a number of clients."""
@@ -50,6 +52,16 @@ def of_loads(figures: Sequence[Figure], part: str) -> Iterator[Mark]:
         yield rate("puts of client processes", 64, 0.7, DATACENTER)
     else:
         yield from (rate("puts", clients, 5, INTERNET, COMET) for clients in (1, 64, 256, 1000))
+
+
+def of_regions(run: Run) -> Iterator[Mark]:
+    """The marks of the comparison across regions."""
+    for operation, ratio_max in (("get", 0.6), ("put", 1.1)):
+        words = f"a {operation} away from the leaders: latency / etcd's"
+        yield Mark(words, round(ratio_away(run, operation), 3), "at most", ratio_max)
+    ours = run["stores"][DWCP]
+    yield Mark("seven sites: puts a second", ours["puts_per_second"], "at least", 500)
+    yield Mark("seven idle sites: GB a day", ours["idle_bytes_per_day"] / 1e9, "at most", 8)
 
 
 def _median_ratio(ours: Sequence[object], theirs: Sequence[object], field: str) -> float | None:

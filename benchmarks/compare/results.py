@@ -1,4 +1,4 @@
-"""The data files in benchmarks/results, one for each part of `make bench-all`.
+"""The data files in benchmarks/results, one for each part of the benchmarks.
 
 `python -m compare.results` generates the pages from them.
 """

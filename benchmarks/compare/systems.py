@@ -9,8 +9,9 @@ import subprocess
 import sys
 import time
 import urllib.request
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from pathlib import Path
 from typing import Final, Literal
 
@@ -18,6 +19,7 @@ import msgspec
 
 from dwcp.net.tls import client_context
 from dwcp.wire.records import Settings, Trust
+from dwcp_runtime.certificates import TlsFiles
 from support.peers.build import ensure
 from support.replica.authority import Authority
 from support.replica.harness import Http, Operator, Processes
@@ -194,51 +196,21 @@ class Etcd(Cluster):
     async def start(self, *, tls: bool = False) -> System:
         """Raises AssertionError when they are not ready in time, or advise other settings."""
         self._place.mkdir(parents=True)
-        scheme, authority, secure = "http", None, []
-        if tls:
-            files = Authority(self._place).issue("etcd")
-            scheme, authority = "https", self._place / "ca.crt"
-            secure = ["--cert-file", files.certificate, "--key-file", files.key, "--peer-auto-tls"]
-        program = ensure("etcd") / "server"
-        peers = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
+        scheme = "https" if tls else "http"
+        files = Authority(self._place).issue("etcd") if tls else None
+        authority = self._place / "ca.crt" if tls else None
+        peers = {f"m{n}": f"{scheme}://127.0.0.1:{free_port()}" for n in range(3)}
         clients = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
         http_urls = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(3)]
         logs = [self._place / f"m{n}.log" for n in range(3)]
-        together = ",".join(f"m{n}={url}" for n, url in enumerate(peers))
-        pids = [
-            self._start(
-                logs[n],
-                [
-                    program,
-                    "--name",
-                    f"m{n}",
-                    "--data-dir",
-                    self._place / f"m{n}",
-                    "--listen-peer-urls",
-                    peers[n],
-                    "--initial-advertise-peer-urls",
-                    peers[n],
-                    "--listen-client-urls",
-                    clients[n],
-                    "--listen-client-http-urls",
-                    http_urls[n],
-                    "--advertise-client-urls",
-                    clients[n],
-                    "--initial-cluster",
-                    together,
-                    "--log-level",
-                    "warn",  # the level at which etcd gives advice
-                    "--quota-backend-bytes",
-                    str(8 * 1024**3),
-                    *secure,
-                ],
-            )
-            for n in range(3)
-        ]
+        pids = []
+        for n, name in enumerate(peers):
+            command = etcd_command(self._place / name, peers, clients[n], http_urls[n], files)
+            pids.append(self._start(logs[n], command))
         for url in http_urls:
             await eventually(f"{url}/health", lambda text: '"health":"true"' in text)
         for log in logs:
-            _check_no_advice(log)
+            check_no_advice(log)
         leader_http_url = min(http_urls, key=_follows)
         leader = clients[http_urls.index(leader_http_url)]
         about = "3 members, fsync on; clients ask the leader, which is fastest"
@@ -252,7 +224,29 @@ class Etcd(Cluster):
         )
 
 
-def _check_no_advice(log: Path) -> None:
+def etcd_command(
+    data: Path, peers: Mapping[str, str], client_url: str, http_url: str, tls: TlsFiles | None
+) -> list[str | Path]:
+    """The command for the member that is named like its `data` folder. `peers` are URLs by name."""
+    options = {
+        "--name": data.name,
+        "--data-dir": data,
+        "--listen-peer-urls": peers[data.name],
+        "--initial-advertise-peer-urls": peers[data.name],
+        "--listen-client-urls": client_url,
+        "--listen-client-http-urls": http_url,
+        "--advertise-client-urls": client_url,
+        "--initial-cluster": ",".join(f"{name}={url}" for name, url in peers.items()),
+        "--log-level": "warn",  # the level at which etcd gives advice
+        "--quota-backend-bytes": str(8 * 1024**3),
+    }
+    command = [ensure("etcd") / "server", *chain.from_iterable(options.items())]
+    if tls:
+        command += ["--cert-file", tls.certificate, "--key-file", tls.key, "--peer-auto-tls"]
+    return command
+
+
+def check_no_advice(log: Path) -> None:
     """Raises AssertionError if etcd's log advises against one of our settings."""
     for line in log.read_text().splitlines():
         if "recommended" in line:

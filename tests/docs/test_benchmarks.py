@@ -39,6 +39,32 @@ def test_a_page_that_is_older_than_its_data_is_noticed(results: ModuleType) -> N
     assert stale(results, runs) == {"performance.md", "README.md"}
 
 
+def test_a_stale_plot_or_row_of_the_regions_is_noticed(results: ModuleType) -> None:
+    runs = results.load()
+    runs["regions"]["figures"][0]["p50_ms"] += 70
+    assert stale(results, runs) == {"regions.md", "regions.svg", "README.md"}
+
+
+def test_the_regions_were_measured_with_todays_delays(results: ModuleType) -> None:
+    delays = import_module("compare.geography").ROUND_TRIPS_MS
+    run = results.load()["regions"]
+    assert {region: tuple(row) for region, row in run["round_trips_ms"].items()} == delays
+    # A faster answer would mean that packets were not delayed, or that a get skipped its quorum.
+    assert all(figure["p50_ms"] >= figure["least_ms"] for figure in run["figures"])
+
+
+def test_the_ratio_away_from_the_leaders_leaves_out_both_of_them(results: ModuleType) -> None:
+    ours_ms = {"a": 900, "b": 900, "c": 10, "d": 20, "e": 90}
+    figures = [
+        {"system": system, "region": region, "operation": "get", "p50_ms": latency_ms}
+        for region in ours_ms
+        for system, latency_ms in (("DWCP", ours_ms[region]), ("etcd", 10))
+    ]
+    stores = {"DWCP": {"leader": "a"}, "etcd": {"leader": "b"}}
+    run = {"round_trips_ms": dict.fromkeys(ours_ms), "stores": stores, "figures": figures}
+    assert results.page.regions_page.ratio_away(run, "get") == 2
+
+
 def test_the_readme_follows_the_data_of_the_performance_page(results: ModuleType) -> None:
     runs = results.load() | {"etcd": invented(results, p50_ms=7)}
     assert "| 7.0 ms | 1.0 ms |" in results.page.generated(ROOT, runs)[ROOT / "README.md"]

@@ -48,7 +48,7 @@ type load func(client *clientv3.Client, caller int) operation
 type operation func(ctx context.Context) error
 
 var loads = map[string]load{
-	"put": puts, "compare": compareAndPut, "get": mostlyGets,
+	"put": puts, "compare": compareAndPut, "get": gets, "mixed": mostlyGets,
 	"range": ranges, "renew": renewals, "lock": lock,
 }
 
@@ -98,10 +98,17 @@ func compareAndPut(client *clientv3.Client, caller int) operation {
 
 func mostlyGets(client *clientv3.Client, caller int) operation {
 	write := puts(client, caller)
+	read := gets(client, caller)
 	return func(ctx context.Context) error {
 		if rand.N(10) == 0 {
 			return write(ctx)
 		}
+		return read(ctx)
+	}
+}
+
+func gets(client *clientv3.Client, _ int) operation {
+	return func(ctx context.Context) error {
 		key, value := anyKey()
 		answer, err := client.Get(ctx, key)
 		if err == nil && (answer.Count != 1 || string(answer.Kvs[0].Value) != value) {
