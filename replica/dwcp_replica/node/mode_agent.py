@@ -139,12 +139,19 @@ class ModeAgent:
         if me is None or not may:
             return
         rows_us = self.links.rows_us([member.identity for member in record.members])
-        better = better_leader(record.protocol, rows_us, me, record.trust, record.barred)
+        better = better_leader(
+            record.protocol,
+            rows_us,
+            me,
+            record.trust,
+            record.barred,
+            has_sites=record.has_sites,
+        )
         if better is not None:
             self._turns.gave(monotonic_ms())
             self._metrics.placements.inc()
             to = record.members[better.leader].name
-            numbers = {"commitMs": round(better.here_ms, 1), "thereMs": round(better.there_ms, 1)}
+            numbers = {"hereMs": round(better.here_ms, 1), "thereMs": round(better.there_ms, 1)}
             _log.info("leader-placed", extra={"to": to, **numbers})
             self._engine.inbox.put(HandOver(better.leader))
 

@@ -7,7 +7,13 @@ shorter than the difference between this member's own distances to both. Pongs a
 can pretend to be closer to an honest member, and up to f liars can only pretend to be close to each
 other. A member without reports counts as far away.
 
-A change interrupts the service briefly, so it must save at least SHARE and LEAST_MS.
+Usually nobody knows where the clients are, so the time of a commit counts. In a cluster of sites,
+each site has its own clients. There, the median of the write latencies beside all members counts.
+With the mean, one member that is down, and so counts as far away, would outweigh all others.
+
+A change interrupts the service briefly, so it must save at least SHARE and LEAST_MS. Between
+continents, even the worst leader rarely loses that share, and sites have no administrator who could
+move it. So for them SITES_MS is enough, while all links are up.
 `HandOverTimer` limits how often it happens:
 
     Raft   the leader names its successor, after it has led for a while
@@ -23,16 +29,19 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from statistics import median
 from typing import Final
 
 from dwcp.limits import Backoff
 from dwcp.wire.records import Protocol
-from dwcp_replica.consensus.modes.predict import ranking
+from dwcp_replica.consensus.modes.predict import Matrix, predict, site_answers_ms
 
 SHARE: Final = 0.2
 """Another leader must save at least this share of an operation's time."""
 LEAST_MS: Final = 2.0
 """Another leader must also save at least this many milliseconds."""
+SITES_MS: Final = 20.0
+"""In a cluster of sites, this gain is enough even if it is less than SHARE."""
 FAR_US: Final = 60_000_000
 """The assumed round trip of an unknown link."""
 LONGEST_MS: Final = 24 * 3600 * 1000
@@ -43,7 +52,7 @@ Rows = Sequence[Sequence[int | None]]
 
 @dataclass(frozen=True, slots=True)
 class BetterLeader:
-    """A better leader, and the time of a commit under this member and under that one."""
+    """A better leader, and the time of an operation under this member and under that one."""
 
     leader: int
     here_ms: float
@@ -51,20 +60,44 @@ class BetterLeader:
 
 
 def better_leader(
-    protocol: Protocol, rows_us: Rows, me: int, trust: str = "Byzantine", barred: Sequence[int] = ()
+    protocol: Protocol,
+    rows_us: Rows,
+    me: int,
+    trust: str = "Byzantine",
+    barred: Sequence[int] = (),
+    *,
+    has_sites: bool = False,
 ) -> BetterLeader | None:
     """The member under which operations are fastest, if it would save enough time, or None."""
     if protocol == "pbft" and trust != "Byzantine":
         return None  # after a failure, PBFT runs only for a short time
-    predictions = ranking(protocol, believed_ms(rows_us, me), trust=trust)
-    here_ms = next(one.commit_ms for one in predictions if one.leader == me)
-    # The lead would never reach a member that must not lead, and so go round again and again.
-    best = next(one for one in predictions if one.leader == me or one.leader not in barred)
-    # A member that has not measured a quorum knows too little to give the lead away. And a small
-    # gain is not worth the interruption: noise alone would move the lead back and forth.
-    if here_ms >= FAR_US / 2000 or here_ms - best.commit_ms <= max(LEAST_MS, SHARE * here_ms):
+    delay_ms = believed_ms(rows_us, me)
+    members = range(len(delay_ms))
+    if has_sites:
+        times_ms = [median(site_answers_ms(protocol, leader, delay_ms)) for leader in members]
+    else:
+        times_ms = [
+            predict(protocol, leader, delay_ms, trust=trust).commit_ms for leader in members
+        ]
+    here_ms = times_ms[me]
+    # A member that has not measured a quorum knows too little to give the lead away.
+    if here_ms >= FAR_US / 2000:
         return None
-    return BetterLeader(best.leader, here_ms, best.commit_ms)
+    # The lead would never reach a member that must not lead, and so go round again and again.
+    candidates = [member for member in members if member == me or member not in barred]
+    best = min(candidates, key=times_ms.__getitem__)
+    # A small gain is not worth the interruption: noise alone would move the lead back and forth.
+    needed_ms = max(LEAST_MS, SHARE * here_ms)
+    # Otherwise a follower's short outage could be enough to move the lead.
+    if has_sites and _are_all_links_up(delay_ms):
+        needed_ms = min(needed_ms, SITES_MS)
+    if here_ms - times_ms[best] <= needed_ms:
+        return None
+    return BetterLeader(best, here_ms, times_ms[best])
+
+
+def _are_all_links_up(delay_ms: Matrix) -> bool:
+    return all(max(row) < FAR_US / 2000 for row in delay_ms)
 
 
 def believed_ms(rows_us: Rows, me: int) -> list[list[float]]:

@@ -131,6 +131,17 @@ def predict(
     return Prediction(protocol, leader, commit_ms, executed[leader], answer_ms)
 
 
+def site_answers_ms(protocol: Protocol, leader: int, delay_ms: Matrix) -> list[float]:
+    """The `answer_ms` of a client beside each replica, with Byzantine trust and no costs."""
+    executed = executed_ms(protocol, leader, delay_ms, "Byzantine", Costs())
+    enough = liars(len(delay_ms), "Byzantine") + 1
+    answers_ms = []
+    for client_ms in delay_ms:
+        replies_ms = [at + back for at, back in zip(executed, client_ms, strict=True)]
+        answers_ms.append(client_ms[leader] + kth(replies_ms, enough))
+    return answers_ms
+
+
 def fitted_costs(
     protocol: Protocol, leader: int, delay_ms: Matrix, trust: str, measured_ms: float
 ) -> Costs:

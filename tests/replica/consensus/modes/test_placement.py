@@ -15,7 +15,7 @@ from dwcp_replica.consensus.modes.placement import (
     believed_ms,
     better_leader,
 )
-from dwcp_replica.consensus.modes.predict import predict
+from dwcp_replica.consensus.modes.predict import predict, site_answers_ms
 
 Row = list[int | None]
 
@@ -56,6 +56,54 @@ def test_the_lead_is_not_passed_to_a_member_that_must_not_lead() -> None:
     candidate = better_leader("pbft", apart(4, far=0), 0, barred=(1,))
     assert candidate is not None
     assert candidate.leader == 2
+
+
+def continents() -> list[Row]:
+    """Dublin, Frankfurt, Oregon, Singapore, Sydney, Tokyo and Virginia."""
+    rows_ms = (
+        (0, 20, 120, 175, 260, 205, 70),
+        (20, 0, 140, 160, 280, 225, 90),
+        (120, 140, 0, 165, 140, 100, 65),
+        (175, 160, 165, 0, 95, 70, 215),
+        (260, 280, 140, 95, 0, 105, 200),
+        (205, 225, 100, 70, 105, 0, 145),
+        (70, 90, 65, 215, 200, 145, 0),
+    )
+    return [[1000 * ms for ms in row] for row in rows_ms]
+
+
+def content_leaders(rows: list[Row], *, has_sites: bool = True) -> set[int]:
+    """The members that would keep the lead."""
+    members = range(len(rows))
+    return {me for me in members if not better_leader("pbft", rows, me, has_sites=has_sites)}
+
+
+def test_sites_move_the_lead_close_to_most_of_their_clients() -> None:
+    assert content_leaders(continents()) == {2, 5, 6}
+    assert content_leaders(continents(), has_sites=False) == set(range(7))
+
+
+@pytest.mark.parametrize("down", range(7))
+def test_a_sites_outage_does_not_move_a_well_placed_leader(down: int) -> None:
+    rows = continents()
+    rows[down] = [None] * 7
+    assert content_leaders(rows) >= content_leaders(continents())
+    for row in rows:
+        row[down] = None
+    assert content_leaders(rows) >= content_leaders(continents())
+
+
+def test_a_site_that_is_down_does_not_keep_the_lead_at_a_far_member() -> None:
+    rows = apart(7, far=0)
+    rows[0][6] = None
+    assert 0 not in content_leaders(rows)
+
+
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+def test_a_sites_latency_is_that_of_a_client_beside_its_member(protocol: Protocol) -> None:
+    delay_ms = believed_ms(continents(), 0)
+    expected = [predict(protocol, 3, delay_ms, client_ms=row).answer_ms for row in delay_ms]
+    assert site_answers_ms(protocol, 3, delay_ms) == expected
 
 
 def test_without_measurements_the_leader_stays() -> None:
