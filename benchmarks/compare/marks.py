@@ -61,6 +61,7 @@ def of_regions(run: Run) -> Iterator[Mark]:
         yield Mark(words, round(ratio_away(run, operation), 3), "at most", ratio_max)
     ours = run["stores"][DWCP]
     yield Mark("seven sites: puts a second", ours["puts_per_second"], "at least", 500)
+    yield Mark("seven sites: failed puts", ours["failed_puts"], "at most", 0)
     yield Mark("seven idle sites: GB a day", ours["idle_bytes_per_day"] / 1e9, "at most", 8)
 
 

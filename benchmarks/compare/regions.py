@@ -87,13 +87,10 @@ class Deployment(Cluster):
         self._etcdctl(self.wanted_leader, "txn", stdin=f"\n{puts}\n\n")
 
     def load(self, region: str, operation: str, callers: int, seconds: float) -> dict[str, Any]:
-        """Repeat an operation in a region. Raises AssertionError if any call fails."""
+        """Repeat an operation in a region. A caller stops at its first failure."""
         command = [ensure("load") / "load", f"-endpoint={self.endpoint(region)}"]
         command += [f"-prefix={PREFIX}", f"-callers={callers}", f"-seconds={seconds}", operation]
-        result = json.loads(self._run(region, command))
-        assert result["operations"], f"{self.name} in {region}: no {operation} has completed"
-        assert not result["failed"], f"{self.name} in {region}: a {operation} has failed"
-        return result
+        return json.loads(self._run(region, command))
 
     def _etcdctl(self, region: str, *words: str, stdin: str = "") -> str:
         command = [ensure("etcd") / "etcdctl", f"--endpoints=https://{self.endpoint(region)}"]
@@ -115,6 +112,9 @@ class DwcpSites(Deployment):
     def __init__(self, place: Path, stack: ExitStack) -> None:
         super().__init__(place, stack)
         names = [region.lower() for region in REGIONS]
+        # The first site in the alphabet leads, unless it starts late. This saves the restarts.
+        names[REGIONS.index(self.wanted_leader)] = "a"
+        self._regions = dict(zip(names, REGIONS, strict=True))
         self._sites = stack.enter_context(sites_on(self.network, self._place, names))
         prefixes = [{"prefix": PREFIX, "quota": "64Mi", "write": names}]
         agree(self._sites, policy_of(self._sites, prefixes=prefixes))
@@ -133,7 +133,7 @@ class DwcpSites(Deployment):
         site = self._sites[REGIONS.index(self.wanted_leader)]
         site.wait("there is a leader", lambda: bool(site.status().get("leader")))
         _cluster, name, _number = site.status()["leader"].split("-")
-        return name.title()
+        return self._regions[name]
 
     def _move_leader(self) -> None:
         """Sites cannot use `move-leader`, but a leader that restarts passes the lead on."""
@@ -194,7 +194,7 @@ class EtcdMembers(Deployment):
 
 
 def measure(parent: Path | None) -> dict[str, Any]:
-    """The content of the data file. Raises AssertionError if a call fails or a leader moves."""
+    """The content of the data file. Raises AssertionError if the stores are not stable."""
     with tempfile.TemporaryDirectory(dir=parent) as place, ExitStack() as stack:
         stores = [DwcpSites(Path(place), stack), EtcdMembers(Path(place), stack)]
         for store in stores:
@@ -207,7 +207,7 @@ def measure(parent: Path | None) -> dict[str, Any]:
             totals[store.name] = {
                 "leader": store.wanted_leader,
                 "idle_bytes_per_day": idle_bytes[store.name],
-                "puts_per_second": _puts_per_second(store),
+                **_throughput(store),
             }
             print(store.name, totals[store.name], flush=True)
             _check_leader(store)
@@ -236,6 +236,7 @@ def _latencies(stores: Sequence[Deployment]) -> Iterator[dict[str, Any]]:
 
 def _latency(store: Deployment, region: str, operation: str) -> dict[str, Any]:
     result = store.load(region, operation, 1, LATENCY_S)
+    assert not result["failed"], f"{store.name} in {region}: a {operation} has failed"
     figure = {
         "system": store.name,
         "region": region,
@@ -258,7 +259,13 @@ def _idle_bytes_per_day(stores: Sequence[Deployment]) -> dict[str, int]:
     }
 
 
-def _puts_per_second(store: Deployment) -> float:
+def _throughput(store: Deployment) -> dict[str, float]:
     with ThreadPoolExecutor(len(REGIONS)) as pool:
-        results = pool.map(lambda region: store.load(region, "put", CALLERS, THROUGHPUT_S), REGIONS)
-        return sum(result["operations"] for result in results) / THROUGHPUT_S
+        running = [
+            pool.submit(store.load, region, "put", CALLERS, THROUGHPUT_S) for region in REGIONS
+        ]
+    results = [future.result() for future in running]
+    return {
+        "failed_puts": sum(result["failed"] for result in results),
+        "puts_per_second": sum(result["operations"] for result in results) / THROUGHPUT_S,
+    }

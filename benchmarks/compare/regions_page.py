@@ -51,6 +51,7 @@ def totals(run: Run) -> Iterator[str]:
         yield row(f"a {operation}, on average", *means)
     rates = (f"{store['puts_per_second']:,.0f} a second" for store in stores)
     yield row(f"puts, {run['callers']} callers in each region", *rates)
+    yield row("failed or refused puts under that load", *(store["failed_puts"] for store in stores))
     traffic = (f"{store['idle_bytes_per_day'] / 1e9:.1f} GB a day" for store in stores)
     yield row("idle traffic between regions", *traffic)
     yield row("leader", *(store["leader"] for store in stores))
