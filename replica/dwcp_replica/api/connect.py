@@ -25,14 +25,13 @@ from sortedcontainers import SortedDict
 from dwcp.limits import Owner
 from dwcp.limits.channel import PART_BYTES, QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.net.frame_rules import FrameError
-from dwcp.wire.decoders import MAX_FRAME_BYTES, decoder_of
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (
     MAX_ENVELOPE_BYTES,
     ClaimSession,
     Envelope,
     ReleaseReply,
     Reply,
-    ReplyHash,
 )
 from dwcp.wire.hello import (
     GATEWAY_NOTICE_S,
@@ -55,6 +54,7 @@ from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import not_running
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
+from dwcp_replica.node.clients.withheld_replies import WithheldReplies
 from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import exempt
 from dwcp_runtime.waiting import until_next_s
@@ -65,8 +65,6 @@ BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
 _SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
 """Larger pages wait for the link, because thousands of watches can have one at the same time."""
-WITHHELD_BYTES_MAX: Final = MAX_FRAME_BYTES
-"""The limit for the results that wait for a ReleaseReply. Further replies are sent whole."""
 TOO_MANY: Final = "too-many-connections"
 
 Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
@@ -190,8 +188,7 @@ class _AnswerWriter:
         self._closing: asyncio.Task[None] | None = None
         self._queued_bytes = 0
         self.hash_only = False
-        self._withheld: dict[bytes, tuple[ReplyHash, bytes]] = {}
-        self._withheld_bytes = 0
+        self._withheld = WithheldReplies()
         self.channel = ClientChannel(lambda: None, lambda _count: on_overflow())
         self.channel.connect(socket.send)
 
@@ -203,7 +200,7 @@ class _AnswerWriter:
     @property
     def held_bytes(self) -> int:
         """All that is kept for the client, including withheld results."""
-        return self.unsent_bytes + self._withheld_bytes if self._socket.is_open else 0
+        return self.unsent_bytes + self._withheld.size_bytes if self._socket.is_open else 0
 
     def has_room(self) -> bool:
         """False while much data waits to be sent."""
@@ -218,8 +215,7 @@ class _AnswerWriter:
 
     def answer(self, answer: Answer) -> None:
         """Send an answer, unless a large one to the same request is still on its way."""
-        if answer.request in self._withheld:  # the store may have dropped these results
-            hashed, _ = self._withheld[answer.request]
+        if hashed := self._withheld.hash_for(answer.request):
             self.put(encode_answer(hashed))
         else:
             self.put(encode_answer(answer), answer)
@@ -236,21 +232,17 @@ class _AnswerWriter:
 
     def withhold(self, reply: Reply) -> bool:
         """See Receiver."""
-        if reply.request not in self._withheld:
-            if not self.hash_only or self._withheld_bytes + len(reply.results) > WITHHELD_BYTES_MAX:
-                return False
-            self._withheld[reply.request] = (ReplyHash.of(reply), reply.results)
-            self._withheld_bytes += len(reply.results)
+        if self.hash_only:
+            self._withheld.keep(reply)
+        if self._withheld.hash_for(reply.request) is None:
+            return False
         self.answer(reply)
         return True
 
     def release(self, release: ReleaseReply) -> None:
         """Send or forget a withheld reply."""
-        if release.request in self._withheld:
-            hashed, results = self._withheld.pop(release.request)
-            self._withheld_bytes -= len(results)
-            if release.is_wanted:
-                self.answer(hashed.with_results(results))
+        if reply := self._withheld.release(release):
+            self.answer(reply)
 
     def end(self) -> None:
         """See Receiver."""

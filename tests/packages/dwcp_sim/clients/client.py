@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from random import Random
@@ -20,6 +21,7 @@ from dwcp.wire.operations import OpenSession, Operation, reads_only
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
+from dwcp_replica.node.clients.withheld_replies import WithheldReplies
 from dwcp_sim.clients.watcher import Watcher
 from dwcp_sim.clients.workload import Workload
 from dwcp_sim.scenario import Scenario
@@ -71,8 +73,8 @@ class SimClient:
             genesis, *keys, Limits(retry_ms=RETRY_MS, read_ms=scenario.read_ms), seed
         )
         self.session.large_reply_bytes = SMALL_RESULTS_BYTES
-        self._withheld: dict[tuple[int, bytes], Reply] = {}
-        """What the members' ends of the connections keep, by member and request."""
+        self._withheld: defaultdict[int, WithheldReplies] = defaultdict(WithheldReplies)
+        """What the members' ends of the connections keep, by member."""
         self.workload = Workload(
             name,
             random,
@@ -167,10 +169,8 @@ class SimClient:
         if type(message) is Reply and len(message.results) > SMALL_RESULTS_BYTES:
             source = self.session.sources.choose(self.session.checker.current)
             if place != source or not self._sends_data(place):
-                self._withheld[place, message.request] = message
-                self._take(place, ReplyHash.of(message))
-                return
-        self._take(place, message)
+                self._withheld[place].keep(message)
+        self._take(place, self._withheld[place].hash_for(message.request) or message)
 
     def _take(self, place: int, message: ReplicaMessage | ReplyHash) -> None:
         self.session.received(place, message, self._world.now_ms)
@@ -182,8 +182,8 @@ class SimClient:
 
     def _release_reply(self, place: int, release: ReleaseReply) -> None:
         """A connection loses nothing. If it breaks, a real member repeats its reply whole."""
-        reply = self._withheld.pop((place, release.request), None)
-        if reply is not None and release.is_wanted and self._sends_data(place):
+        reply = self._withheld[place].release(release)
+        if reply is not None and self._sends_data(place):
             self._world.after(RELEASE_MS, self._take, place, reply)
 
     def knows(self, identities: set[bytes]) -> bool:
