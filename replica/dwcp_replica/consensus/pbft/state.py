@@ -158,6 +158,8 @@ class Doubts:
     def __init__(self) -> None:
         self.reason: ViewChangeReason | None = None
         """What is overdue in the current view, or None."""
+        self.late_view = 0
+        """The last view in which something has timed out here, even if it came afterwards."""
         self.suspected_view = 0
         """The last view in which others may have counted this replica's suspicion."""
 
@@ -168,6 +170,8 @@ class Doubts:
     def note_suspicion(self, view: int) -> None:
         """Note that others may count on this replica to leave this view."""
         self.suspected_view = view
+        if self.reason is ViewChangeReason.TIMEOUT:
+            self.late_view = view
 
 
 @dataclass(frozen=True, slots=True)

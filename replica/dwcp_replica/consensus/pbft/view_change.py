@@ -189,7 +189,15 @@ def own_reason(core: PbftCore) -> ViewChangeReason:
     """Why this replica gives up the view together with others, by its own observation."""
     if core.suspicion.is_judged_at(core.now_ms):
         return ViewChangeReason.SLOW
-    return core.pbft.doubts.reason or ViewChangeReason.JOINED
+    doubts = core.pbft.doubts
+    if doubts.reason is not None:
+        return doubts.reason
+    # What was overdue may arrive while the suspicions are on their way. The timeout was still too
+    # short, and must double. Otherwise every further view could end in the same way.
+    has_worked = core.phase.active and core.certificates.final >= core.view.start
+    if doubts.late_view == core.view.number and not has_worked:
+        return ViewChangeReason.TIMEOUT
+    return ViewChangeReason.JOINED
 
 
 def await_new_view(core: PbftCore) -> None:

@@ -141,3 +141,25 @@ def test_a_suspicion_is_sent_one_delay_before_the_timeout_ends() -> None:
     for early_ms, complaint in ((41, None), (39, 0)):
         talk.feed(1, Tick(ends_ms - early_ms, WALL_MS, round_trip_ms=80))
         assert talk.core(1).suspicion.complaint == complaint
+
+
+def test_the_timeout_doubles_if_a_late_new_view_overtakes_the_suspicions() -> None:
+    talk = running()
+    talk.hand_over(0)
+    talk.deliver_once()
+    talk.deliver_once()
+    new_view = talk.core(1).new_view
+    assert new_view is not None
+    talk.step()
+    for member in (0, 2, 3):
+        talk.feed(member, Tick(talk.now_ms + TIMEOUT_MS // 2, WALL_MS))
+        for other in {0, 1, 2, 3} - {member}:
+            talk.core(member).hear(other)
+        talk.feed(member, Tick(talk.now_ms + TIMEOUT_MS + 1, WALL_MS))
+    talk.receive(2, 1, new_view)
+    assert voting_in(talk)[2] == 2
+
+    for other in (0, 3):
+        talk.receive(2, other, peers.status(talk.core(other)))
+    assert talk.replicas[2].view == 3
+    assert talk.core(2).timers.timeout_ms() == 2 * TIMEOUT_MS
