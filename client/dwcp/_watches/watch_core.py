@@ -12,7 +12,9 @@ watch's current position.
 
 Events are compared with hashes in place of their long keys and values, and only one member is asked
 for the whole events (sources.py). If it does not send them, one more member after another is pulled
-again for them. Other silent members cause no delay.
+again for them. The wait ends only when all events that were agreed at its start have come, or a
+large part of a page. Otherwise a source could send one revision at a time, each just early enough,
+and the watch would fall ever further behind. Other silent members cause no delay.
 
 Honest members may differ in `prev_kv`, which is left out once it is compacted: one member renders
 an event before it executes the compaction, another one after it. A revision that lacks any is
@@ -75,6 +77,8 @@ AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """The limit for one member's unconfirmed claims. Above it, the member is not pulled."""
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for the events of one revision. A larger revision ends the watch."""
+DOWNLOAD_BYTES: Final = 256 * 1024
+"""A source that has sent this much gets its time anew. A full page is always enough."""
 EMPTY_PAGES_MAX: Final = 128
 """The empty pages that a member may send between two calls of `tick`, plus one per watch."""
 COMPACTION_TICKS_MAX: Final = 3
@@ -182,6 +186,9 @@ class _Watch(Struct):
     """The members that answered since the progress request, or None if none is open."""
     progress_revision: int = 1
     """The highest revision that a progress request has named."""
+    due_revision: int = 0
+    """The last revision that the watch's download waits for."""
+    downloaded_bytes: int = 0
 
 
 class WatchCore:
@@ -580,18 +587,29 @@ class WatchCore:
         for member, claims in watch.claims.items():
             if (data := claims.whole_events(agreed)) is not None:
                 if download is not None:
-                    download.finish(member, claims.ahead_bytes)
+                    self._count_download(watch, member, agreed[0], len(data))
                 return data
         if download is None and not watch.paused:
             first = [member for member, claims in watch.claims.items() if not claims.hash_only]
             self._downloads[watch.number] = Download(self._sources, first)
+            newest = [c.revisions[-1][0] for c in watch.claims.values() if c.revisions]
+            watch.due_revision = agreed_highest(newest, self._checker.f, 0)
+            watch.downloaded_bytes = 0
         return None
+
+    def _count_download(self, watch: _Watch, member: int, revision: int, size_bytes: int) -> None:
+        """Note that a member has sent an awaited revision, and end the wait if that is enough."""
+        arrived_bytes = watch.downloaded_bytes + watch.claims[member].ahead_bytes
+        watch.downloaded_bytes += size_bytes
+        if revision >= watch.due_revision or watch.downloaded_bytes >= DOWNLOAD_BYTES:
+            self._downloads.pop(watch.number).finish(member, arrived_bytes)
 
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
         """Check all claims up to `revision` against the result: `data` there, nothing before."""
         self._checker.history.advance(revision)
         watch.resumes = True
-        self._downloads.pop(watch.number, None)
+        if revision >= watch.due_revision:
+            self._downloads.pop(watch.number, None)
         for member, claims in watch.claims.items():
             if member in self._ignored:
                 continue

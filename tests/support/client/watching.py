@@ -55,12 +55,13 @@ def compacted(page: Page) -> Page:
 class Watching:
     """A client's watch on the key k, and members with scripted answers."""
 
-    def __init__(self) -> None:
-        self.members = Members()
+    def __init__(self, n: int = 4) -> None:
+        self.members = Members(n)
         self.keys = {s.public_key: s for s in self.members.signers}
         self.checker = self.members.checker
         self.asked: dict[int, Pull] = {}
-        self.core = WatchCore(self.checker, Sources())
+        self.sources = Sources()
+        self.core = WatchCore(self.checker, self.sources)
         for member in self.checker.current:
             self.core.connected(member)
         self.watch = self.core.add(b"k", b"\0", 1, prev_kv=True)
