@@ -43,7 +43,7 @@ class LargeReply:
         ]
         return [(member, message), *confirming]
 
-    def next_source(self, f: int, connected: set[int]) -> int | None:
+    def next_source(self, f: int, faulty_max: int, connected: set[int]) -> int | None:
         """The member to ask for the results now, if any. It takes f+1 equal hashes."""
         counts = Counter(signed.hash for signed in self.hashes.values())
         holders = {m for m, signed in self.hashes.items() if counts[signed.hash] > f}
@@ -52,7 +52,7 @@ class LargeReply:
                 return None
             self.download = Download(self._sources, [self._source], self._timeout_ms)
         self._senders &= connected
-        source = self.download.next_source(self._senders, holders & connected, f)
+        source = self.download.next_source(self._senders, holders & connected, faulty_max)
         if source is not None:
             self._senders.add(source)
         return source

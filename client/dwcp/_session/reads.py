@@ -495,7 +495,7 @@ class Reads:
         """Ask another member for the accepted results, if it is time for that."""
         # The source may only have answered too early, and it is the cheapest to ask.
         candidates = {asked.source, *asked.holders()}.intersection(self._members)
-        source = download.next_source(asked.senders, candidates, self._checker.f)
+        source = download.next_source(asked.senders, candidates, self._checker.faulty_max)
         if source is not None:
             if asked.fetch is None:
                 reads = decode_query_body(asked.query.body).operations

@@ -445,7 +445,9 @@ class SessionCore:
     def _fetch_large_replies(self) -> None:
         for request, item in self._in_flight.items():
             if item.large_reply is not None:
-                source = item.large_reply.next_source(self.checker.f, self._connected)
+                source = item.large_reply.next_source(
+                    self.checker.f, self.checker.faulty_max, self._connected
+                )
                 if source is not None:
                     self._out.releases.append((source, ReleaseReply(request, is_wanted=True)))
 

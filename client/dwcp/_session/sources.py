@@ -118,13 +118,14 @@ class Download:
         # A liar that trickles looks like a slow link, so most of the time is kept for the others.
         self._sending_ms = min(usual_ms, timeout_ms // 3 or sources.limits.retry_ms_max)
 
-    def next_source(self, awaited: set[int], candidates: set[int], f: int) -> int | None:
+    def next_source(self, awaited: set[int], candidates: set[int], faulty_max: int) -> int | None:
         """The candidate to ask for the data now, if any. `awaited` members may still send it."""
         sources = self._sources
         self.due_ms = sources.now_ms + sources.limits.read_ms
         self.is_exhausted = False
         sending = sum(map(sources.is_sending, awaited))
-        if sending > f:  # one of them is honest, and another copy would only slow it down
+        # A member that has failed within a message looks as if it were still sending.
+        if sending > faulty_max:  # one of them works, and another copy would only slow it down
             return None
         is_arriving = sending > 0
         if awaited:

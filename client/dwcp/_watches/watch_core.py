@@ -387,7 +387,7 @@ class WatchCore:
         usable = {m for m in self._connected - self._ignored if not watch.claims[m].has_stopped}
         behind = {m for m in usable if watch.claims[m].last_complete <= watch.delivered}
         awaited = {member for member in behind if not watch.claims[member].hash_only}
-        if (source := download.next_source(awaited, usable, self._checker.f)) is not None:
+        if (source := download.next_source(awaited, usable, self._checker.faulty_max)) is not None:
             self._forget(source, watch.claims[source])
             watch.claims[source] = _Claims((watch.delivered, LAST))
             self._pull(watch, source)

@@ -66,3 +66,13 @@ def test_a_source_that_sends_full_pages_may_stay_behind_the_hashes() -> None:
     backlog.drip(rounds=30, pause_ms=40)
     assert backlog.delivered == backlog.newest
     assert backlog.senders == {NEAREST}
+
+
+def test_a_zone_that_fails_in_the_middle_of_its_pages_is_not_waited_for() -> None:
+    backlog = Backlog(newest=1, n=6)
+    backlog.watching.sources.is_sending = lambda member: member in (0, 1)
+    for _ in range(5):
+        for member in (2, 3, 4, 5):
+            backlog.answer(member, 1)
+        backlog.wait(1000)
+    assert backlog.delivered == 1
