@@ -29,7 +29,7 @@ class LargeReply:
         """Return the replies that this message completes, with their members."""
         if isinstance(message, ReplyHash):
             self.hashes[member] = message
-            if self.download is None or member not in self.download.asked:
+            if not self.has_asked(member):
                 self._senders.discard(member)
             results = dict(self._copies.values()).get(message.hash)
             return [] if results is None else [(member, message.with_results(results))]
@@ -42,6 +42,10 @@ class LargeReply:
             if signed.hash == hashed and other != member
         ]
         return [(member, message), *confirming]
+
+    def has_asked(self, member: int) -> bool:
+        """True if `next_source` has returned this member."""
+        return self.download is not None and member in self.download.asked
 
     def next_source(self, f: int, faulty_max: int, connected: set[int]) -> int | None:
         """The member to ask for the results now, if any. It takes f+1 equal hashes."""

@@ -373,6 +373,9 @@ class SessionCore:
             if item.large_reply is None:
                 source = self.sources.choose(self._connected | {member})
                 item.large_reply = LargeReply(self.sources, source, item.timeout_ms)
+            # If our request for the results was lost, the member would keep them forever.
+            if isinstance(message, ReplyHash) and item.large_reply.has_asked(member):
+                self._out.releases.append((member, ReleaseReply(request, is_wanted=True)))
             for signer, reply in item.large_reply.add(member, message):
                 self._take(signer, reply, now_ms)
         elif isinstance(message, ReplyHash):

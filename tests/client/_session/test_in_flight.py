@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dwcp.limits import transfer_ms
-from dwcp.wire.envelope import Envelope
+from dwcp.wire.envelope import Envelope, ReleaseReply, ReplyHash
 from dwcp.wire.operations import PutRequest, PutResponse
 from support.client.sessions import PUT, answer, opened
 from support.client.world import World
@@ -85,3 +85,17 @@ def test_a_large_envelope_does_not_wait_for_a_leader_that_was_replaced() -> None
     for member in (1, 2):
         world.receive(member, world.members.reply(member, small.digest(), view=2))
     assert receivers(world, 100) == [1, 2, 3]
+
+
+def test_a_member_that_still_withholds_the_wanted_results_is_asked_again() -> None:
+    world = opened()
+    request = send(world, PUT).digest()
+    for _ in range(2):
+        releases = []
+        for member in (1, 2, 3):
+            reply = world.members.reply(member, request, index=5, revision=5, content=LARGE.value)
+            world.core.received(member, ReplyHash.of(reply), world.now_ms)
+        for _ in range(5):
+            releases += world.core.poll(world.now_ms).releases
+            world.now_ms += 1000
+        assert dict(releases) == dict.fromkeys((1, 2, 3), ReleaseReply(request, is_wanted=True))
