@@ -236,7 +236,7 @@ def test_a_client_names_the_member_that_answers_wrongly() -> None:
     ("lie", "protocol"), [("equivocate", "pbft"), ("equivocating-leader", "raft")]
 )
 def test_an_equivocator_is_convicted_and_nobody_else(lie: str, protocol: Protocol) -> None:
-    simulations = [run_with_liars(lie, 4, seed, protocol)[1] for seed in (7, 9, 11)]
+    simulations = [run_with_liars(lie, 4, seed, protocol)[1] for seed in (7, 27, 29)]
     convicted = {
         proof.member
         for simulation in simulations
