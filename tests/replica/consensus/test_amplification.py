@@ -21,6 +21,7 @@ LIAR = 3
 def test_resending_entries_to_a_follower_is_rate_limited() -> None:
     talk = Conversation(protocol="raft")
     talk.crash(LIAR)
+    talk.crash(2)  # a follower would have to fetch this many final entries itself
     for _ in range(4):
         talk.submit(0, "key", "v" * 500_000)
         talk.deliver()
