@@ -151,8 +151,9 @@ class LinkMonitor:
             every_s = min(
                 self._settings().measure_ms / 1000, FIRST_ROUND_S * 2 ** min(self.rounds, 10)
             )
-            for _ in range(PINGS_PER_ROUND):
-                self.ping_all()
+            for number in range(1, PINGS_PER_ROUND + 1):
+                # The row is most of a ping, and grows with the cluster. Once a round is enough.
+                self.ping_all(with_row=number == PINGS_PER_ROUND)
                 await self._sleep(every_s / 2 / PINGS_PER_ROUND)
             await self._sleep(every_s * random.uniform(0.25, 0.75))  # noqa: S311 no secret
             self.end_round()
@@ -201,9 +202,9 @@ class LinkMonitor:
     def _neighbour(self, member: int) -> _Neighbour:
         return self._neighbours.setdefault(member, _Neighbour())
 
-    def ping_all(self) -> None:
-        """Start one round of measurements."""
-        row = self._row()
+    def ping_all(self, *, with_row: bool = True) -> None:
+        """Ping each connected member. `with_row` also tells them our round trips."""
+        row = self._row() if with_row else ()
         for member in self._others():
             if self._connections.connected(member):
                 self._ping(member, b"", row)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -206,3 +207,14 @@ async def test_status_and_metrics_report_the_measured_links(tmp_path: Path) -> N
             return len(fast) == 3 and 0 < rtt_s < 2
 
         await cluster.http.eventually(are_shown, what="three short and fast links")
+
+
+async def test_round_trips_are_reported_once_a_round() -> None:
+    two = Two(ModePolicy(measure_ms=50))
+    two.measure()
+    rounds: asyncio.Queue[list[Ping | Pong]] = asyncio.Queue()
+    task = asyncio.create_task(two.watches[0].run(lambda: rounds.put_nowait(two.wires[0].taken())))
+    sent = await rounds.get()
+    task.cancel()
+    assert len(sent) >= links.PINGS_PER_ROUND
+    assert sum(isinstance(ping, Ping) and bool(ping.row) for ping in sent) == 1
