@@ -511,7 +511,7 @@ def status(data_dir: Path, output: str, *, watch: bool) -> None:
     so if DIR is a client's directory, on any machine that reaches the members.
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
-    A lost quorum can take 3 s to show, or 8 s with sites. For all details, use `-o yaml`.
+    A lost quorum can take 3 s to show. For all details, use `-o yaml`.
     """
     from dwcp_operator.diagnostics.status import status_reader
 

@@ -21,6 +21,7 @@ from dwcp.wire.status import StatusView
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.history import HistoryKeeper
 from dwcp_operator.cluster.keys import Keyring
+from dwcp_operator.cluster.partition import QuorumSilence, quorum_silence
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import NEARBY_S_MAX, Probe, remote_probe
 from dwcp_operator.plan.agreement import cluster_clock_ms, verified_reports
@@ -72,6 +73,8 @@ class Observer:
         self._polls: Polls[Member, _Remote] = Polls(0.1)
         self.problems: dict[str, str] = {}
         """Problems with members whose answers failed verification."""
+        self.silence = QuorumSilence()
+        """What a site's own members said at the last observation."""
         self.clock_ms: int | None = None
         """The cluster's clock at the last observation. None if no quorum has answered."""
 
@@ -122,6 +125,8 @@ class Observer:
         if await self._follow(newest):
             members = await self._observe_members()  # some may sign with another key now
         if self._genesis.standing is not None:
+            self.silence = self._quorum_silence(members)
+            remote = [self.silence.without_old_report(member) for member in remote]
             seen = {m.name: m for m in (*remote, *members)}
             members = [seen.get(n, MemberObserved(name=n, is_remote=True)) for n in self._members]
         signed = self._genesis.signed is not None
@@ -166,6 +171,13 @@ class Observer:
         if standing is None or standing.record is None:
             return {}
         return {m.name: m for m in standing.record.members if not standing.owns(m.name)}
+
+    def _quorum_silence(self, own_members: list[MemberObserved]) -> QuorumSilence:
+        if self._genesis.chain is None:
+            return QuorumSilence()
+        record = self._genesis.chain.current
+        timeout_ms = record.settings.request_timeout_ms
+        return quorum_silence(own_members, len(record.members), record.trust, timeout_ms)
 
     async def _observe_remote(self) -> list[MemberObserved]:
         """Their latest answers. Records come along, so a false epoch delays only its sender."""

@@ -211,6 +211,11 @@ def _report(status: StatusView, now: str, query: HistoryQuery | None) -> Report 
         clocks_disagree=status.clocks_disagree,
         links=status.links,
         unresolved=status.unresolved,
+        silences_ms=tuple(
+            peer.last_contact_ms
+            for peer in status.peers
+            if peer.name in status.links and peer.last_contact_ms is not None
+        ),
         loss_percent=status.loss_percent,
         disk_stalled=status.disk_stalled,
         clock_ms=status.clock_ms,

@@ -449,7 +449,7 @@ class Reconciler:
             # A site would miss its turns, and the answers of distant members would be too old.
             delay_s_max = RESYNC_S if self._genesis.standing is None else IDLE_S
             return min(AFTER_FAILURE.wait_s(self._failed_rounds - 1), delay_s_max)
-        if self._unconfirmed:
+        if self._unconfirmed or self._observer.silence.is_near_limit:
             return CONFIRM_S
         if self._quorum_since is not None and self._check.result is None:
             return BUSY_S

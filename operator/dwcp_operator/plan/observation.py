@@ -197,7 +197,8 @@ class Report:
     wall clock is ahead of those of most members. `clock_ms` is its reading of the cluster's clock.
     `age_ms` is the time since another site's member was asked. `activity` is its revision, and
     whether requests wait although nothing was committed for a second. `entry_hashes` and
-    `record_hashes` are its answer to `query`. The other fields are those of StatusView.
+    `record_hashes` are its answer to `query`. `silences_ms` has the time since it last heard each
+    of the other members. The other fields are those of StatusView.
     """
 
     epoch: int
@@ -224,6 +225,7 @@ class Report:
     clocks_disagree: bool = False
     links: Mapping[str, LinkState] = field(default_factory=dict)
     unresolved: tuple[str, ...] = ()
+    silences_ms: tuple[int, ...] = ()
     loss_percent: Mapping[str, int] = field(default_factory=dict)
     disk_stalled: bool = False
     disk: DiskView | None = None

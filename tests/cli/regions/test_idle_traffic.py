@@ -81,9 +81,9 @@ def test_gateways_and_a_console_add_little(tmp_path: Path, count: int, gigabytes
                 browser.kill()
 
 
-@pytest.mark.parametrize(("fault", "seconds_max"), [("crash", 3), ("partition", 8)])
-def test_a_lost_quorum_shows_in_time(tmp_path: Path, fault: str, seconds_max: int) -> None:
-    """The limits are those of docs/reference/conditions.md. This needs an idle machine."""
+@pytest.mark.parametrize("fault", ["crash", "partition"])
+def test_a_lost_quorum_shows_in_time(tmp_path: Path, fault: str) -> None:
+    """The limit is that of docs/reference/conditions.md. This needs an idle machine."""
     with idle_sites(tmp_path, 4, gateway="off") as (network, sites):
         paris = sites[0]
         paris.settle()
@@ -96,4 +96,16 @@ def test_a_lost_quorum_shows_in_time(tmp_path: Path, fault: str, seconds_max: in
         paris.wait("no quorum", lambda: paris.condition("Available")["reason"] == "QuorumLost")
         took_s = time.monotonic() - began_s
         print(f"the {fault} shows after {took_s:.1f} s")
-        assert took_s <= seconds_max
+        assert took_s <= 3
+
+
+def test_lost_packets_do_not_look_like_a_lost_quorum(tmp_path: Path) -> None:
+    with idle_sites(tmp_path, 4, gateway="off") as (network, sites):
+        for site in sites:
+            site.settle()
+        network.lose_everywhere(0.05)
+        ends_s = time.monotonic() + 60
+        while time.monotonic() < ends_s:
+            for site in sites:
+                assert site.condition("Available")["reason"] != "QuorumLost"
+            time.sleep(0.1)

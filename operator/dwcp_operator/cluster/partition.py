@@ -1,0 +1,56 @@
+"""Notices quickly that a site is cut off from a quorum.
+
+Another site's answer counts for several seconds, so that a few lost packets cause no alarm. In a
+partition, these old answers would show a quorum that is gone. But our own members get heartbeats.
+If they have heard no quorum for a request timeout, answers that are older than that stop counting.
+
+So a false alarm needs several links to stall at once, each on two connections. And a lying member
+of ours cannot hide a site that answers us in time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from dwcp.wire.quorum import quorum
+from dwcp.wire.records import Trust
+from dwcp_operator.plan.observation import MemberObserved
+
+PATIENCE_MS_MIN: Final = 2000
+"""The answer of a healthy member on another continent can be from the previous round."""
+NEAR_MS: Final = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class QuorumSilence:
+    """For how long none of our members has heard a quorum."""
+
+    silence_ms: int = 0
+    patience_ms: int = PATIENCE_MS_MIN
+
+    @property
+    def is_near_limit(self) -> bool:
+        """True if the patience ends about now. An idle round would then come too late."""
+        return abs(self.silence_ms - self.patience_ms) < NEAR_MS
+
+    def without_old_report(self, member: MemberObserved) -> MemberObserved:
+        """Another site's member, without its report if a partition has made that outdated."""
+        is_old = member.report is not None and member.report.age_ms > self.patience_ms
+        if is_old and self.silence_ms > self.patience_ms:
+            return replace(member, report=None)
+        return member
+
+
+def quorum_silence(
+    own_members: Iterable[MemberObserved], n: int, trust: Trust, request_timeout_ms: int
+) -> QuorumSilence:
+    """What our members say. One that has never heard a quorum, or does not answer, has no say."""
+    others_needed = quorum(n, trust) - 1
+    by_member_ms = []
+    for member in own_members:
+        silences_ms = sorted(member.report.silences_ms) if member.report else []
+        if 0 < others_needed <= len(silences_ms):
+            by_member_ms.append(silences_ms[others_needed - 1])
+    return QuorumSilence(min(by_member_ms, default=0), max(PATIENCE_MS_MIN, request_timeout_ms))
