@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from typing import Any
 
 import aiohttp
@@ -12,8 +13,12 @@ from msgspec.structs import replace
 from dwcp import errors
 from dwcp.driver import driver_of
 from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
+from dwcp.wire.epoch_chain import successor
+from dwcp_gateway.auth.account_store import AccountStore, open_accounts
+from dwcp_gateway.limits import GatewayLimits
 from support.gateway.harness import Running, running, serving
 from support.gateway.json_api import b64
+from support.replica.wait import until
 from support.store.sites import client, with_sites
 
 
@@ -62,3 +67,29 @@ async def test_an_open_watch_ends_with_the_right_to_read() -> None:
         await cluster.client.put("paris/a", "secret")
         with pytest.raises(errors.Refused, match="permission denied"):
             await anext(watch)
+
+
+@pytest.mark.parametrize("entries_behind", [0, 1])
+async def test_users_that_were_read_after_the_first_policy_are_final(entries_behind: int) -> None:
+    async with running() as cluster, asyncio.timeout(20):
+        driver = driver_of(cluster.client)
+        await driver.ask(AccountsSetRequest(1, enabled=True, data=b"{}"), AccountsResponse)
+        before = cluster.loopback.members.record
+        sites = with_sites(before).encoded_sites
+        start_index = len(cluster.loopback.log) + entries_behind
+        record = successor(before, encoded_sites=sites, start_index=start_index)
+        cluster.loopback.members.enter(record)
+        driver.heard_of(record.epoch)
+        await until(lambda: driver.record.has_sites, what="the gateway knows the policy")
+
+        expires_at_once = GatewayLimits(accounts_valid_s=0, accounts_read_s=0.01)
+        store = AccountStore(cluster.client, 500, lambda: 0, None, expires_at_once)
+        if entries_behind:
+            async with open_accounts(store):
+                with suppress(errors.DWCPError):  # the client may notice the old state itself
+                    await store.refresh()
+                assert not store.is_known
+        else:
+            await store.run()  # it ends, and asks no more
+            await store.refresh()
+            assert store.current().enabled

@@ -4,6 +4,9 @@ The accounts are not stored in a key (dwcp.wire.accounts), so they cannot be wat
 for their version once a second, with a read that skips the log. If it gets no answer, its copy
 expires, and it answers no caller until it has read them again.
 
+Only an administrator can change the accounts, and from its first policy on, a cluster of sites has
+none. So a copy that was read after that is final: it never expires, and the gateway stops asking.
+
 A gateway with a user file fills its copy from that file, and seeds the stored accounts with the
 file's users. It never fills its copy from the cluster. So it does not depend on seeding, which may
 be late or not allowed, and nothing that another gateway stores can let a caller in here.
@@ -80,6 +83,7 @@ class AccountStore:
         self._problem = ""
         """Why the users and roles are unknown, although the cluster answers. Usually empty."""
         self._valid_until_s = -math.inf if file is None else math.inf
+        self._is_final = False
         self._reads_begun = self._last_read = 0
         self._wanted, self._read_ended = asyncio.Event(), asyncio.Event()
         self._secret_of = lru_cache(1)(partial(_token_secret, client.genesis.hash()))
@@ -156,20 +160,20 @@ class AccountStore:
     async def refresh(self) -> None:
         """Wait for a read that begins after this call. Raises errors.DWCPError."""
         self._driver.start()
-        if self._file is not None:
+        if self._file is not None or self._is_final:
             self._reload_file()
             return
         wanted = self._reads_begun + 1
         self._wanted.set()
         try:
             async with asyncio.timeout(self._timeout_ms / 1000):
-                while self._last_read < wanted:
+                while self._last_read < wanted and not self._is_final:
                     await self._read_ended.wait()
         except TimeoutError:
             raise errors.TimedOut(UNKNOWN) from None
 
     async def run(self) -> None:
-        """Follow the stored accounts, or seed them from the user file, until cancelled."""
+        """Follow the stored accounts, or seed them from the user file, while they can change."""
         await (self._follow_cluster() if self._file is None else self._seed_cluster(self._file))
 
     async def _seed_cluster(self, file: UserFile) -> None:
@@ -208,7 +212,7 @@ class AccountStore:
             self._accounts = self._file.accounts()
 
     async def _follow_cluster(self) -> None:
-        while True:
+        while not self._is_final:
             self._wanted.clear()
             self._reads_begun += 1
             try:
@@ -301,6 +305,9 @@ class AccountStore:
         return AccountsGetRequest(0 if self._problem else self._accounts.revision, serializable)
 
     async def _poll(self) -> None:
+        if self._driver.record.has_sites:
+            await self._read_final()
+            return
         seen = self._newest()
         answer: asyncio.Future[Answered] = asyncio.Future()
         # unlike `ask`, this starts no trace
@@ -311,6 +318,15 @@ class AccountStore:
         is_recent = answered.revision >= seen
         if not (is_recent and isinstance(response, AccountsResponse) and self._accept(response)):
             await self._read_newest()
+
+    async def _read_final(self) -> None:
+        start_index = self._driver.record.start_index
+        asked = self._request(serializable=False)
+        header, response = await self._driver.ask(asked, AccountsResponse, self._timeout_ms)
+        # An answer from before this epoch could lack the last administrator's last change.
+        if self._accept(response) and header.index >= start_index:
+            self._is_final = True
+            self._valid_until_s = math.inf
 
     async def _read_newest(self) -> int:
         asked = self._request(serializable=False)
@@ -328,7 +344,8 @@ class AccountStore:
             self._accounts = msgspec.structs.replace(
                 accounts, enabled=response.enabled, revision=response.version
             )
-        self._valid_until_s = time.monotonic() + self._limits.accounts_valid_s
+        if not self._is_final:
+            self._valid_until_s = time.monotonic() + self._limits.accounts_valid_s
         return True
 
 
