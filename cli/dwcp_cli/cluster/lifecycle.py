@@ -515,8 +515,8 @@ def status(data_dir: Path, output: str, *, watch: bool) -> None:
     """
     from dwcp_operator.diagnostics.status import status_reader
 
-    with exit_on_admin_errors():
-        show_status(status_reader(data_dir), output, watch=watch)
+    with exit_on_admin_errors(), status_reader(data_dir) as read_status:
+        show_status(read_status, output, watch=watch)
 
 
 def show_status(read: Callable[[], dict[str, Any]], output: str, *, watch: bool) -> None:

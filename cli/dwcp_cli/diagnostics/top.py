@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, ClassVar, Final, Protocol
@@ -57,11 +57,12 @@ def top(data_dir: Path) -> None:
     With a client's directory, it asks the members, and offers no actions. On Kubernetes, you can
     also use `kubectl dwcp top`.
     """
-    with exit_on_admin_errors():
-        source = (ClientSource if is_clients_directory(data_dir) else LocalSource)(data_dir)
+    source_type = ClientSource if is_clients_directory(data_dir) else LocalSource
+    with exit_on_admin_errors(), status_reader(data_dir) as read_status:
+        source = source_type(data_dir, read_status)
         source.status()
-    require_terminal("dwcp status --watch")
-    Top(source).run()
+        require_terminal("dwcp status --watch")
+        Top(source).run()
 
 
 def require_terminal(instead: str) -> None:
@@ -106,10 +107,10 @@ class LocalSource:
         ("i", "mode Internet", "Mode: Internet"),
     )
 
-    def __init__(self, data: Path) -> None:
+    def __init__(self, data: Path, read_status: Callable[[], dict[str, Any]]) -> None:
         self._data = data
         self._read_bytes = 0
-        self._read_status = status_reader(data)
+        self._read_status = read_status
         self._status: dict[str, Any] = {}
 
     def status(self) -> dict[str, Any]:

@@ -20,7 +20,8 @@ from dwcp import errors
 from dwcp.client import client_of
 from dwcp.directory import read_directory, verified_genesis
 from dwcp.identity import Ed25519Verifier
-from dwcp.net.http import http_session
+from dwcp.net.deltas import RecentAnswers
+from dwcp.net.http import open_session
 from dwcp.net.member_client import ask_all, ask_statuses, clients_of, follow_chain
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
@@ -49,7 +50,10 @@ _UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "clients
 
 
 class ClientView:
-    """Asks the members of the cluster that a client's directory names. Raises NoClusterError."""
+    """Asks the members of the cluster that a client's directory names. Raises NoClusterError.
+
+    It keeps its connections, so use it in one event loop, and call `close` at the end.
+    """
 
     def __init__(self, directory: Path) -> None:
         try:
@@ -61,19 +65,25 @@ class ClientView:
         self._chain = RecordChain(self._genesis, Ed25519Verifier())
         self._chain.extend(self._files.records)
         self._checked_until_s = 0.0
+        self._session: aiohttp.ClientSession | None = None
+        self._recent = RecentAnswers()
+        self._has_followed = False
+
+    @property
+    def _http(self) -> aiohttp.ClientSession:
+        if self._session is None:
+            self._session = open_session()
+        return self._session
+
+    async def close(self) -> None:
+        """Close the connections to the members."""
+        if self._session is not None:
+            await self._session.close()
 
     async def status(self) -> dict[str, Any]:
         """The current status, in the shape of `dwcp status -o json`."""
-        async with http_session() as http:
-            probes = await self._probes(http)
-            record = self._chain.current
-            reports, problems = await ask_all(
-                probes, lambda probe: probe.report(self._genesis, utc_now(), record)
-            )
-        by_name: dict[str, Report | str] = {
-            m.name: reports.get(m.name) or problems.get(m.name, f"{m.name} is starting")
-            for m in record.members
-        }
+        by_name = await self._current_answers()
+        record = self._chain.current
         seen = situation_of(self._genesis, record, by_name, None)
         if not seen.has_quorum:
             self._checked_until_s = 0.0  # an earlier request proves nothing now
@@ -82,18 +92,44 @@ class ClientView:
 
     async def reports(self) -> dict[str, Any]:
         """Each member's own verified report as JSON, or the reason why there is none."""
-        async with http_session() as http:
-            statuses, problems = await ask_statuses(self._chain, await self._probes(http))
+        await self._follow()
+        statuses, problems = await ask_statuses(self._chain, self._probes())
         answers = msgspec.to_builtins(statuses) | problems
         return {member.name: answers[member.name] for member in self._chain.current.members}
 
-    async def _probes(self, http: aiohttp.ClientSession) -> list[Probe]:
-        """Fetch the newest record, and return a probe for each of its members."""
-        await follow_chain(self._chain, partial(clients_of, http, trust=self._trust))
+    async def _current_answers(self) -> dict[str, Report | str]:
+        """The answers of the newest record's members. Fetches records only if some may be new."""
+        if not self._has_followed:
+            await self._follow()
+            return await self._answers()
+        epoch = self._chain.current.epoch
+        answers = await self._answers()
+        if any(isinstance(answer, str) or answer.epoch > epoch for answer in answers.values()):
+            await self._follow()
+        return answers if self._chain.current.epoch == epoch else await self._answers()
+
+    async def _answers(self) -> dict[str, Report | str]:
+        record = self._chain.current
+        reports, problems = await ask_all(
+            self._probes(), lambda probe: probe.report(self._genesis, utc_now(), record)
+        )
+        return {
+            m.name: reports.get(m.name) or problems.get(m.name, f"{m.name} is starting")
+            for m in record.members
+        }
+
+    async def _follow(self) -> None:
+        await follow_chain(self._chain, partial(clients_of, self._http, trust=self._trust))
+        self._has_followed = True
+
+    def _probes(self) -> list[Probe]:
         record = self._chain.current
         if record.has_sites:
-            return [remote_probe(http, member) for member in record.members]
-        return [Probe(http, m.name, m.client, timeout_s=NEARBY_S_MAX) for m in record.members]
+            return [remote_probe(self._http, member, self._recent) for member in record.members]
+        return [
+            Probe(self._http, m.name, m.client, timeout_s=NEARBY_S_MAX, recent=self._recent)
+            for m in record.members
+        ]
 
     async def _check(self, record: EpochRecord) -> RequestResult:
         """Send a request through the log. It changes no key."""

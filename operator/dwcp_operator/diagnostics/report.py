@@ -58,7 +58,13 @@ def client_files(directory: Path) -> Iterator[tuple[str, str]]:
     """The name and text of each file that a client can collect. Raises AdminError."""
     from dwcp_operator.diagnostics.client_view import ClientView
 
-    yield "members.json", json.dumps(asyncio.run(ClientView(directory).reports()))
+    view = ClientView(directory)
+    with asyncio.Runner() as runner:
+        try:
+            reports = runner.run(view.reports())
+        finally:
+            runner.run(view.close())
+    yield "members.json", json.dumps(reports)
     yield "missing.txt", "A client made this report. It cannot read logs, events or the manifest.\n"
 
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
@@ -32,14 +34,29 @@ def is_clients_directory(data_dir: Path) -> bool:
     return (data_dir / "genesis.msgpack").exists() and not (data_dir / "cluster.json").exists()
 
 
-def status_reader(data_dir: Path) -> Callable[[], dict[str, Any]]:
+@contextmanager
+def status_reader(data_dir: Path) -> Iterator[Callable[[], dict[str, Any]]]:
     """A function that reads the status, from either kind of directory. Both raise AdminError."""
     if not is_clients_directory(data_dir):
-        return lambda: local_status(data_dir)
+        yield lambda: local_status(data_dir)
+        return
     from dwcp_operator.diagnostics.client_view import ClientView
 
     view = ClientView(data_dir)
-    return lambda: asyncio.run(view.status())
+    # `dwcp top` reads in threads, and has an event loop of its own. With a factory, the runner
+    # does not make its loop the current one.
+    runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
+    lock = threading.Lock()
+
+    def read() -> dict[str, Any]:
+        with lock:
+            return runner.run(view.status())
+
+    try:
+        yield read
+    finally:
+        with lock, closing(runner):
+            runner.run(view.close())
 
 
 def local_status(data_dir: Path) -> dict[str, Any]:

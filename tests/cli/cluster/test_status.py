@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from dwcp import Client
@@ -22,6 +23,7 @@ from dwcp_cli.diagnostics.top import ClientSource
 from dwcp_operator.cluster import observer
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.request_check import RequestCheck
+from dwcp_operator.diagnostics.status import status_reader
 from dwcp_operator.local.control import read_only_platform
 from dwcp_operator.local.layout import Layout, read_supervisor
 from dwcp_operator.plan.observation import RequestResult
@@ -65,8 +67,13 @@ def test_a_client_sees_the_status_and_collects_a_report(shared: Local, tmp_path:
     shared.here("admin client export", "default", str(client.root))
     client.wait("available", lambda: client.condition("Available")["status"] == "True")
     assert client.names() == shared.names()
-    source = ClientSource(client.root)
-    assert source.status()["summary"] in source.new_events()[-1]
+    with status_reader(client.root) as read_status:
+        source = ClientSource(client.root, read_status)
+        assert source.status()["summary"] in source.new_events()[-1]
+        connections = set(psutil.Process().net_connections())
+        source.status()
+        kept = connections.intersection(psutil.Process().net_connections())
+        assert len(kept) >= len(shared.names())
     client.here("report", "--to", str(tmp_path / "r.tar.gz"))
     with tarfile.open(tmp_path / "r.tar.gz") as archive:
         reports = json.load(archive.extractfile("dwcp-report/members.json"))

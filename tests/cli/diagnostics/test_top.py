@@ -41,8 +41,7 @@ STATUS = {
 
 class Showing(LocalSource):
     def __init__(self, data: Path, status: dict[str, Any]) -> None:
-        super().__init__(data)
-        self._read_status = lambda: status
+        super().__init__(data, lambda: status)
 
 
 async def test_top_shows_members_events_and_problems(tmp_path: Path) -> None:
