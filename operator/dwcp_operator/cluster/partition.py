@@ -31,6 +31,11 @@ class QuorumSilence:
     patience_ms: int = PATIENCE_MS_MIN
 
     @property
+    def is_over_limit(self) -> bool:
+        """True if our members say that they are cut off."""
+        return self.silence_ms > self.patience_ms
+
+    @property
     def is_near_limit(self) -> bool:
         """True if the patience ends about now. An idle round would then come too late."""
         return abs(self.silence_ms - self.patience_ms) < NEAR_MS
@@ -38,7 +43,7 @@ class QuorumSilence:
     def without_old_report(self, member: MemberObserved) -> MemberObserved:
         """Another site's member, without its report if a partition has made that outdated."""
         is_old = member.report is not None and member.report.age_ms > self.patience_ms
-        if is_old and self.silence_ms > self.patience_ms:
+        if is_old and self.is_over_limit:
             return replace(member, report=None)
         return member
 

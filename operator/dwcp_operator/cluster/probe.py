@@ -214,7 +214,7 @@ def _report(status: StatusView, now: str, query: HistoryQuery | None) -> Report 
         silences_ms=tuple(
             peer.last_contact_ms
             for peer in status.peers
-            if peer.name in status.links and peer.last_contact_ms is not None
+            if peer.name in status.members and peer.last_contact_ms is not None
         ),
         loss_percent=status.loss_percent,
         disk_stalled=status.disk_stalled,

@@ -465,6 +465,9 @@ class Reconciler:
         elif seen.desired.settings and before.upgrade != after.upgrade:
             self._stale = True  # a machine's new version may be due
         self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after, seen.quorum)
+        too_few_answer = len(verified_reports(seen.observed)) < seen.quorum
+        if too_few_answer and self._observer.silence.is_over_limit:
+            self._unconfirmed = False  # the long silence confirms it
         if self._unconfirmed:
             return
         votes = len(seen.good) >= seen.quorum and seen.inconsistency is None
