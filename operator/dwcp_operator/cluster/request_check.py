@@ -29,8 +29,9 @@ PROBE: Final = LeaseKeepAliveRequest(0)
 RETRY: Final = Backoff(500, 5000)
 QUIET_S: Final = 0.9
 """A little less than the time between two rounds."""
+FEW_SITES_MAX: Final = 6
+FEW_SITES_PAUSE_S: Final = 30.0
 PAUSE_PER_SITE_S: Final = 10.0
-"""Every site checks, and all members vote on each check. Together they check only this often."""
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
 """A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
@@ -38,6 +39,15 @@ PROOF_EVERY_S: Final = 5.0
 """How often a request is sent while nothing else shows that there is a quorum."""
 _EARLY: Final[Allowance[None]] = Allowance(per_s=2, burst=20)
 """The early checks of all clusters together. With rare writes, each write would cause one."""
+
+
+def site_pause_s(site_count: int) -> float:
+    """The least time between two regular checks of one site. 0 for a cluster without sites."""
+    # Every site checks, and all members send their votes to all others. So this traffic grows with
+    # the cube of the sites. Many sites therefore share one rate.
+    if site_count > FEW_SITES_MAX:
+        return site_count * PAUSE_PER_SITE_S
+    return FEW_SITES_PAUSE_S if site_count else 0.0
 
 
 class RequestCheck:
@@ -67,7 +77,7 @@ class RequestCheck:
 
     @property
     def _every_s(self) -> float:
-        return max(self._every_s_min, self.site_count * PAUSE_PER_SITE_S)
+        return max(self._every_s_min, site_pause_s(self.site_count))
 
     def start_if_due(
         self, request_timeout_ms: int, activity: object, *, is_urgent: bool = False

@@ -13,7 +13,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from dwcp_operator.cluster.request_check import PAUSE_PER_SITE_S
+from dwcp_operator.cluster.request_check import site_pause_s
 from support.cli.continents import sites_on
 from support.cli.internet import Internet, internet
 from support.cli.local import left_running
@@ -54,7 +54,7 @@ def idle_sites(root: Path, count: int, gateway: str) -> Iterator[tuple[Internet,
 def gigabytes_a_day(network: Internet, what: str) -> float:
     """Count for so long that each site sends one test request."""
     time.sleep(WARM_UP_S)
-    window_s = PAUSE_PER_SITE_S * len(network.hosts) + 2
+    window_s = site_pause_s(len(network.hosts)) + 2
     before_bytes = network.sent_bytes.total()
     time.sleep(window_s)
     gigabytes = (network.sent_bytes.total() - before_bytes) / window_s * 86_400 / 1e9
@@ -64,18 +64,12 @@ def gigabytes_a_day(network: Internet, what: str) -> float:
 
 @pytest.mark.parametrize(("count", "gigabytes_max"), [(4, 3), (7, 8)], ids=["four", "seven"])
 def test_idle_sites_send_little(tmp_path: Path, count: int, gigabytes_max: int) -> None:
-    with idle_sites(tmp_path, count, gateway="off") as (network, sites):
-        assert gigabytes_a_day(network, "no gateways") <= gigabytes_max
-        assert [site.status()["summary"] for site in sites] == ["Healthy"] * count
-
-
-@pytest.mark.parametrize(("count", "gigabytes_max"), [(4, 4), (7, 12)], ids=["four", "seven"])
-def test_gateways_and_a_console_add_little(tmp_path: Path, count: int, gigabytes_max: int) -> None:
-    with idle_sites(tmp_path, count, gateway="2379") as (network, _):
+    with idle_sites(tmp_path, count, gateway="2379") as (network, sites):
         assert gigabytes_a_day(network, "a gateway at each") <= gigabytes_max
+        assert [site.status()["summary"] for site in sites] == ["Healthy"] * count
         with subprocess.Popen([*network.hosts[0].enter, sys.executable, "-c", BROWSER]) as browser:
             try:
-                assert gigabytes_a_day(network, "and one open console") <= gigabytes_max
+                assert gigabytes_a_day(network, "and one open console") <= gigabytes_max + 1
                 assert browser.poll() is None
             finally:
                 browser.kill()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dwcp import Client, Limits
-from dwcp_operator.cluster.request_check import QuorumProof, RequestCheck
+from dwcp_operator.cluster.request_check import QuorumProof, RequestCheck, site_pause_s
 from dwcp_operator.plan.observation import RequestResult
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
@@ -63,6 +63,10 @@ async def test_a_check_without_an_answer_fails(cluster: Loopback) -> None:
     check.timeout_ms_min = 0
     await check.run(request_timeout_ms=50)
     assert check.result == RequestResult(problem="it got no answer within 0.15 s")
+
+
+def test_sites_pause_as_documented() -> None:
+    assert [site_pause_s(count) for count in (4, 6, 7)] == [30, 30, 70]
 
 
 async def test_sites_check_less_often(cluster: Loopback) -> None:
