@@ -70,6 +70,7 @@ class RequestCheck:
         self._pause_s = 0.0
         self._retries = 0
         self._activity: object = None
+        self._checked_activity: object = None
         self._activity_s: float | None = None
         """When `_activity` last changed, unless a check has begun since."""
         self.result: RequestResult | None = None
@@ -85,7 +86,10 @@ class RequestCheck:
         """Start a check if the last one is old enough, or `activity` has stopped changing."""
         now_s = time.monotonic()
         if activity != self._activity:
-            self._activity, self._activity_s = activity, now_s
+            self._activity = activity
+            # In an idle cluster, another site's check looks like a stuck request for a moment. If
+            # that caused a check here, the sites would keep each other busy.
+            self._activity_s = None if activity == self._checked_activity else now_s
         if self._task is not None:
             if not self._task.done():
                 return
@@ -95,6 +99,7 @@ class RequestCheck:
         has_stopped = self._activity_s is not None and now_s >= self._activity_s + QUIET_S
         if now_s >= self._ended_s + pause_s or (has_stopped and _EARLY.take(None, 1, now_s * 1000)):
             self._activity_s = None
+            self._checked_activity = activity
             self._task = asyncio.create_task(self.run(request_timeout_ms))
 
     async def wait_for_first(self, timeout_s: float) -> None:

@@ -113,3 +113,16 @@ async def test_a_proof_of_a_quorum_ends_when_other_members_are_seen(cluster: Loo
     assert not await proof.holds({"a"}, 10_000)
     assert not await proof.holds({"a", "b"}, 10_000)
     await proof.close()
+
+
+async def test_a_passing_stall_causes_no_check(
+    cluster: Loopback, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    check = RequestCheck(lambda: ["web"], lambda name: connect(cluster, name), every_s=600)
+    check.start_if_due(10_000, "idle")
+    await check.wait_for_first(10)
+    tasks = asyncio.all_tasks()
+    check.start_if_due(10_000, "stuck")
+    monkeypatch.setattr("dwcp_operator.cluster.request_check.QUIET_S", 0)
+    check.start_if_due(10_000, "idle")
+    assert asyncio.all_tasks() <= tasks
