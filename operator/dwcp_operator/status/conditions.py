@@ -414,6 +414,12 @@ def _advice_without_quorum(seen: Situation) -> str:
             return "enough members run, so repair what the condition Impaired names"
     if len(sound) >= seen.quorum and seen.may_have_quorum:
         return "enough members run and hear each other, but no request has got through yet"
+    if seen.desired.has_policy:
+        # From one site, a partition looks like the loss of the others, which may still be writing.
+        return (
+            "this site may be cut off, so ask the other sites what they see. "
+            f"See {HOW_TO}#respond-to-an-outage"
+        )
     return "bring the others back. If they are permanently lost, see docs/how-to/backup.md"
 
 

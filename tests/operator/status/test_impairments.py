@@ -15,6 +15,7 @@ from dwcp_operator.plan.observation import (
     MemberObserved,
     Observed,
     RequestResult,
+    SiteRule,
     Volume,
 )
 from dwcp_operator.plan.roll import roll
@@ -35,6 +36,7 @@ class Cluster:
     """The reports of four members, which are healthy at first. Any that fails is overdue."""
 
     def __init__(self) -> None:
+        self.desired = DESIRED
         self.request = RequestResult()
         self.reports = {}
         for number, name in enumerate(NAMES):
@@ -61,7 +63,7 @@ class Cluster:
         )
         genesis = GenesisHeld(b"g" * 32, {}, frozenset(), published=True)
         observed = Observed(genesis=genesis, members=members, request=self.request)
-        return situation(DESIRED, observed, ())
+        return situation(self.desired, observed, ())
 
     def status(self) -> ClusterStatus:
         return cluster_status(self.seen(), generation=1, cluster_id=None, before=None, now=NOW)
@@ -143,6 +145,16 @@ def test_no_recovery_is_advised_while_enough_members_run(cluster: Cluster) -> No
     cluster.cut(0, 2)
     assert cluster.condition("Available").reason == "QuorumLost"
     assert "backup.md" not in cluster.condition("Available").message
+
+
+def test_a_site_that_is_cut_off_is_not_sent_to_a_recovery(cluster: Cluster) -> None:
+    cluster.desired = replace(DESIRED, site=SiteRule("paris", urls=()))
+    for other in (1, 2, 3):
+        cluster.misses(0, other)
+        del cluster.reports[other]
+    message = cluster.condition("Available").message
+    assert "this site may be cut off" in message
+    assert message.endswith("sites.md#respond-to-an-outage")
 
 
 def test_a_cut_between_followers_leaves_no_spare_member(cluster: Cluster) -> None:
