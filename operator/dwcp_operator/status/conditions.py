@@ -324,7 +324,9 @@ def _summary_while_available(seen: Situation, down: int) -> str:
         return "Updating"
     explained = {name for found in seen.impairments if found.costs_votes for name in found.members}
     if unexplained := set(seen.missing) - explained:
-        state = "down" if len(seen.good) >= seen.quorum else "not seen to vote"
+        alive = seen.agreed.heard.union(verified_reports(seen.observed))
+        are_down = len(seen.good) >= seen.quorum and unexplained.isdisjoint(alive)
+        state = "down" if are_down else "not seen to vote"
         return f"{_members(len(unexplained))} {state}"
     if explained:
         return SUMMARIES[seen.impairments[0].reason]

@@ -104,6 +104,13 @@ def test_a_dead_member_is_no_cut_link_even_if_a_liar_hears_it(cluster: Cluster) 
     assert cluster.replaced() == ["demo-3"]
 
 
+def test_a_member_that_answers_or_is_heard_is_not_called_down(cluster: Cluster) -> None:
+    cluster.says(3, ready=False)
+    assert cluster.status().summary == "1 member not seen to vote"
+    del cluster.reports[3]
+    assert cluster.status().summary == "1 member not seen to vote"
+
+
 def test_dns_is_named_as_the_cause_of_a_link_that_is_down(cluster: Cluster) -> None:
     cluster.misses(1, 2)
     cluster.says(2, unresolved=(NAMES[1],))
