@@ -305,7 +305,7 @@ def summary(seen: Situation) -> str:
     if not seen.has_quorum:
         return f"No quorum: {CauseReason.MACHINE if _machine_refusal(seen) else _votes(seen)}"
     if (request := seen.observed.request) is None or (request.problem and request.was_sent):
-        return "Starting" if request is None else "Requests fail"
+        return "Checking" if request is None else "Requests fail"
     if _is_corrupt(seen):
         return "Requests fail"
     if _is_full(seen):

@@ -545,7 +545,7 @@ def test_the_reference_explains_every_reason() -> None:
 @pytest.mark.parametrize(
     ("request_result", "reason", "words"),
     [
-        (None, "Checking", "Starting"),
+        (None, "Checking", "Checking"),
         (RequestResult(problem="it got no answer"), "RequestsFail", "Requests fail"),
     ],
 )
