@@ -89,6 +89,13 @@ class LeaseKeeper:
         self._task = asyncio.create_task(self._keep_alive(), name=f"dwcp-lease-{self.id}")
         self._driver.releases.add(self._on_close)
 
+    async def confirm_late_grant(self) -> None:
+        """Renew the lease if its grant took so long that `lost` is set, or soon would be."""
+        if not self.is_fresh:
+            await self.renew()
+        if self.is_fresh:
+            self._lost.clear()
+
     def revoke(self) -> None:
         """Stop renewing the lease, if there is one, and revoke it in the background."""
         task, self._task = self._task, None
@@ -205,7 +212,9 @@ class Lease:
         self._keeper = LeaseKeeper(self._driver(), self.ttl_s, self.lost)
         try:
             await self._keeper.start()
+            await self._keeper.confirm_late_grant()
         except BaseException:
+            self._keeper.revoke()
             self._keeper = None
             raise
         self.id, self.ttl_s = self._keeper.id, self._keeper.ttl_s

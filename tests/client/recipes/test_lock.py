@@ -280,3 +280,19 @@ async def test_a_shared_lease_is_not_entered_twice(client: Client) -> None:
     await lease.__aexit__(None, None, None)
     async with lease:
         assert (await client.leases()).ids == (lease.id,)
+
+
+@pytest.mark.slow
+async def test_a_lease_that_was_requested_during_an_outage_does_not_begin_as_lost(
+    client: Client, loopback: Loopback
+) -> None:
+    def set_deaf(*, is_deaf: bool) -> None:
+        for node in loopback.nodes:
+            node.deaf = is_deaf
+
+    async with client.lease(1) as shortest:
+        ttl_s = shortest.ttl_s
+    set_deaf(is_deaf=True)
+    asyncio.get_running_loop().call_later(ttl_s, lambda: set_deaf(is_deaf=False))
+    async with client.lease(ttl_s) as lease:
+        assert not lease.lost.is_set()
