@@ -500,9 +500,8 @@ class Driver:
     def _on_timeout(self, ticket: int, deadline_ms: int) -> None:
         """Fail a call with an error that says what is missing and what to check."""
         connections = [c for c in self._connections if c.member in self._connection_tasks]
-        progress = _describe_timeout(
-            self._core.checker.peers, self._core.progress(ticket), connections, deadline_ms
-        )
+        call = self._core.progress(ticket)
+        progress = _describe_timeout(self._core.checker.peers, call, connections, deadline_ms)
         if self.key.is_rotated:  # the members are not the problem
             progress = f"no answer within {deadline_ms / 1000:g} s"
         elif missing := self._confirmations.missing:
@@ -514,7 +513,8 @@ class Driver:
         if self._core.cancel(ticket):
             self._fail(ticket, errors.TimedOut(f"{progress}. Nothing was sent. {self.advice}"))
         else:
-            progress += ". It was sent and may be executed: read before you repeat it"
+            if not call.is_read:
+                progress += ". It was sent and may be executed: read before you repeat it"
             self._fail(ticket, errors.NotEnoughReplies(f"{progress}. {self.advice}"))
 
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:

@@ -215,6 +215,9 @@ async def test_too_few_replicas_end_in_an_error_that_names_them(
     assert "answered: test-3" in text
     assert "not connected: test-0 (" in text
     assert "read before you repeat it" in text
+    with pytest.raises(errors.NotEnoughReplies) as late:
+        await client.get("a", timeout_ms=500)
+    assert "may be executed" not in str(late.value)
 
 
 async def test_without_any_connection_the_timeout_says_that_nothing_was_sent() -> None:

@@ -104,8 +104,8 @@ class InFlight(Struct):
             allowed_ms = int(min(transfer_ms(self.size_bytes), self.timeout_ms / 2))
             self.resend_at_ms = max(self.resend_at_ms, now_ms + allowed_ms)
 
-    def progress(self, needed: int) -> TicketProgress:
-        """The envelope's progress towards `needed` equal replies."""
+    def progress(self, group: Group, needed: int) -> TicketProgress:
+        """The progress of one of its groups towards `needed` equal replies."""
         collector = self.collector
         return TicketProgress(
             sent=True,
@@ -114,6 +114,8 @@ class InFlight(Struct):
             heard=frozenset(collector.heard),
             busy=frozenset(self.was_busy),
             rejected=collector.rejected,
+            # The operations that are done may have been writes.
+            is_read=not group.done and all(map(reads_only, group.operations)),
         )
 
 

@@ -63,3 +63,4 @@ class TicketProgress(Struct, frozen=True):
     heard: frozenset[int] = frozenset()
     busy: frozenset[int] = frozenset()
     rejected: frozenset[int] = frozenset()
+    is_read: bool = False

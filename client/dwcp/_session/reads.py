@@ -186,6 +186,7 @@ class Reads:
                     needed=self._replies_needed(kind=asked.kind),
                     heard=frozenset(asked.votes),
                     busy=frozenset(asked.busy),
+                    is_read=True,
                 )
         return None
 

@@ -245,8 +245,9 @@ class SessionCore:
         if ticket in self._waiting.groups:
             return TicketProgress(sent=False, needed=needed)
         for item in self._in_flight.values():
-            if any(group.ticket == ticket for group in item.groups):
-                return item.progress(needed)
+            for group in item.groups:
+                if group.ticket == ticket:
+                    return item.progress(group, needed)
         return TicketProgress(sent=True, needed=needed)
 
     def tickets_of(self, request: bytes) -> list[int]:
