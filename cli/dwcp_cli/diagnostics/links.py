@@ -24,7 +24,8 @@ PROTOCOLS: Final = {"pbft": "PBFT", "raft": "Raft"}
 def links(data_dir: Path) -> None:
     """Show the measured links, the mode, and the predicted commit time for each leader.
 
-    Each link shows its round trip, and its bandwidth if that is known. "-" means not measured yet.
+    Each link shows its round trip, and its bandwidth if that is known. "-" means that the link
+    is down or not measured yet, or that the row's member does not answer.
     """
     from dwcp_operator.admin.directory import load_genesis
     from dwcp_operator.admin.epochs import newest_chain
@@ -91,7 +92,7 @@ def _describe_mode(status: StatusView) -> str:
 
 def _predictions(predictions: list[dict[str, Any]]) -> str:
     if not predictions:
-        return "No prediction: some link is not measured yet."
+        return "No prediction: some link is down, or not measured yet. Check `dwcp status`."
     rows = [
         (
             PROTOCOLS[one["protocol"]],
