@@ -76,9 +76,7 @@ async def test_a_neighbour_cannot_falsify_the_results_of_a_write(
 async def test_members_forget_the_results_that_the_client_has(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(
-        "dwcp_replica.node.clients.withheld_replies.WITHHELD_BYTES_MAX", 3 * len(VALUE)
-    )
+    monkeypatch.setattr("dwcp_replica.api.withheld_replies.WITHHELD_BYTES_MAX", 3 * len(VALUE))
     for _ in range(6):
         await client.put(KEYS[0], VALUE, prev_kv=True)
     assert sum(socket.received_bytes for socket in sockets_of(client)) < 7 * len(VALUE)

@@ -54,7 +54,7 @@ from dwcp_replica.api.host import ClientService, Host
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.problems import not_running
 from dwcp_replica.api.reply_routes import REVOKED, Answer, encode_answer
-from dwcp_replica.node.clients.withheld_replies import WithheldReplies
+from dwcp_replica.api.withheld_replies import WithheldReplies
 from dwcp_runtime.frame_socket import FrameSocket, serve_websocket
 from dwcp_runtime.http_server import exempt
 from dwcp_runtime.waiting import until_next_s

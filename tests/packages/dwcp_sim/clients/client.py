@@ -21,7 +21,7 @@ from dwcp.wire.operations import OpenSession, Operation, reads_only
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
-from dwcp_replica.node.clients.withheld_replies import WithheldReplies
+from dwcp_replica.api.withheld_replies import WithheldReplies
 from dwcp_sim.clients.watcher import Watcher
 from dwcp_sim.clients.workload import Workload
 from dwcp_sim.scenario import Scenario
