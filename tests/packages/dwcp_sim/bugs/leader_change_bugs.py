@@ -34,6 +34,7 @@ from dwcp_sim.bugs.epoch_bugs import JOINING
 from dwcp_sim.explore import invariants, scene_builder
 from dwcp_sim.scenario import Crash, Lose, Refresh, Replace
 from dwcp_sim.world.host import Host
+from dwcp_sim.world.network import Link
 
 # --- the slot ------------------------------------------------------------------------------------
 
@@ -255,7 +256,13 @@ def old_keys_kept(patches: Patches) -> None:
 FOUR: Final = Setting(n=4)
 CHECKPOINTS: Final = Setting(n=4, interval=2)
 TWO_TERMS: Final = Setting(
-    n=4, liars={}, faults=(Crash(0, 200, 300), Refresh(1100)), protocol="raft"
+    n=4,
+    liars={},
+    faults=(Crash(0, 200, 300), Refresh(1100)),
+    protocol="raft",
+    network=Link(),
+    think_ms=300,
+    changes_max=2,
 )
 """The first epoch ends in its second term or later."""
 

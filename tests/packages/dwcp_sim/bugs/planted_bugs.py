@@ -37,7 +37,6 @@ from dwcp_sim.scenario import (
     Fault,
     Flap,
     Lose,
-    LoseVolume,
     Refresh,
 )
 from dwcp_sim.world.network import Link
@@ -85,12 +84,6 @@ LURED: Final = Setting(
     faults=(BAD_LINK, Cut((1,), 600, 1800, inbound=False)),
     network=Link(),
     operations=3,
-)
-FAIR_LOSS: Final = Setting(
-    n=4,
-    liars={},
-    faults=(LoseVolume(3, 50), Crash(0, 400, 1200), Lose(1, 1, FAULTS_MS, "ViewChange")),
-    network=Link(1, 80, 0.2),
 )
 
 READING_LOSS: Final = (Lose(0, 1, FAULTS_MS, "Commit"),)
@@ -326,7 +319,7 @@ _BUGS: Final[tuple[tuple[str, Callable[[Patches], None], Setting, int], ...]] = 
     ("waiting-requests-not-timed", restart_bugs.waiting_requests_not_timed, CENSORED, 10),
     ("view-left-without-a-quorum", restart_bugs.view_left_without_a_quorum, ONE_LINK_DOWN, 3),
     ("lured-member-not-followed", restart_bugs.lured_member_not_followed, LURED, 30),
-    ("view-change-never-resent", restart_bugs.view_change_never_resent, FAIR_LOSS, 40),
+    ("view-change-never-resent", restart_bugs.view_change_never_resent, LURED, 40),
     ("raft-final-after-one-round", raft_bugs.final_after_one_round, RAFT, 60),
     ("raft-cert-ack-quorum-2f", raft_bugs.cert_ack_quorum_2f, RAFT, 60),
     ("raft-old-term-acks-count", raft_bugs.old_term_acks_count, RAFT, 200),

@@ -182,8 +182,7 @@ def view_change() -> SearchCluster:
     builder.make_final_at_primary()
     builder.engines.only(VIEW_KINDS)
     builder.drop_sent_messages()
-    for member in (0, 2):
-        builder.advance_time(member, 1000)
+    builder.give_up_first_view(2)
     builder.allow_lie(builder.empty_view_change(3, 2))
     return builder.cluster
 
@@ -217,7 +216,7 @@ def two_terms() -> SearchCluster:
         builder.deliver_from_liar(1, PrePrepare(other))
     builder.drop_sent_messages()
     for member in (1, 2):
-        builder.advance_time(member, 1000)
+        builder.give_up_first_view(member)
     builder.deliver_from_liar(1, builder.empty_view_change(0, 2))
     builder.deliver_from(2, 1, ViewChange)
     builder.deliver_from(1, 2, NewView)

@@ -29,7 +29,7 @@ from dwcp_runtime.wire.epochs import (
     SlotVote,
 )
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
-from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare, ViewChange
+from dwcp_runtime.wire.peer import Commit, PeerMessage, Prepare, PrePrepare, Status, ViewChange
 from dwcp_runtime.wire.switch import AdminOrder, AdminSwitch, RequestedSwitch, Switch, SwitchRequest
 from dwcp_sim.clients.admin import NEVER_MS
 from dwcp_sim.explore.engines import START_MS, Cause, Engines
@@ -194,6 +194,15 @@ class SceneBuilder:
         """Let time pass for one member. The resulting messages are not delivered yet."""
         self.now_ms += ms
         self.deliver(member, Tick(self.now_ms, WALL_START_MS + self.now_ms), settle=False)
+
+    def give_up_first_view(self, member: int) -> None:
+        """Let all others suspect the first primary towards a member, which then asks for view 2."""
+        status = Status(
+            self.record.epoch, view=1, active=True, last=0, prepared=0, final=0, stable=0, suspect=0
+        )
+        for other in range(MEMBERS):
+            if other != member:
+                self.deliver(member, FromPeer(other, status), settle=False)
 
     def ticks_after(self, ms: int) -> tuple[int, ...]:
         """Let time pass for all members. Returns the inputs."""
