@@ -51,7 +51,7 @@ def test_a_view_change_sent_during_catch_up_is_accepted() -> None:
     talk.hand_over(0)
     talk.deliver()
     for value in range(6):
-        talk.submit(1, "k", "x" * 1_400_000 + str(value))
+        talk.submit(1, "k", "x" * 700_000 + str(value))
         talk.deliver()
     assert [r.status().stable for r in talk.replicas] == [4, 4, 4, 0]
     talk.cut.clear()
