@@ -78,7 +78,7 @@ AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for the events of one revision. A larger revision ends the watch."""
 DOWNLOAD_BYTES: Final = 256 * 1024
-"""A source that has sent this much gets its time anew. A full page is always enough."""
+"""The wait starts again after a source has sent this much. A full page is always enough."""
 EMPTY_PAGES_MAX: Final = 128
 """The empty pages that a member may send between two calls of `tick`, plus one per watch."""
 COMPACTION_TICKS_MAX: Final = 3
