@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from types import ModuleType
 from typing import Any, Final
 
@@ -327,10 +327,18 @@ def _spec_rules() -> Iterator[Schema]:
 
 
 def _duration_rule(field: str, valid: rules.Durations) -> Schema:
-    value = f"duration(self.{field})"
-    rule = f"!{_has('self', tuple(field.split('.')))} || {value} >= duration('{valid.least}')"
-    rule += f" && {value} <= duration('{valid.most}')" if valid.most else ""
-    rule += f" || {value} == duration('0s')" if valid.allows_never else ""
+    def in_range(value: str, literal: Callable[[str], object]) -> str:
+        test = f"{value} >= {literal(valid.least)}"
+        test += f" && {value} <= {literal(valid.most)}" if valid.most else ""
+        test += f" || {value} == {literal('0s')}" if valid.allows_never else ""
+        return test
+
+    # CEL's durations have no days, so days are compared in milliseconds.
+    days_ms = f"int(self.{field}.replace('d', '')) * {rules.duration_ms('1d')}"
+    with_days = in_range(days_ms, rules.duration_ms)
+    without_days = in_range(f"duration(self.{field})", lambda text: f"duration('{text}')")
+    is_set = _has("self", tuple(field.split(".")))
+    rule = f"!{is_set} || (self.{field}.endsWith('d') ? ({with_days}) : ({without_days}))"
     return _rule(rule, f"spec.{field} {valid.out_of_range}", f".{field}")
 
 

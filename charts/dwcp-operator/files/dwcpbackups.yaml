@@ -97,7 +97,7 @@ spec:
               every:
                 description: 'Time between two backups, such as 3600s. Absent: one backup only.'
                 type: string
-                pattern: ^[0-9]{1,6}(ms|s)$
+                pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
                 maxLength: 8
               incremental:
                 description: Number of incremental backups between two full ones. They archive the log,
@@ -155,7 +155,8 @@ spec:
                 type: boolean
                 default: false
             x-kubernetes-validations:
-            - rule: '!has(self.every) || duration(self.every) >= duration(''60s'')'
+            - rule: '!has(self.every) || (self.every.endsWith(''d'') ? (int(self.every.replace(''d'',
+                '''')) * 86400000 >= 60000) : (duration(self.every) >= duration(''60s'')))'
               message: 'spec.every is out of range: use 60s or more'
               fieldPath: .every
               reason: FieldValueInvalid

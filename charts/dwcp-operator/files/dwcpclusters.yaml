@@ -163,8 +163,8 @@ spec:
                     description: Keep the history for this long, such as 30m or 24h. 0s keeps it until
                       a client compacts.
                     type: string
-                    pattern: ^[0-9]{1,6}[smh]$
-                    maxLength: 7
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
+                    maxLength: 8
                   revisions:
                     description: Keep this many revisions, however old they are.
                     type: integer
@@ -3859,7 +3859,7 @@ spec:
                       Default: "300s".'
                     type: string
                     default: 300s
-                    pattern: ^[0-9]{1,6}(ms|s)$
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
                     maxLength: 8
                   settleTime:
                     description: 'How long an updated member must be ready before the next one is updated,
@@ -3867,7 +3867,7 @@ spec:
                       often 5 s or 30 s. Default: "10s".'
                     type: string
                     default: 10s
-                    pattern: ^[0-9]{1,6}(ms|s)$
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
                     maxLength: 8
                   window:
                     description: 'When working members may be restarted. Absent: at any time.'
@@ -3955,7 +3955,7 @@ spec:
                   member that lost its volume, has a log that cannot be repaired, or is proven to lie,
                   is replaced at once. Default: "1800s".'
                 type: string
-                pattern: ^[0-9]{1,6}(ms|s)$
+                pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
                 maxLength: 8
               hibernate:
                 description: 'Stop all members and keep their volumes. Set it to false to start them again.
@@ -3966,7 +3966,7 @@ spec:
                   60s. Members wait at least five round trips to a quorum, and up to four times the timeout
                   if they are overloaded. This field is refused with spec.policy. Default: "2s".'
                 type: string
-                pattern: ^[0-9]{1,6}(ms|s)$
+                pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
                 maxLength: 8
               clients:
                 description: 'The clients that may connect, and their rights. Each gets a key of its own.
@@ -4238,7 +4238,7 @@ spec:
                     description: 'How often an idle watch that asked for progress notifications gets one,
                       at least 100ms. A change restarts the gateways. Absent: 600s, as in etcd.'
                     type: string
-                    pattern: ^[0-9]{1,6}(ms|s)$
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
                     maxLength: 8
                   tls:
                     description: The gateways' certificates. Without secretName, the operator creates
@@ -6481,13 +6481,14 @@ spec:
                   requestTimeout:
                     description: 'Like spec.requestTimeout. Absent: 2s. Default: "2s".'
                     type: string
-                    pattern: ^[0-9]{1,6}(ms|s)$
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
                     maxLength: 8
                   keepHistory:
                     description: 'How long old revisions are kept. A site that writes more than its share
                       in this time is refused. 0s keeps them for as long as there is room. Default: "0s".'
                     type: string
-                    pattern: ^[0-9]{1,6}[smh]$
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
+                    maxLength: 8
                   machine:
                     description: Like spec.machine. A site approves a new version once its own members
                       have the code.
@@ -6541,28 +6542,37 @@ spec:
               message: 'this value of spec.replicas is not possible with Crash trust: use 1, 3 or 5'
               fieldPath: .replicas
               reason: FieldValueInvalid
-            - rule: '!has(self.requestTimeout) || duration(self.requestTimeout) >= duration(''100ms'')
-                && duration(self.requestTimeout) <= duration(''60s'')'
+            - rule: '!has(self.requestTimeout) || (self.requestTimeout.endsWith(''d'') ? (int(self.requestTimeout.replace(''d'',
+                '''')) * 86400000 >= 100 && int(self.requestTimeout.replace(''d'', '''')) * 86400000 <=
+                60000) : (duration(self.requestTimeout) >= duration(''100ms'') && duration(self.requestTimeout)
+                <= duration(''60s'')))'
               message: 'spec.requestTimeout is out of range: use 100ms to 60s'
               fieldPath: .requestTimeout
               reason: FieldValueInvalid
-            - rule: '!(has(self.upgrade) && has(self.upgrade.stepDeadline)) || duration(self.upgrade.stepDeadline)
-                >= duration(''10s'') && duration(self.upgrade.stepDeadline) <= duration(''3600s'')'
+            - rule: '!(has(self.upgrade) && has(self.upgrade.stepDeadline)) || (self.upgrade.stepDeadline.endsWith(''d'')
+                ? (int(self.upgrade.stepDeadline.replace(''d'', '''')) * 86400000 >= 10000 && int(self.upgrade.stepDeadline.replace(''d'',
+                '''')) * 86400000 <= 3600000) : (duration(self.upgrade.stepDeadline) >= duration(''10s'')
+                && duration(self.upgrade.stepDeadline) <= duration(''3600s'')))'
               message: 'spec.upgrade.stepDeadline is out of range: use 10s to 3600s'
               fieldPath: .upgrade.stepDeadline
               reason: FieldValueInvalid
-            - rule: '!(has(self.upgrade) && has(self.upgrade.settleTime)) || duration(self.upgrade.settleTime)
-                >= duration(''0s'') && duration(self.upgrade.settleTime) <= duration(''600s'')'
+            - rule: '!(has(self.upgrade) && has(self.upgrade.settleTime)) || (self.upgrade.settleTime.endsWith(''d'')
+                ? (int(self.upgrade.settleTime.replace(''d'', '''')) * 86400000 >= 0 && int(self.upgrade.settleTime.replace(''d'',
+                '''')) * 86400000 <= 600000) : (duration(self.upgrade.settleTime) >= duration(''0s'')
+                && duration(self.upgrade.settleTime) <= duration(''600s'')))'
               message: 'spec.upgrade.settleTime is out of range: use 0s to 600s'
               fieldPath: .upgrade.settleTime
               reason: FieldValueInvalid
-            - rule: '!(has(self.gateway) && has(self.gateway.watchProgressNotifyInterval)) || duration(self.gateway.watchProgressNotifyInterval)
-                >= duration(''100ms'')'
+            - rule: '!(has(self.gateway) && has(self.gateway.watchProgressNotifyInterval)) || (self.gateway.watchProgressNotifyInterval.endsWith(''d'')
+                ? (int(self.gateway.watchProgressNotifyInterval.replace(''d'', '''')) * 86400000 >= 100)
+                : (duration(self.gateway.watchProgressNotifyInterval) >= duration(''100ms'')))'
               message: 'spec.gateway.watchProgressNotifyInterval is out of range: use 100ms or more'
               fieldPath: .gateway.watchProgressNotifyInterval
               reason: FieldValueInvalid
-            - rule: '!has(self.replaceAfter) || duration(self.replaceAfter) >= duration(''30s'') || duration(self.replaceAfter)
-                == duration(''0s'')'
+            - rule: '!has(self.replaceAfter) || (self.replaceAfter.endsWith(''d'') ? (int(self.replaceAfter.replace(''d'',
+                '''')) * 86400000 >= 30000 || int(self.replaceAfter.replace(''d'', '''')) * 86400000 ==
+                0) : (duration(self.replaceAfter) >= duration(''30s'') || duration(self.replaceAfter)
+                == duration(''0s'')))'
               message: 'spec.replaceAfter is out of range: use 30s or more, or 0s for never'
               fieldPath: .replaceAfter
               reason: FieldValueInvalid

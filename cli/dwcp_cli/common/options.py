@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from dwcp_cli.common.copies import refuse_copy
+from dwcp_runtime.durations import NUMBER, UNITS_MS, parse_ms
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -41,10 +42,6 @@ ANY_DIRECTORY: Final = data_option(
 SOURCE: Final = _directory("--data", "source")
 """The same option, for commands to which `kubectl dwcp` passes a cluster instead."""
 
-_UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-_NUMBER: Final = r"(?:[0-9]{1,20}(?:\.[0-9]{1,20})?|\.[0-9]{1,20})"
-_PART: Final = rf"({_NUMBER})({'|'.join(_UNITS_MS)})"
-
 
 class Duration(click.ParamType[float]):
     """A duration such as 500ms, 60s or 1h30m. Bare numbers, limits and results are in `unit`."""
@@ -66,11 +63,12 @@ class Duration(click.ParamType[float]):
     ) -> float:
         """Parse the duration. With `whole`, the result is an int."""
         unit = self._unit
-        text = f"{value}{unit}" if re.fullmatch(_NUMBER, str(value)) else str(value)
-        if not re.fullmatch(f"(?:{_PART})+", text):
-            self.fail(f"{value} is not a duration: write 500ms, 60s, 2m, 1h30m or 7d", param, ctx)
-        total_ms = sum(float(number) * _UNITS_MS[its] for number, its in re.findall(_PART, text))
-        amount = round(total_ms / _UNITS_MS[unit], 9)
+        text = f"{value}{unit}" if re.fullmatch(NUMBER, str(value)) else str(value)
+        try:
+            total_ms = parse_ms(text)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+        amount = round(total_ms / UNITS_MS[unit], 9)
         if amount < self._least:
             self.fail(f"{value} is too short: use at least {self._least}{unit}", param, ctx)
         if self._most is not None and amount > self._most:

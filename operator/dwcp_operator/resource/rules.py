@@ -14,14 +14,16 @@ from fractions import Fraction
 from functools import lru_cache
 from typing import Final
 
+from dwcp_runtime.durations import parse_ms
+
 NAME_LENGTH_MAX: Final = 50
 """Leaves room in a DNS label for a member's number and a Service's suffix."""
 
 NAME_PATTERN: Final = "^[a-z]([a-z0-9-]*[a-z0-9])?$"
 LABEL_PATTERN: Final = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"
 OBJECT_PATTERN: Final = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
-DURATION_PATTERN: Final = "^[0-9]{1,6}(ms|s)$"
-AGE_PATTERN: Final = "^[0-9]{1,6}[smh]$"
+DURATION_PATTERN: Final = "^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$"
+"""One number and one unit, so that the API server can check the range."""
 SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
 URL_PATTERN: Final = r"^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$"
 TIME_PATTERN: Final = "^([01][0-9]|2[0-3]):[0-5][0-9]$"
@@ -54,7 +56,7 @@ _UNITS: Final = {
 
 def duration_ms(text: str) -> int:
     """Milliseconds of a duration that was validated."""
-    return int(text[:-2]) if text.endswith("ms") else int(text[:-1]) * 1000
+    return round(parse_ms(text))
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +76,7 @@ class Durations:
     def problem(self, text: str) -> str | None:
         """Why this value is invalid, or None."""
         if re.fullmatch(DURATION_PATTERN, text) is None:
-            return "is not a duration: write seconds or milliseconds, such as 2s or 500ms"
+            return "is not a duration: write a whole number and a unit, such as 500ms, 2s, 5m or 7d"
         fits = duration_ms(self.least) <= duration_ms(text) <= duration_ms(self.most or text)
         return None if fits or (self.allows_never and not duration_ms(text)) else self.out_of_range
 
@@ -85,18 +87,7 @@ SETTLE_TIME: Final = Durations("0s", "600s")
 PROGRESS_NOTIFY: Final = Durations("100ms")
 REPLACE_AFTER: Final = Durations("30s", allows_never=True)
 BACKUP_PERIOD: Final = Durations("60s")
-
-
-def age_problem(text: str) -> str | None:
-    """Why this age of the history is invalid, or None."""
-    if re.fullmatch(AGE_PATTERN, text) is None:
-        return "is not a duration: write seconds, minutes or hours, such as 30m or 24h"
-    return None
-
-
-def age_ms(text: str) -> int:
-    """Milliseconds of an age that was validated."""
-    return int(text[:-1]) * {"s": 1000, "m": 60_000, "h": 3_600_000}[text[-1]]
+HISTORY_AGE: Final = Durations("0s")
 
 
 def size_problem(text: str) -> str | None:

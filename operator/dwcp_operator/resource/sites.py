@@ -167,9 +167,7 @@ class SharedPolicy(Model):
         f"{DEFAULTS.request_timeout_ms // 1000}s"
     )
     """Like spec.requestTimeout. Absent: 2s."""
-    keep_history: Annotated[
-        str, Field(json_schema_extra={"pattern": rules.AGE_PATTERN}), checked(rules.age_problem)
-    ] = "0s"
+    keep_history: Annotated[str, DURATION, checked(rules.HISTORY_AGE.problem)] = "0s"
     """How long old revisions are kept. A site that writes more than its share in this time is
     refused. 0s keeps them for as long as there is room."""
     machine: MachineSpec | None = None
@@ -199,7 +197,7 @@ class SharedPolicy(Model):
             encoded_settings=Settings(
                 request_timeout_ms=rules.duration_ms(self.request_timeout),
                 modes=Modes().policy(self.mode),
-                keep_ms=rules.age_ms(self.keep_history),
+                keep_ms=rules.duration_ms(self.keep_history),
                 machine=machine_setting(self.machine),
                 append_only=tuple(sorted({*self.append_only})),
             ).encoded(),

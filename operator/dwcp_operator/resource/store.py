@@ -7,7 +7,7 @@ from typing import Annotated, Final, Self
 from pydantic import Field, model_validator
 
 from dwcp_operator.resource import rules
-from dwcp_operator.resource.fields import Model, checked, refuse
+from dwcp_operator.resource.fields import DURATION, Model, checked, refuse
 from dwcp_runtime.wire.volume import (
     MIB,
     QUOTA_BYTES_MAX,
@@ -38,14 +38,7 @@ AppendOnly = Annotated[
 class Compaction(Model):
     """The schedule of automatic compactions. Set at most one field."""
 
-    age: (
-        Annotated[
-            str,
-            Field(json_schema_extra={"pattern": rules.AGE_PATTERN, "maxLength": 7}),
-            checked(rules.age_problem),
-        ]
-        | None
-    ) = None
+    age: Annotated[str, DURATION, checked(rules.HISTORY_AGE.problem)] | None = None
     """Keep the history for this long, such as 30m or 24h. 0s keeps it until a client compacts."""
     revisions: Annotated[int, Field(ge=1, le=10**12)] | None = None
     """Keep this many revisions, however old they are."""
@@ -58,7 +51,7 @@ class Compaction(Model):
     @property
     def keep_ms(self) -> int:
         """The age in milliseconds; 0 if the store does not compact by age."""
-        return 0 if self.age is None else rules.age_ms(self.age)
+        return 0 if self.age is None else rules.duration_ms(self.age)
 
     @property
     def keep_all(self) -> bool:

@@ -47,8 +47,8 @@ SPEC_PROBLEMS = {
     "logRetention: 1Gi": f"spec{store.VOLUME_TOO_SMALL}",
     "quota: 257Mi": f"spec{store.QUOTA_DOES_NOT_FIT} to 256Mi",
     "quota: 9Gi": "spec.quota is too large: use at most 8Gi",
-    "compaction: {age: 1d}": "spec.compaction.age=1d is not a duration: "
-    "write seconds, minutes or hours, such as 30m or 24h",
+    "compaction: {age: 1w}": "spec.compaction.age=1w is not a duration: "
+    "write a whole number and a unit, such as 500ms, 2s, 5m or 7d",
     "compaction: {age: 1h, revisions: 5}": "spec.compaction has both age and revisions: remove one",
     "storage: {reclaim: Keep}": "spec.storage.reclaim=Keep is not known: use Retain or Delete",
     'storage: {storageClassName: ""}': 'spec.storage.storageClassName="" is too short: '
@@ -58,12 +58,12 @@ SPEC_PROBLEMS = {
     "resources: {request: {}}": "spec.resources.request is not a field: did you mean requests?",
     "gateway: {replicas: 0}": "spec.gateway.replicas=0 is too small: use 1 or more",
     "gateway: {replicas: 33}": "spec.gateway.replicas=33 is too large: use 32 or less",
-    "requestTimeout: 2h": "spec.requestTimeout=2h is not a duration: "
-    "write seconds or milliseconds, such as 2s or 500ms",
+    "requestTimeout: 2w": "spec.requestTimeout=2w is not a duration: "
+    "write a whole number and a unit, such as 500ms, 2s, 5m or 7d",
     "requestTimeout: 99ms": "spec.requestTimeout=99ms is out of range: use 100ms to 60s",
     "requestTimeout: 61s": "spec.requestTimeout=61s is out of range: use 100ms to 60s",
     "requestTimeout: 2": "spec.requestTimeout=2 is not a duration: "
-    "write seconds or milliseconds, such as 2s or 500ms",
+    "write a whole number and a unit, such as 500ms, 2s, 5m or 7d",
     "clients: default": "spec.clients=default is not a list: "
     "write one item per line, each with a hyphen",
     "clients: []": "spec.clients is too short: give at least 1",

@@ -98,7 +98,16 @@ def test_a_failing_member_is_replaced_after_half_a_minute_or_more_or_never(text:
 
 @pytest.mark.parametrize(
     ("text", "duration_ms"),
-    [("2s", 2000), ("500ms", 500), ("0s", 0), ("1.5s", None), ("", None), ("-1s", None)],
+    [
+        ("2s", 2000),
+        ("500ms", 500),
+        ("0s", 0),
+        ("5m", 300_000),
+        ("7d", 604_800_000),
+        ("1.5s", None),
+        ("", None),
+        ("-1s", None),
+    ],
 )
 def test_durations_are_parsed_to_milliseconds(text: str, duration_ms: int | None) -> None:
     is_valid = rules.Durations("0s").problem(text) is None
