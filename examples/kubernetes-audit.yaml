@@ -18,7 +18,7 @@ spec:
   cluster: demo
   auditClient: archiver
   claim: audit
-  every: 300s
+  schedule: "*/5 * * * *"
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

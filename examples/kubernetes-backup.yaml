@@ -6,5 +6,6 @@ metadata:
 spec:
   cluster: quickstart
   claim: backups
-  every: 86400s
+  schedule: "0 2 * * *"
+  timeZone: Europe/Berlin
   keep: 7

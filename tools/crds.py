@@ -46,6 +46,7 @@ WIDE: Final = frozenset({"Mode reason"})
 
 BACKUP_COLUMNS: Final = (
     ("Cluster", "string", ".spec.cluster", "The cluster"),
+    ("Schedule", "string", ".spec.schedule", "When backups are taken"),
     ("Ready", "string", _CONDITION % "Ready", "Whether the backups work"),
     ("Status", "string", ".status.conditions[0].reason", "The result of the last attempt"),
     ("Revision", "integer", ".status.last.revision", "Revision of the newest backup"),
@@ -191,11 +192,11 @@ def backup_schema() -> Schema:
         "spec.auditClient, spec.cluster and spec.claim cannot be changed: create another DWCPBackup"
     )
     no_backup_fields = (
-        f"self.incremental == 0 && self.keep == {backups.KEEP_DEFAULT} && self.keepDays == 0"
+        "(!has(self.incremental) || self.incremental == 0)"
+        f" && self.keep == {backups.KEEP_DEFAULT} && self.keepDays == 0"
         " && !has(self.fromVolume)"
     )
     root["properties"]["spec"]["x-kubernetes-validations"] = [
-        _duration_rule("every", rules.BACKUP_PERIOD),
         _rule("has(self.claim) != has(self.s3)", f"spec {backup_store.ONE_STORE}"),
         _rule(
             f"!has(self.auditClient) || ({no_backup_fields})", f"spec {backups.ONLY_FOR_BACKUPS}"

@@ -94,16 +94,21 @@ spec:
                 pattern: ^[a-z0-9]([a-z0-9-]*[a-z0-9])?$
                 maxLength: 63
                 minLength: 1
-              every:
-                description: 'Time between two backups, such as 3600s. Absent: one backup only.'
+              schedule:
+                description: 'When to take backups, in cron syntax as in a CronJob, such as `0 2 * * *`
+                  or `@hourly`. The first backup is taken at once. Absent: one backup only.'
                 type: string
-                pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                maxLength: 8
+                maxLength: 256
+              timeZone:
+                description: The time zone of the schedule, such as Europe/Berlin.
+                type: string
+                default: UTC
+                maxLength: 64
               incremental:
-                description: Number of incremental backups between two full ones. They archive the log,
+                description: 'Number of incremental backups between two full ones. They archive the log,
                   so that you can restore to any point in time. Also set spec.logRetention of the cluster.
+                  Absent: one backup a day is a full one, and the others are incremental.'
                 type: integer
-                default: 0
                 maximum: 9000
                 minimum: 0
               keep:
@@ -155,16 +160,11 @@ spec:
                 type: boolean
                 default: false
             x-kubernetes-validations:
-            - rule: '!has(self.every) || (self.every.endsWith(''d'') ? (int(self.every.replace(''d'',
-                '''')) * 86400000 >= 60000) : (duration(self.every) >= duration(''60s'')))'
-              message: 'spec.every is out of range: use 60s or more'
-              fieldPath: .every
-              reason: FieldValueInvalid
             - rule: has(self.claim) != has(self.s3)
               message: spec must have either claim, for a volume, or s3
               reason: FieldValueInvalid
-            - rule: '!has(self.auditClient) || (self.incremental == 0 && self.keep == 7 && self.keepDays
-                == 0 && !has(self.fromVolume))'
+            - rule: '!has(self.auditClient) || ((!has(self.incremental) || self.incremental == 0) && self.keep
+                == 7 && self.keepDays == 0 && !has(self.fromVolume))'
               message: 'spec has auditClient, so it takes no backups and deletes nothing: move incremental,
                 keep, keepDays and fromVolume to another DWCPBackup'
               reason: FieldValueInvalid
@@ -311,6 +311,10 @@ spec:
       type: string
       jsonPath: .spec.cluster
       description: The cluster
+    - name: Schedule
+      type: string
+      jsonPath: .spec.schedule
+      description: When backups are taken
     - name: Ready
       type: string
       jsonPath: .status.conditions[?(@.type=="Ready")].status

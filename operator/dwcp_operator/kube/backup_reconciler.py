@@ -30,6 +30,7 @@ from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
 from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
+from dwcp_operator.kube.backup_schedule import Schedule, ScheduleError, due_in_s
 from dwcp_operator.kube.causes import cause_of
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
@@ -39,7 +40,6 @@ from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.retained import check_format, controller_of
 from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
-from dwcp_operator.plan.backup_schedule import due_in_ms
 from dwcp_operator.plan.observation import CauseReason
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.backups import (
@@ -129,15 +129,17 @@ class BackupReconciler:
         """Export what the alerts need to know about a schedule."""
         self._hide_metrics()
         spec = wanted.spec
-        if spec.every_ms is None:
+        if spec.schedule is None:
             return
         last = _status_of(raw).last
         labels = (self._namespace, spec.cluster, self._name)
         if not spec.suspend:
-            # A backup is overdue when it is half a period late, plus the time for an attempt.
             since_s = _unix_s(last.time if last else raw["metadata"]["creationTimestamp"])
-            allowed_s = 1.5 * spec.every_ms / 1000 + build.DEADLINE_S
-            self._show(self._metrics.backup_deadline, labels, since_s + allowed_s)
+            try:
+                overdue_s = Schedule(spec.schedule, spec.time_zone).overdue_s(since_s)
+            except ScheduleError:
+                overdue_s = since_s  # no backup will come
+            self._show(self._metrics.backup_deadline, labels, overdue_s + build.DEADLINE_S)
         if spec.audit_client is not None:  # a suspended archive loses rows too
             archive = _archive_of(last)
             found_s = _unix_s(archive.gap_found_at) if archive.gap_found_at else 0
@@ -205,19 +207,27 @@ class BackupReconciler:
     async def _start_when_due(self, raw: Object, wanted: DWCPBackup) -> float:
         before = _status_of(raw)
         spec = wanted.spec
-        due_ms = due_in_ms(spec.every_ms, before.taken, before.failures, _since_ms(before))
+        try:
+            schedule = None if spec.schedule is None else Schedule(spec.schedule, spec.time_zone)
+        except ScheduleError as error:
+            await self._write_status(raw, before, need=("InvalidSchedule", str(error)))
+            return IDLE_S
+        tried_s = None if before.tried_at is None else _unix_s(before.tried_at)
+        due_s = due_in_s(schedule, before.taken, before.failures, tried_s, time.time())
         is_edited = raw["metadata"].get("generation", 0) != before.observed_generation
         if before.failures and is_edited:  # the user has probably corrected the cause
-            due_ms = 0
-        if spec.suspend or due_ms is None or due_ms > 0:
-            is_over = spec.suspend or due_ms is None
+            due_s = 0
+        if spec.suspend or due_s is None or due_s > 0:
+            is_over = spec.suspend or due_s is None
             lost = None if is_over else await self._lost_secret(spec)
             await self._write_status(raw, before, need=("SecretMissing", lost) if lost else None)
-            return IDLE_S if is_over or due_ms is None else min(due_ms / 1000, IDLE_S)
-        problem = await self._start(raw, wanted)
+            return IDLE_S if is_over or due_s is None else min(due_s, IDLE_S)
+        problem = await self._start(raw, wanted, schedule.runs_per_day if schedule else 1)
         if problem is not None:
             await self._write_status(raw, before, "False", "Waiting", problem)
             return IDLE_S / 6
+        if any(condition.reason == "InvalidSchedule" for condition in before.conditions):
+            await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")
         return POLL_S
 
     async def _lost_secret(self, spec: BackupSpec) -> str | None:
@@ -233,7 +243,7 @@ class BackupReconciler:
                 return f"the Secret {name} is missing, or has no {key}: restore it"
         return None
 
-    async def _start(self, raw: Object, wanted: DWCPBackup) -> str | None:
+    async def _start(self, raw: Object, wanted: DWCPBackup, runs_per_day: int) -> str | None:
         """Start an attempt. Returns the reason if that is not possible."""
         cluster = await self._writer.api.get(CLUSTER, self._namespace, wanted.spec.cluster)
         if cluster is None:
@@ -248,8 +258,8 @@ class BackupReconciler:
         published = await self._writer.api.get(SECRET, self._namespace, client)
         if published is None or genesis is None:
             return f"DWCPCluster {wanted.spec.cluster} has not begun yet"
-        stamp = int(time.time())
-        attempt = build.BackupJob(wanted, raw["metadata"]["uid"], f"{self._name}-{stamp}")
+        name = f"{self._name}-{int(time.time())}"
+        attempt = build.BackupJob(wanted, raw["metadata"]["uid"], name, runs_per_day)
         try:
             await self._admit(subject, wanted)
             if wanted.spec.audit_client is None:
@@ -368,13 +378,6 @@ def _status_of(raw: Object) -> BackupStatus:
 
 def _tried(status: BackupStatus) -> BackupStatus:
     return status.model_copy(update={"tried_at": utc_now()})
-
-
-def _since_ms(status: BackupStatus) -> int | None:
-    if status.tried_at is None:
-        return None
-    age = datetime.now(UTC) - datetime.fromisoformat(status.tried_at)
-    return int(age.total_seconds() * 1000)
 
 
 def _stuck(pod: Object) -> str | None:

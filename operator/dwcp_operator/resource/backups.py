@@ -6,10 +6,9 @@ from typing import Annotated, Final, Literal, Self
 
 from pydantic import Field, model_validator
 
-from dwcp_operator.resource import rules
 from dwcp_operator.resource.backup_store import ONE_STORE, BackupStore
 from dwcp_operator.resource.cluster import Metadata, StatusCondition
-from dwcp_operator.resource.fields import DURATION, Label, Model, Time, checked, refuse
+from dwcp_operator.resource.fields import Label, Model, Time, refuse
 
 KIND: Final = "DWCPBackup"
 PLURAL: Final = "dwcpbackups"
@@ -39,11 +38,15 @@ class BackupSpec(BackupStore):
 
     cluster: Label
     """Name of the DWCPCluster, in the same namespace."""
-    every: Annotated[str, DURATION, checked(rules.BACKUP_PERIOD.problem)] | None = None
-    """Time between two backups, such as 3600s. Absent: one backup only."""
-    incremental: Annotated[int, Field(ge=0, le=9000)] = 0
+    schedule: Annotated[str, Field(max_length=256)] | None = None
+    """When to take backups, in cron syntax as in a CronJob, such as `0 2 * * *` or `@hourly`. The
+    first backup is taken at once. Absent: one backup only."""
+    time_zone: Annotated[str, Field(max_length=64)] = "UTC"
+    """The time zone of the schedule, such as Europe/Berlin."""
+    incremental: Annotated[int, Field(ge=0, le=9000)] | None = None
     """Number of incremental backups between two full ones. They archive the log, so that you can
-    restore to any point in time. Also set spec.logRetention of the cluster."""
+    restore to any point in time. Also set spec.logRetention of the cluster. Absent: one backup a
+    day is a full one, and the others are incremental."""
     keep: Annotated[int, Field(ge=1, le=1000)] = KEEP_DEFAULT
     """Number of full backups to keep, each with its incremental backups. Older ones are deleted
     after each backup."""
@@ -71,11 +74,6 @@ class BackupSpec(BackupStore):
         if self.audit_client and (has_retention or self.incremental or self.from_volume):
             refuse(ONLY_FOR_BACKUPS)
         return self
-
-    @property
-    def every_ms(self) -> int | None:
-        """The period in milliseconds."""
-        return None if self.every is None else rules.duration_ms(self.every)
 
 
 class BackupCondition(StatusCondition):

@@ -86,7 +86,6 @@ STEP_DEADLINE: Final = Durations("10s", "3600s")
 SETTLE_TIME: Final = Durations("0s", "600s")
 PROGRESS_NOTIFY: Final = Durations("100ms")
 REPLACE_AFTER: Final = Durations("30s", allows_never=True)
-BACKUP_PERIOD: Final = Durations("60s")
 HISTORY_AGE: Final = Durations("0s")
 
 

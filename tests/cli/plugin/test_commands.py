@@ -195,7 +195,7 @@ def test_a_backup_uses_the_storage_and_key_of_the_others(kubernetes: Kubernetes)
     def backup(name: str, **spec: object) -> object:
         return {"metadata": {"name": name}, "spec": {"cluster": "demo", "claim": "c", **spec}}
 
-    daily = backup("daily", keySecretName="key", every="60s", suspend=True)
+    daily = backup("daily", keySecretName="key", schedule="@daily", suspend=True)
     kubernetes.answers["POST dwcpbackups"] = [(201, backup("demo-x"))]
     kubernetes.answers["GET dwcpbackups"] = [(200, {"items": [daily, backup("plain")]})]
     assert "--like: daily, plain" in kubernetes.run("backup demo").stderr

@@ -29,7 +29,7 @@ with dwcp.SyncClient.from_directory("/etc/dwcp") as client:
 
 def schedule(cluster: Cluster, **spec: Any) -> dict[str, Any]:
     """Create the DWCPBackup `trail`, and return the result of its first attempt."""
-    spec |= {"cluster": cluster.name, "auditClient": "archiver", "every": "3600s"}
+    spec |= {"cluster": cluster.name, "auditClient": "archiver", "schedule": "0 0 29 2 *"}
     backups.take(cluster.sandbox, cluster.namespace, "trail", **spec)
     return backups.last_of(cluster.sandbox, cluster.namespace, "trail")
 
@@ -91,7 +91,7 @@ def test_an_archive_outlives_a_key_a_gap_and_its_cluster(
     assert next_attempt(source)["conditions"][0]["reason"] == "ArchivedWithGaps"
     assert metric(source, "unarchived_ratio", name) < 0.1
 
-    backups.take(sandbox, namespace, "nightly", keep=1, every="3600s")
+    backups.take(sandbox, namespace, "nightly", keep=1, schedule="0 0 29 2 *")
     expired = backups.last_of(sandbox, namespace, "nightly")
     last = next_attempt(source, "nightly")["last"]
     assert not (backups.folder_of(sandbox, namespace) / expired["file"]).exists()

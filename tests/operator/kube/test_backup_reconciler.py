@@ -15,6 +15,7 @@ from dwcp.identity import Ed25519Signer
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.kube.api import ApiError
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
+from dwcp_operator.kube.backup_schedule import Schedule
 from dwcp_operator.kube.objects import secrets as build
 from dwcp_operator.kube.objects import storage
 from dwcp_operator.kube.objects.pod import PodSettings
@@ -25,6 +26,7 @@ from dwcp_runtime.wire.backup import Permit
 from support.kube.apiserver import ApiServer, now, serving
 from support.kube.subjects import resource, subject
 
+RARELY = "0 0 1 7 *"
 GENESIS = "ab" * 32
 ADMIN = Ed25519Signer.generate()
 TAKEN = {
@@ -152,7 +154,7 @@ async def test_a_failure_names_the_field_and_an_edit_ends_the_wait(option: str, 
 async def test_a_failed_attempt_is_reported_and_retried(phase: str, message: str, why: str) -> None:
     async with serving() as (server, api):
         begun(server)
-        server.put("dwcpbackups", backup(every="3600s"))
+        server.put("dwcpbackups", backup(schedule=RARELY))
         work, began_s = loop(api), int(time.time())  # the status has whole seconds
         await work.round()
         end(server, phase, message)
@@ -187,6 +189,27 @@ async def test_a_backup_reports_a_missing_cluster_or_key_and_starts_no_pod() -> 
         await work.round()
         assert "holds no key" in status(server)["conditions"][0]["message"]
         assert not server.names("pods")
+
+
+async def test_a_wrong_schedule_starts_nothing_until_it_is_corrected() -> None:
+    metrics = OperatorMetrics()
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup(schedule="0 25 * * *"))
+        work = loop(api, metrics)
+        await work.round()
+        _, ready, stalled = status(server)["conditions"]
+        assert (ready["reason"], stalled["status"]) == ("InvalidSchedule", "True")
+        assert not server.names("pods")
+        (deadline,) = metrics.backup_deadline.collect()
+        assert deadline.samples[0].value < time.time()
+        server.objects["dwcpbackups", "shop", "nightly"]["spec"]["schedule"] = "* 2 * * *"
+        await work.round()
+        await work.round()
+        assert status(server)["conditions"][1]["reason"] == "Running"
+        (name,) = server.names("pods")
+        words = server.objects["pods", "shop", name]["spec"]["containers"][0]["args"]
+        assert "--incremental 59" in " ".join(words), "60 full backups would push out all others"
 
 
 async def test_a_suspended_backup_is_not_taken() -> None:
@@ -243,16 +266,18 @@ async def test_only_a_good_backup_moves_the_deadline_of_the_alert() -> None:
 
     async with serving() as (server, api):
         begun(server)
-        server.put("dwcpbackups", backup(every="3600s"))
+        server.put("dwcpbackups", backup(schedule=RARELY))
         work = loop(api, metrics)
-        assert await deadlines() == [6000]
+        first_s = datetime(1970, 7, 1, 12, 10, tzinfo=UTC).timestamp()
+        assert await deadlines() == [first_s]
         end(server, "Failed", "")
-        assert await deadlines() == [6000]
+        assert await deadlines() == [first_s]
         status(server)["triedAt"] = "2026-01-01T00:00:00Z"
         await work.round()
         outcome = {**TAKEN, "file": "s3://backups/demo/demo-1.dwcpbackup", "warning": "a gap"}
         end(server, "Succeeded", json.dumps(outcome))
-        assert await deadlines() == [pytest.approx(time.time() + 6000, abs=60)]
+        due_s = Schedule(RARELY, "UTC").next_s(time.time())
+        assert await deadlines() == [due_s + 12 * 3600 + 600]
         assert status(server)["last"]["file"] == "demo-1.dwcpbackup"
         assert status(server)["conditions"][0]["reason"] == "TakenWithWarning"
         del server.objects["dwcpbackups", "shop", "nightly"]
@@ -324,7 +349,7 @@ async def test_ready_and_stalled_follow_the_attempts_and_the_secrets() -> None:
 
     async with serving() as (server, api):
         begun(server)
-        server.put("dwcpbackups", backup(every="3600s", keySecretName="key"))
+        server.put("dwcpbackups", backup(schedule=RARELY, keySecretName="key"))
         work = loop(api)
         await work.round()
         assert await verdict() == ("False", "Running", "False")
@@ -407,7 +432,7 @@ def archiving(server: ApiServer, **rights: object) -> None:
     clients = [{"name": "default"}, {"name": "archiver", **rights}]
     server.objects["dwcpclusters", "shop", "demo"]["spec"] = {"clients": clients}
     server.put("secrets", build.named(subject(), SecretId("published", "archiver"), {}))
-    server.put("dwcpbackups", backup(auditClient="archiver", every="300s"))
+    server.put("dwcpbackups", backup(auditClient="archiver", schedule=RARELY))
 
 
 async def test_the_pod_of_an_archive_gets_only_the_auditors_key() -> None:

@@ -80,7 +80,7 @@ class Customer:
         self._secret(
             name, {"backup.key": self.kubectl("exec", "checker", "--", "sh", "-c", keygen)}
         )
-        self.apply(*manifests.backup(name, name, every="300s", incremental=2, keep=2))
+        self.apply(*manifests.backup(name, name, schedule="*/5 * * * *", incremental=2, keep=2))
         self.backups = name
 
     def wait_for_backup(self, name: str) -> Object:

@@ -33,7 +33,7 @@ from dwcp_operator.kube.objects.pod import (
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
 from dwcp_operator.resource.backup_store import S3, BackupStore
-from dwcp_operator.resource.backups import KIND, DWCPBackup
+from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
 from dwcp_operator.resource.template import with_overrides
 
 BACKUP_LABEL: Final = "dwcp.dev/backup"
@@ -63,6 +63,7 @@ class BackupJob:
     backup: DWCPBackup
     uid: str
     name: str
+    runs_per_day: int = 1
 
     def metadata(self) -> Object:
         """Metadata of objects that are deleted with the resource."""
@@ -88,11 +89,21 @@ def permit(attempt: BackupJob, signed: bytes) -> Object:
     return manifest("v1", "Secret", attempt.metadata(), type="Opaque", data=data)
 
 
+def _incremental(spec: BackupSpec, runs_per_day: int) -> int:
+    """How many incremental backups follow a full one."""
+    if spec.from_volume is not None:
+        return 0
+    if spec.incremental is not None:
+        return spec.incremental
+    # With full backups, a typo such as "* 2 * * *" would push out all older ones within minutes.
+    return runs_per_day - 1
+
+
 def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
     """The Pod that writes one backup, and describes it in its termination message."""
     spec = attempt.backup.spec
     client_secret = subject.client_secret(subject.cluster.spec.client_names[0])
-    incremental = spec.incremental if spec.from_volume is None else 0
+    incremental = _incremental(spec, attempt.runs_per_day)
     arguments = [
         *("backup", "create", "--data", _CLIENT, "--to", _location(spec), "--keep", str(spec.keep)),
         *("--keep-days", str(spec.keep_days), "--incremental", str(incremental)),

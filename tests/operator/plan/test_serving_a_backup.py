@@ -1,12 +1,9 @@
-"""When a backup is due, and when a backup is served to the members of a new cluster."""
+"""When a backup is served to the members of a new cluster."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-import pytest
-
-from dwcp_operator.plan.backup_schedule import RETRY, due_in_ms
 from dwcp_operator.plan.observation import (
     Desired,
     GenesisHeld,
@@ -21,28 +18,6 @@ from dwcp_operator.plan.steps import CreateGenesis, DropBackup, ServeBackup, Wai
 
 NAMES = tuple(f"demo-{i}" for i in range(4))
 DESIRED = Desired(cluster="demo", members=NAMES, restore=True)
-
-
-@pytest.mark.parametrize(
-    ("every_ms", "taken", "failures", "since_ms", "due_ms"),
-    [
-        (None, 0, 0, None, 0),  # never tried
-        (None, 1, 0, 5, None),  # taken once, and only one was asked for
-        (None, 0, 1, 4_000, 6_000),  # failed: retry after 10 s
-        (None, 0, 2, 4_000, 16_000),
-        (None, 0, 40, 0, RETRY.longest_ms),
-        (3_600_000, 1, 0, 600_000, 3_000_000),
-        (3_600_000, 1, 0, 3_600_001, 0),
-        (3_600_000, 1, 0, -86_400_000, 0),  # the clock was a day ahead at the last backup
-        (3_600_000, 1, 0, -500, 3_600_000),
-        (None, 1, 0, -86_400_000, None),
-        (60_000, 3, 9, 0, 60_000),  # never later than the next scheduled backup
-    ],
-)
-def test_a_backup_is_due_by_its_schedule_or_its_retry_delay(
-    every_ms: int | None, taken: int, failures: int, since_ms: int | None, due_ms: int | None
-) -> None:
-    assert due_in_ms(every_ms, taken, failures, since_ms) == due_ms
 
 
 def waiting(name: str) -> MemberObserved:
