@@ -51,6 +51,7 @@ BACKUP_COLUMNS: Final = (
     ("Status", "string", ".status.conditions[0].reason", "The result of the last attempt"),
     ("Revision", "integer", ".status.last.revision", "Revision of the newest backup"),
     ("Last", "date", ".status.last.time", "Time since the newest backup"),
+    ("Tested", "date", ".status.tested.time", "Time since the last trial restore"),
     ("File", "string", ".status.last.file", "The newest backup"),
 )
 

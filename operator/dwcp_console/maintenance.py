@@ -14,7 +14,8 @@ class Backup(Struct, frozen=True, rename="camel"):
     """A verified backup. `time` is when it was complete, in RFC 3339."""
 
     time: str
-    revision: int
+    revision: int | None
+    """None if the backup has had no trial restore."""
     size_bytes: int
 
 

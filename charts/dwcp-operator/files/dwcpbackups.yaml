@@ -184,13 +184,12 @@ spec:
                 type: integer
                 default: 0
               last:
-                description: 'The newest backup, which was checked from the genesis to its last entry.
-                  With spec.auditClient: the last update of the archive.'
+                description: 'The newest backup. Its signatures were checked, and it was read back from
+                  the storage. With spec.auditClient: the last update of the archive.'
                 type: object
                 required:
                 - file
                 - genesisHash
-                - revision
                 - seconds
                 - time
                 properties:
@@ -207,7 +206,65 @@ spec:
                     description: The last log entry in the backup.
                     type: integer
                   revision:
-                    description: Revision of the keys.
+                    description: Revision of the keys. Absent, like documents, if the backup was not tested.
+                    type: integer
+                  documents:
+                    description: Number of shared documents.
+                    type: integer
+                  sizeBytes:
+                    description: Size of the file.
+                    type: integer
+                  seconds:
+                    description: How long the backup took, in seconds.
+                    type: number
+                  time:
+                    description: When the backup was complete.
+                    type: string
+                    format: date-time
+                  archive:
+                    description: 'With spec.auditClient: the archive. Then epoch, index, documents and
+                      sizeBytes are absent.'
+                    type: object
+                    required:
+                    - id
+                    - gaps
+                    properties:
+                      id:
+                        description: The archive's id, which is also its label in the members' metrics.
+                        type: string
+                        maxLength: 64
+                      gaps:
+                        description: Number of places where the cluster dropped unarchived rows, or was
+                          restored.
+                        type: integer
+                      gapFoundAt:
+                        description: When the newest gap was found, or the archive had to start again.
+                        type: string
+                        format: date-time
+              tested:
+                description: The newest backup that has passed a trial restore, together with its whole
+                  chain.
+                type: object
+                required:
+                - file
+                - genesisHash
+                - seconds
+                - time
+                properties:
+                  file:
+                    description: Path on the volume, or below s3.url.
+                    type: string
+                  genesisHash:
+                    description: Hash of the cluster's genesis. A restore needs it.
+                    type: string
+                  epoch:
+                    description: The current epoch.
+                    type: integer
+                  index:
+                    description: The last log entry in the backup.
+                    type: integer
+                  revision:
+                    description: Revision of the keys. Absent, like documents, if the backup was not tested.
                     type: integer
                   documents:
                     description: Number of shared documents.
@@ -331,6 +388,10 @@ spec:
       type: date
       jsonPath: .status.last.time
       description: Time since the newest backup
+    - name: Tested
+      type: date
+      jsonPath: .status.tested.time
+      description: Time since the last trial restore
     - name: File
       type: string
       jsonPath: .status.last.file

@@ -70,9 +70,10 @@ function Backup({ known, nowMs }: { known: Known; nowMs: number }) {
   const { backup, failingBackups } = known;
   if (known.backupsUnknown) return <Fact title="Last backup" text="Unknown">{known.backupsUnknown}</Fact>;
   const text = backup ? `${duration(nowMs - Date.parse(backup.time))} ago` : "None known";
+  const content = backup?.revision == null ? "Incremental, no trial restore yet" : `Revision ${count(backup.revision)}`;
   return (
     <Fact title="Last backup" text={text} tone={failingBackups.length > 0 ? "warn" : undefined}>
-      {backup && `Revision ${count(backup.revision)}, ${size(backup.sizeBytes)}. `}
+      {backup && `${content}, ${size(backup.sizeBytes)}. `}
       {failingBackups.length > 0 ? `The last attempt of ${failingBackups.join(", ")} failed.` : !backup && <a href="#/actions">Take a backup</a>}
     </Fact>
   );

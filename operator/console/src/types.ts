@@ -76,7 +76,7 @@ export interface ClusterEvent {
 }
 
 export interface Maintenance {
-  backup: { time: string; revision: number; sizeBytes: number } | null;
+  backup: { time: string; revision: number | null; sizeBytes: number } | null;
   backupsUnknown: string;
   failingBackups: string[];
   certificates: { name: string; expires: string; renewBy: string }[];

@@ -1,8 +1,12 @@
 """Takes one backup: downloads it, verifies it, stores it, and only then deletes old ones.
 
-An incremental backup is verified together with its chain, as read from the storage. So each
-success shows that a restore works. If the chain cannot be continued, or is no longer proven
-because its signers have left, a full backup starts a new one.
+A full backup is tested: it is restored into a temporary file. Most incremental backups only check
+what is new (increment.py), starting from the chain's tip (chain_tip.py). The others are tested
+together with their chain, as read from the storage: the first, the last, one at regular intervals,
+the first of each epoch, and any for which the shortcut fails. If the chain cannot be continued, or
+is no longer proven because its signers have left, a full backup starts a new one.
+
+Only an attempt that has tested its backup deletes old ones.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import http_session
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.quorum import down_max
+from dwcp.wire.quorum import down_max, liars
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.sites import owner_key, sites_of
 from dwcp_console.maintenance import LAST_BACKUP_FILE
@@ -37,8 +41,9 @@ from dwcp_operator.admin.directory import (
 )
 from dwcp_operator.admin.epochs import fetch_chain
 from dwcp_operator.admin.errors import NoAnswerError
-from dwcp_operator.backups import documents, download
-from dwcp_operator.backups.catalog import Catalog, Chain
+from dwcp_operator.backups import documents, download, increment
+from dwcp_operator.backups.catalog import Catalog, Chain, digest_of
+from dwcp_operator.backups.chain_tip import ChainTip, LogEnd, TipFile
 from dwcp_operator.backups.download import Downloader, NotTakenError
 from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
@@ -47,7 +52,7 @@ from dwcp_operator.resource.sites import inside_url
 from dwcp_replica.store.backup.documents import LOST
 from dwcp_runtime.expiry import time_text
 from dwcp_runtime.files import pieces_of, replace_file
-from dwcp_runtime.wire.backup import PART_BYTES_MAX, Permit, framed
+from dwcp_runtime.wire.backup import PART_BYTES_MAX, Permit, ResultMarks, Versions, framed
 
 _USE_VOLUMES: Final = "If the members cannot run, back up their volumes (`backup create --volumes`)"
 OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
@@ -87,6 +92,7 @@ class Attempt:
         self._trust = trust_in(data_dir)
         self._data_dir, self._permit_file = data_dir, permit_file
         self._catalog = catalog
+        self._tip_file = TipFile(catalog, self._name)
         self._warn = warn
         self.file = scratch / "download"
         self._record = self._genesis
@@ -116,14 +122,17 @@ class Attempt:
         `on_removed` gets the URL of each old backup that is deleted. Raises NotTakenError,
         BadCluster, BackupError, OSError, and AdminError if the admin key is missing.
         """
+        row = self._take_untested(policy.incremental if volumes is None else 0)
+        if row is None:
+            if volumes is None:
+                row = self._take_tested(policy.incremental, timeout_s)
+            else:
+                verified = volumes.take(self._genesis, self._trusted, self.file)
+                row = self._store(self._catalog.next_name(self._name, time.time()), verified)
+            if policy.keep or policy.keep_days:
+                self._prune(policy.keep or 1, policy.keep_days, on_removed)
         if volumes is None:
-            row = self._take(policy.incremental, timeout_s)
             self._note_for_console(row)
-        else:
-            verified = volumes.take(self._genesis, self._trusted, self.file)
-            row = self._store(self._catalog.next_name(self._name, time.time()), verified)
-        if policy.keep or policy.keep_days:
-            self._prune(policy.keep or 1, policy.keep_days, on_removed)
         row["seconds"] = round(time.monotonic() - self._began_s, 3)
         if "warning" in row:
             self._warnings.insert(0, str(row["warning"]))
@@ -133,13 +142,88 @@ class Attempt:
 
     def _note_for_console(self, row: dict[str, object]) -> None:
         """Only a local cluster needs a note: on Kubernetes, the DWCPBackup has a status."""
-        note = {"time": time_text(time.time()), "revision": row["revision"]}
+        note = {"time": time_text(time.time()), "revision": row.get("revision")}
         with suppress(OSError):  # the backup is good without it
             if (self._data_dir / "status.json").exists():
                 text = json.dumps(note | {"sizeBytes": row["bytes"]})
                 replace_file(self._data_dir / LAST_BACKUP_FILE, text.encode())
 
-    def _take(self, incremental: int, timeout_s: float) -> dict[str, object]:
+    def _take_untested(self, incremental: int) -> dict[str, object] | None:
+        """Continue the newest chain without reading it. None if the chain must be tested."""
+        if (tip := self._tip_file.load()) is None:
+            return None
+        if tip.number < incremental and not tip.is_test_due(time.time()):
+            with suppress(BackupError, NotTakenError, OSError):  # the test reports lasting ones
+                if tip.matches(self._catalog):
+                    return self._store_untested(self._fetch_increment(tip))
+        self._tip_file.discard()  # no later attempt may continue a chain that fails its test
+        return None
+
+    def _fetch_increment(self, tip: ChainTip) -> ChainTip:
+        """Save what follows `tip` in `file`, and return the new tip."""
+        record, files, members, index_min = asyncio.run(self._members(tip.versions))
+        if record.hash() != tip.record_hash:
+            raise BackupError("a new epoch has begun, so the chain's signers may have left")
+        edits = increment.NewDocuments(self._genesis, record, files, self._other_sites)
+        log_file = self.file.with_name("log")
+        sender, log = self._fetch_log(members, tip.log, index_min, log_file)
+        others = [member for member in members if member != sender and member in record.members]
+        marks = self._confirmed(increment.marks_in(log_file), others, tip.log.index)
+        increment.write(self.file, log_file, marks, edits.parts(), log)
+        return replace(
+            tip,
+            number=tip.number + 1,
+            file_digest=digest_of(pieces_of(self.file)),
+            log=log,
+            versions=tip.versions | edits.versions,
+        )
+
+    def _fetch_log(
+        self, members: list[Member], after: LogEnd, index_min: int, log_file: Path
+    ) -> tuple[Member, LogEnd]:
+        for member in members:
+            with suppress(BackupError, NotTakenError):
+                asyncio.run(self._download(member, after.index))
+                log = increment.check_log(self.file, after, self._genesis, self._record)
+                if log.index >= index_min:
+                    self.file.replace(log_file)
+                    return member, log
+        raise NotTakenError("no member sent the newest entries")
+
+    def _confirmed(self, marks: ResultMarks, others: list[Member], after: int) -> ResultMarks:
+        """The marks that f other members have too. A site trusts its own member."""
+        record = self._record
+        needed = 0 if record.has_sites else liars(len(record.members), record.trust)
+        for member in others:
+            if not (marks and needed):
+                break
+            with suppress(BackupError, NotTakenError):
+                asyncio.run(self._download(member, after))
+                theirs = set(increment.marks_in(self.file))
+                marks = tuple(mark for mark in marks if mark in theirs)
+                needed -= 1
+        return () if needed else marks
+
+    def _store_untested(self, tip: ChainTip) -> dict[str, object]:
+        name = tip.name(tip.number)
+        self._add(name, tip.log.index)
+        self._save_tip(tip)
+        return {
+            "file": self._catalog.storage.url(name),
+            "genesis": self._genesis.hash().hex(),
+            "epoch": self._record.epoch,
+            "index": tip.log.index,
+            "bytes": self.file.stat().st_size,
+            "testedUpTo": tip.name(tip.tested_number),
+        }
+
+    def _save_tip(self, tip: ChainTip) -> None:
+        try:
+            self._tip_file.save(tip)
+        except OSError as error:
+            self._warnings.append(f"the next backup must read its whole chain: {error}")
+
+    def _take_tested(self, incremental: int, timeout_s: float) -> dict[str, object]:
         chains = self._catalog.chains(self._name)
         if not chains or not (incremental or max(chains[-1].files)):
             return self._full(timeout_s)
@@ -147,7 +231,9 @@ class Attempt:
             with suppress(BackupError, NotTakenError, OSError):  # tried again and reported below
                 verified = self._fetch(chains[-1])
                 if verified.finding.is_proven:
-                    return self._extend(chains[-1], verified)
+                    row = self._extend(chains[-1], verified)
+                    self._note_test(chains[-1], verified, incremental)
+                    return row
         row = self._full(timeout_s)
         try:
             # The old chain then covers the time until the new one.
@@ -155,6 +241,13 @@ class Attempt:
         except (BackupError, NotTakenError, BadCluster, OSError) as error:
             self._warnings.append(f"the log archive has a gap before this backup: {error}")
         return row
+
+    def _note_test(self, chain: Chain, verified: Verified, incremental: int) -> None:
+        """Let the next backup skip the test, unless that would hide a warning."""
+        number = max(chain.files) + 1
+        if number < incremental and not verified.warning:
+            digest = digest_of(pieces_of(self.file))
+            self._save_tip(ChainTip.after_test(chain.stem, number, digest, verified, time.time()))
 
     def download(self, timeout_s: float) -> Verified:
         """Save a verified full backup in `file`, without storing it. Raises the errors of `run`."""
@@ -175,11 +268,14 @@ class Attempt:
         return self._store(chain.name(max(chain.files) + 1), verified)
 
     def _store(self, name: str, verified: Verified) -> dict[str, object]:
+        self._add(name, verified.origin.index)
+        return verified.row(self._catalog.storage.url(name), self.file.stat().st_size)
+
+    def _add(self, name: str, index: int) -> None:
         self._catalog.add(name, self.file)
-        self._stored_index = verified.origin.index
+        self._stored_index = index
         if not self._has_quorum:  # no error: a cluster that is failing needs its backup most
             self._warnings.append(f"{name} may lack recent writes: too few members answered")
-        return verified.row(self._catalog.storage.url(name), self.file.stat().st_size)
 
     def _fetch(self, chain: Chain | None) -> Verified:
         """Download a full backup, or the next one of a chain."""
@@ -274,7 +370,9 @@ class Attempt:
         self._trusted = TrustedHistory.of(records)
         return records
 
-    async def _members(self) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
+    async def _members(
+        self, versions: dict[bytes, Versions] | None = None
+    ) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
         records = await self._follow()
         record = records.current
         async with http_session() as http:
@@ -288,7 +386,7 @@ class Attempt:
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:
-                files = await self._downloader(http).documents(asked, folder)
+                files = await self._downloader(http).documents(asked, folder, versions)
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
             known = early or await download.members_of(http, records, self._trust)

@@ -5,7 +5,7 @@ A chain is a full backup and the incremental backups that continue it:
     demo-20260101T020000Z.dwcpbackup
     demo-20260101T020000Z.0001.dwcpbackup
 
-There is no index file that could be lost or out of date. Names only say what to read: replay.py
+A restore needs no index that could be lost or out of date. Names only say what to read: replay.py
 verifies that the files belong together.
 """
 
@@ -135,7 +135,7 @@ class Catalog:
         """Encrypt and store a file, then read it back."""
         self.storage.write(name, encrypt(pieces_of(path), self.key))
         try:
-            intact = _digest(self.read(name)) == _digest(pieces_of(path))
+            intact = digest_of(self.read(name)) == digest_of(pieces_of(path))
         except BackupError:
             intact = False
         if not intact:
@@ -185,7 +185,8 @@ def time_text(at_s: float) -> str:
     return text.replace("+00:00", "Z")
 
 
-def _digest(pieces: Iterable[bytes]) -> bytes:
+def digest_of(pieces: Iterable[bytes]) -> bytes:
+    """The SHA-256 of a file's content."""
     digest = hashlib.sha256()
     for piece in pieces:
         digest.update(piece)

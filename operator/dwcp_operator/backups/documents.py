@@ -24,7 +24,6 @@ from dwcp_operator.backups.replay import Replay
 from dwcp_replica.store.backup.documents import (
     DocumentImporter,
     Holding,
-    Versions,
     covers,
     document_parts,
     follow_log,
@@ -40,6 +39,7 @@ from dwcp_runtime.wire.backup import (
     BackupEnd,
     BackupPart,
     BackupWitnesses,
+    Versions,
     Witness,
     framed,
     parts_of,
@@ -152,7 +152,7 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
     witnessed: dict[Witness, Versions] = {}
     for key, file in (*sorted(other_sites), *sorted(files)):
         with suppress(BackupDamagedError, BackupFaultError):
-            witness, versions = _witness(file), Versions()
+            witness, versions = read_witness(file), Versions()
             for holding in read_holdings(file):
                 name, (held,) = holding.name, holding.versions
                 if held is not None and not covers(store.find(name), held):
@@ -185,7 +185,8 @@ def split(documents: DocumentImporter, folder: Path) -> Iterator[tuple[bytes, Pa
         yield key, Path(file.name)
 
 
-def _witness(file: Path) -> Witness:
+def read_witness(file: Path) -> Witness:
+    """The witness in one member's file, not verified."""
     match next(parts_of(pieces_of(file))):
         case BackupWitnesses((witness,)):
             return witness

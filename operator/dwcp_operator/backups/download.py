@@ -7,7 +7,7 @@ import base64
 import os
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,7 @@ from dwcp.net.tls import Trust, pinned
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.quorum import agreed_highest, down_max, liars
 from dwcp.wire.records import EpochRecord, Member
-from dwcp_runtime.wire.backup import Permit
+from dwcp_runtime.wire.backup import Permit, Versions
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 PERMIT_HEADER: Final = "DWCP-Permit"
@@ -75,13 +75,18 @@ class Downloader:
         )
         await self._save(member, what, path, 2 * size_bytes + self.extra_bytes_max)
 
-    async def documents(self, record: EpochRecord, folder: Path) -> dict[bytes, Path]:
+    async def documents(
+        self, record: EpochRecord, folder: Path, known: Mapping[bytes, Versions] | None = None
+    ) -> dict[bytes, Path]:
         """Save the documents of every member that answers, by its key.
 
         A quorum is not enough: an edit may be confirmed by liars and slow members.
+        Each member leaves out the content of its `known` versions.
         """
         down = down_max(len(record.members), record.trust)
-        files, problems = await self._save_all(record.members, down, "documents", folder)
+        files, problems = await self._save_all(
+            record.members, down, "documents", folder, known or {}
+        )
         if not files:
             raise NotTakenError(f"no member sent its documents: {'; '.join(problems)}")
         return files
@@ -95,10 +100,16 @@ class Downloader:
         """
         whole = msgspec.msgpack.decode(self.permit, type=Permit)
         shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
-        return (await replace(self, permit=shown)._save_all(members, down, "witness", folder))[0]
+        files, _ = await replace(self, permit=shown)._save_all(members, down, "witness", folder, {})
+        return files
 
     async def _save_all(
-        self, members: Sequence[Member], down: int, what: str, folder: Path
+        self,
+        members: Sequence[Member],
+        down: int,
+        what: str,
+        folder: Path,
+        known: Mapping[bytes, Versions],
     ) -> tuple[dict[bytes, Path], list[str]]:
         """Ask all at once. The last `down` get three times as long again as the others."""
         began_s = time.monotonic()
@@ -108,7 +119,9 @@ class Downloader:
 
         async def save(member: Member) -> None:
             file = folder / f"{what}-{member.name}"
-            await self._save(member, f"/{what}", file, bytes_max)
+            versions = known.get(member.identity)
+            body = msgspec.msgpack.encode(versions) if versions else b""
+            await self._save(member, f"/{what}", file, bytes_max, body)
             files[member.identity] = file
 
         try:
@@ -130,16 +143,19 @@ class Downloader:
             problems.append(f"the downloads did not finish in {time.monotonic() - began_s:.0f} s")
         return files, problems
 
-    async def _save(self, member: Member, what: str, path: Path, bytes_max: int) -> None:
+    async def _save(
+        self, member: Member, what: str, path: Path, bytes_max: int, body: bytes = b""
+    ) -> None:
         client = MemberClient(
             self.http, member.name, member.client, self.trust(member), PAUSE_S_MAX
         )
+        method = "POST" if body else "GET"
         url = f"/dwcp/v1/backup{what}"
         headers = {PERMIT_HEADER: base64.b64encode(self.permit).decode()}
         with open(path, "wb", opener=partial(os.open, mode=0o600)) as file:  # noqa: ASYNC230
             try:
                 await client.request(
-                    "GET", url, headers=headers, bytes_max=bytes_max, sink=file.write
+                    method, url, body, headers=headers, bytes_max=bytes_max, sink=file.write
                 )
             except MemberError as error:
                 raise NotTakenError(str(error)) from None

@@ -71,6 +71,7 @@ class Verified:
     warning: str
     finding: Finding = field(compare=False)
     importer: Importer = field(compare=False)
+    end: BackupEnd = field(compare=False)
 
     @property
     def loss(self) -> str:
@@ -261,6 +262,7 @@ class Replay:
             importer.warning,
             importer.signers.judge(self._trusted),
             importer,
+            self.end,
         )
 
     def _select(self, part: BackupPart) -> Iterator[BackupPart]:

@@ -187,8 +187,10 @@ class BackupReconciler:
             late = "its Pod ran out of memory: raise the memory limit"
         outcome = _outcome(ended) if late is None else {"error": late}
         if ended.get("exitCode") == 0 and (taken := _taken(outcome, before.last)) is not None:
+            is_tested = taken.archive is None and taken.revision is not None
+            tested = taken if is_tested else before.tested
             after = before.model_copy(
-                update={"last": taken, "taken": before.taken + 1, "failures": 0}
+                update={"last": taken, "tested": tested, "taken": before.taken + 1, "failures": 0}
             )
             reason, message = _success(taken, outcome.get("warning"))
             await self._write_status(raw, _tried(after), "True", reason, message)
@@ -408,7 +410,7 @@ def _taken(outcome: dict[str, Any], before: BackupTaken | None) -> BackupTaken |
         return BackupTaken(
             file=str(outcome["file"]).rpartition("/")[2],
             genesis_hash=str(outcome["genesis"]),
-            revision=int(outcome["revision"]),
+            revision=None if "testedUpTo" in outcome else int(outcome["revision"]),
             seconds=float(outcome["seconds"]),
             time=utc_now(),
             **(_archive_fields(outcome, before) if "archive" in outcome else _file_fields(outcome)),
@@ -421,7 +423,7 @@ def _file_fields(outcome: dict[str, Any]) -> dict[str, Any]:
     return {
         "epoch": int(outcome["epoch"]),
         "index": int(outcome["index"]),
-        "documents": int(outcome.get("documents", 0)),
+        "documents": int(outcome["documents"]) if "documents" in outcome else None,
         "size_bytes": int(outcome["bytes"]),
     }
 
@@ -453,7 +455,8 @@ def _success(taken: BackupTaken, warning: object) -> tuple[str, str]:
             return "Archived", message
         found = f"the newest gap was found at {taken.archive.gap_found_at}"
         return "ArchivedWithGaps", f"{message}; {found}"
-    message = f"entry {taken.index}, revision {taken.revision}: {taken.file}"
+    content = "no trial restore yet" if taken.revision is None else f"revision {taken.revision}"
+    message = f"entry {taken.index}, {content}: {taken.file}"
     return ("TakenWithWarning", f"{message}; {warning}") if warning else ("Taken", message)
 
 

@@ -95,7 +95,7 @@ class ArchiveStatus(Model):
 
 
 class BackupTaken(Model):
-    """The result of the last attempt that succeeded."""
+    """The result of an attempt that succeeded."""
 
     file: str
     """Path on the volume, or below s3.url."""
@@ -105,8 +105,8 @@ class BackupTaken(Model):
     """The current epoch."""
     index: int | None = None
     """The last log entry in the backup."""
-    revision: int
-    """Revision of the keys."""
+    revision: int | None = None
+    """Revision of the keys. Absent, like documents, if the backup was not tested."""
     documents: int | None = None
     """Number of shared documents."""
     size_bytes: int | None = None
@@ -125,8 +125,10 @@ class BackupStatus(Model):
     observed_generation: int = 0
     """The last generation of the spec that the operator has acted on; -1 before it has."""
     last: BackupTaken | None = None
-    """The newest backup, which was checked from the genesis to its last entry. With
+    """The newest backup. Its signatures were checked, and it was read back from the storage. With
     spec.auditClient: the last update of the archive."""
+    tested: BackupTaken | None = None
+    """The newest backup that has passed a trial restore, together with its whole chain."""
     taken: int = 0
     """Number of backups so far."""
     failures: int = 0

@@ -6,6 +6,7 @@ open snapshot makes the state's file grow.
 With `?after=INDEX` the answer is an incremental backup: only the log entries above that index.
 
 GET /dwcp/v1/backup/documents sends this replica's documents. A backup joins those of all members.
+With POST, it leaves out the content of the versions in the body, which the caller already has.
 GET /dwcp/v1/backup/witness sends only their names and versions, to any site of the policy.
 """
 
@@ -23,12 +24,12 @@ from aiohttp import web
 
 from dwcp.identity import Ed25519Verifier
 from dwcp.limits import transfer_ms
-from dwcp.wire.decoders import canonical_decoder_of
+from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.epoch_chain import CertifiedRecord, PackedRecords
 from dwcp.wire.records import Identity, SignedGenesis
 from dwcp.wire.sites import owner_key, sites_of
 from dwcp_replica.api.host import DocumentsBusyError, Host
-from dwcp_replica.api.problems import RequestError, not_running
+from dwcp_replica.api.problems import RequestError, not_running, read_message
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import Holding, document_parts
 from dwcp_replica.store.backup.state import ViewLostError, full_parts, incremental_parts
@@ -42,6 +43,7 @@ from dwcp_runtime.wire.backup import (
     BackupHead,
     BackupPart,
     Permit,
+    Versions,
     framed,
 )
 from dwcp_runtime.wire.log import Entry
@@ -50,9 +52,11 @@ PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"
 _LIST_DOCUMENT_S: Final = 0.00001
 """About what the documents' thread takes to list one document."""
+_VERSIONS_BYTES_MAX: Final = 16 * 1024**2
 _PERMIT_CHARACTERS_MAX: Final = 1024
 
 _decode: Callable[[bytes], Permit] = canonical_decoder_of(Permit)
+_decode_versions: Callable[[bytes], Versions] = decoder_of(Versions)
 
 
 class BackupHandler:
@@ -101,7 +105,7 @@ class BackupHandler:
                 view.close()
 
     async def documents(self, request: web.Request) -> web.StreamResponse:
-        """Stream all documents."""
+        """Stream all documents, or what is new in them."""
         genesis, records = self._host.genesis(), self._host.certified()
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
@@ -109,8 +113,11 @@ class BackupHandler:
         if problem := _permit_problem(request, genesis, records, self._host.identity()):
             raise RequestError(403, "permit", problem)
         trust(request)
+        known = None
+        if request.method == "POST":
+            known = await read_message(request, _VERSIONS_BYTES_MAX, _decode_versions)
         try:
-            holdings, witness = await documents.holdings(self._saved_state())
+            holdings, witness = await documents.holdings(self._saved_state(), known=known)
         except DocumentsBusyError:
             raise RequestError(503, "busy", "this replica's documents are busy") from None
         parts = document_parts((witness,), holdings)

@@ -23,7 +23,7 @@ from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store.backup.documents import Holding
 from dwcp_replica.store.records import View
-from dwcp_runtime.wire.backup import ResultMarks, Witness
+from dwcp_runtime.wire.backup import ResultMarks, Versions, Witness
 from dwcp_runtime.wire.log import Entry
 from dwcp_runtime.wire.rekey import KeyRequest, NextKey
 from dwcp_runtime.wire.switch import AdminOrder
@@ -160,11 +160,12 @@ class DocumentService(Protocol):
         ...
 
     async def holdings(
-        self, state: bytes, site: str | None = None
+        self, state: bytes, site: str | None = None, known: Versions | None = None
     ) -> tuple[list[Holding], Witness]:
         """A copy of all documents for a backup, and this member's signature on their list.
 
         The signature covers `state` too. If another `site` asks, the work is done in its turn.
+        The content of the `known` versions is left out.
         """
         ...
 

@@ -65,6 +65,7 @@ class ApiServer:
         backup = BackupHandler(host)
         app.router.add_get("/dwcp/v1/backup", backup.get)
         app.router.add_get("/dwcp/v1/backup/documents", backup.documents)
+        app.router.add_post("/dwcp/v1/backup/documents", backup.documents)
         app.router.add_get("/dwcp/v1/backup/witness", backup.witness)
         app.router.add_post("/dwcp/v1/keys", epochs.keys)
         app.router.add_post("/dwcp/v1/envelopes", envelopes.post)

@@ -165,10 +165,15 @@ class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesse
     """The start of the documents: the members whose edits are all in the backup.
 
     The first `others` of them belong to other sites. They were asked earlier, and sent no edits.
+
+    With `is_unmerged`, the backup was taken without the earlier documents of its chain. A restore
+    then ignores invalid edits, and the witnesses whose versions it cannot reach. A forger gains
+    nothing by setting this, because it could also remove those witnesses.
     """
 
     witnesses: tuple[Witness, ...]
     others: Count = 0
+    is_unmerged: bool = False
 
     @property
     def sources(self) -> tuple[Witness, ...]:
@@ -186,6 +191,10 @@ class HeldVersion(Struct, frozen=True, array_like=True):
     image: Hash
     heads: Annotated[tuple[Hash, ...], Meta(min_length=1, max_length=MAX_HEADS)]
     incarnation: Count = 0
+
+
+Versions = dict[str, HeldVersion | None]
+"""A witness's documents by name."""
 
 
 class BackupDocument(Struct, frozen=True, array_like=True, tag="backup-document"):

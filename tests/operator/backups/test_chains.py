@@ -8,6 +8,7 @@ import os
 import shutil
 from base64 import b64encode
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
@@ -21,8 +22,10 @@ from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import scope_of
 from dwcp_operator.backups.catalog import Catalog, time_text
+from dwcp_operator.backups.chain_tip import LogEnd
 from dwcp_operator.backups.encryption import encrypt, read_key
 from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.increment import check_log
 from dwcp_operator.backups.replay import Replay
 from dwcp_operator.backups.storage import DirectoryStorage
 from dwcp_replica.consensus.epochs import past_epochs
@@ -65,6 +68,7 @@ async def history(tmp_path_factory: pytest.TempPathFactory) -> History:
             await cluster.write(count)
             assert "warning" not in await cluster.create(good, *options)
 
+        next(good.glob("*.tip")).unlink()  # so that the next backup tests its chain
         broken = shutil.copytree(good, cluster.root / "broken")
         max(broken.glob("*Z.dwcpbackup")).write_bytes(b"")
         cluster.repaired = await cluster.create(broken, *options, "--keep", 1)
@@ -246,6 +250,23 @@ def test_the_key_is_not_enough_to_forge_a_backup(
     )
     run("verify", tmp_path, *history.options, code=1)
     run("export", tmp_path, *history.options, *when, "--to", tmp_path / "out", code=1)
+
+
+@pytest.mark.parametrize("how", FORGERIES)
+def test_a_forged_log_is_not_taken_without_a_test_either(
+    history: History, catalog: Catalog, tmp_path: Path, how: str
+) -> None:
+    genesis = history.genesis.record
+    honest = b"".join(catalog.read(catalog.chains()[0].name(1)))
+    _, log, *_ = parts_of([honest])
+    first = log.entries[0].header
+    start = LogEnd(first.index - 1, first.prev, BackupEnd(None))
+    file = tmp_path / "download"
+    file.write_bytes(honest)
+    assert check_log(file, start, genesis, genesis).index == log.entries[-1].header.index
+    file.write_bytes(forged(catalog, how))
+    with suppress(BackupError):
+        assert check_log(file, start, genesis, genesis) == start
 
 
 def _padding() -> bytes:

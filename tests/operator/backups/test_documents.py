@@ -21,6 +21,7 @@ from dwcp.wire.epoch_chain import PackedRecords, RecordChain
 from dwcp.wire.operations import DocumentRequest
 from dwcp_operator.backups.documents import joined_parts
 from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.increment import NewDocuments
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.sources import Sources
 from dwcp_replica.store.backup.documents import (
@@ -180,6 +181,40 @@ def test_an_edit_that_only_one_honest_member_has_is_in_the_backup(
     assert (verified.documents, verified.warning) == (2, "")
     edits = sum(len(part.operations) for part in parts if isinstance(part, BackupOperations))
     assert edits == 4 - len(agreed)
+
+
+def unmerged(folder: Path, *held: list[Holding] | None) -> list[BackupPart]:
+    """The documents of an incremental backup that does not read its chain."""
+    files = {}
+    for signer, holdings in zip(KEYS.signers, held, strict=True):
+        if holdings is not None:
+            parts = document_parts([witness_of(holdings, GENESIS, signer, 6000)], holdings)
+            files[signer.public_key] = folder / signer.public_key.hex()
+            files[signer.public_key].write_bytes(b"".join(map(framed, (*parts, END))))
+    return NewDocuments(KEYS.genesis, KEYS.genesis, files, {}).parts()
+
+
+@pytest.mark.parametrize("compacted", [0, 2])
+@pytest.mark.parametrize("lie", LIES)
+def test_a_liar_cannot_spoil_an_untested_backup(tmp_path: Path, lie: str, compacted: int) -> None:
+    old = has(copy("a"))
+    chain = join(tmp_path, state(), old, old, old, old)
+    known = {"notes": old[0].versions[0]}
+    honest = [holdings_of([copy(text, compacted=compacted)], known) for text in ("a", "ab", "abc")]
+    if "image" in lie or "forged" in lie:
+        with pytest.raises(BackupError):
+            unmerged(tmp_path, LIES[lie](), *honest)
+    else:
+        texts, verified = restore([*chain, *unmerged(tmp_path, LIES[lie](), *honest)])
+        assert (texts, verified.warning) == ({"notes": "abc"}, "")
+
+
+@pytest.mark.parametrize("kind", [BackupImage, BackupOperations])
+def test_an_untested_backup_that_was_stripped_is_refuted(tmp_path: Path, kind: type) -> None:
+    held = has(copy("abc", compacted=2))
+    parts = unmerged(tmp_path, held, held, held, held)
+    with pytest.raises(BackupError, match="lack edits"):
+        restore([*state(), *filter(_without(kind), parts)])
 
 
 def test_an_image_is_computed_if_no_member_has_followed_the_frontier_yet(tmp_path: Path) -> None:

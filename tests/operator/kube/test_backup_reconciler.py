@@ -212,6 +212,23 @@ async def test_a_wrong_schedule_starts_nothing_until_it_is_corrected() -> None:
         assert "--incremental 59" in " ".join(words), "60 full backups would push out all others"
 
 
+async def test_the_status_tells_the_newest_backup_from_the_newest_tested_one() -> None:
+    untested = {**TAKEN, "file": "demo-1.0002.dwcpbackup", "testedUpTo": "demo-1.dwcpbackup"}
+    del untested["revision"]
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup(schedule=RARELY))
+        work = loop(api)
+        for outcome in (TAKEN, untested):
+            await work.round()
+            end(server, "Succeeded", json.dumps(outcome))
+            await work.round()
+            del status(server)["triedAt"]
+        assert status(server)["last"]["file"] == untested["file"]
+        assert status(server)["tested"]["file"] == untested["testedUpTo"]
+        assert "no trial restore yet" in status(server)["conditions"][0]["message"]
+
+
 async def test_a_suspended_backup_is_not_taken() -> None:
     async with serving() as (server, api):
         begun(server)

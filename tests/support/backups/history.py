@@ -42,7 +42,7 @@ def rows(*words: object) -> list[dict[str, Any]]:
 
 def times_of_writes(catalog: Catalog) -> dict[bytes, int]:
     """The wall time of each write in the archived log, by key."""
-    names = [file.name for file in catalog.storage.files()]
+    names = [file.name for chain in catalog.chains() for file in chain.files.values()]
     parts = [part for name in names for part in parts_of(catalog.read(name))]
     batches = [
         decode_batch(e.body) for p in parts if isinstance(p, BackupEntries) for e in p.entries

@@ -276,8 +276,9 @@ def maintenance_of(raw: Object, backups: Sequence[Object] | None) -> Maintenance
     taken = [one["last"] for one in own.values() if one.get("last")]
     taken = [one for one in taken if one["genesisHash"] == status.get("genesisHash")]
     last = max(taken, key=lambda one: one["time"], default=None)
+    newest = None if last is None else Backup(last["time"], last.get("revision"), last["sizeBytes"])
     return Maintenance(
-        backup=None if last is None else Backup(last["time"], last["revision"], last["sizeBytes"]),
+        backup=newest,
         backups_unknown="You need the right to list DWCPBackups." if backups is None else "",
         failing_backups=tuple(backup for backup, one in own.items() if one.get("failures")),
         certificates=tuple(

@@ -47,7 +47,7 @@ from dwcp_replica.store.backup.documents import Holding, holdings_of, witness_of
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.tables import DocumentChange
 from dwcp_replica.store.layout import encode
-from dwcp_runtime.wire.backup import Witness
+from dwcp_runtime.wire.backup import Versions, Witness
 from dwcp_runtime.wire.gossip import GossipMessage
 
 REQUEST_BYTES: Final = 8192
@@ -290,13 +290,13 @@ class DocumentThread:
         return len(self.member.store)
 
     async def holdings(
-        self, state: bytes, site: str | None = None
+        self, state: bytes, site: str | None = None, known: Versions | None = None
     ) -> tuple[list[Holding], Witness]:
         """See DocumentService."""
 
         async def copy() -> tuple[list[Holding], Witness]:
             member, now_ms = self.member, int(time.time() * 1000)
-            holdings = holdings_of(member.store)
+            holdings = holdings_of(member.store, known)
             witness = witness_of(holdings, member.genesis.hash(), member.signer, now_ms, state)
             return holdings, witness
 

@@ -40,6 +40,7 @@ from dwcp_runtime.wire.backup import (
     BackupPart,
     BackupWitnesses,
     HeldVersion,
+    Versions,
     Witness,
 )
 
@@ -47,7 +48,6 @@ PART_BYTES: Final = 1024 * 1024
 OPERATION_OVERHEAD_BYTES: Final = 120
 NAMES_SHOWN_MAX: Final = 5
 LOST: Final = "no member had the agreed version"
-Versions = dict[str, HeldVersion | None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +63,23 @@ class Holding:
 # --- writing --------------------------------------------------------------------------------------
 
 
-def holdings_of(documents: Iterable[Document]) -> list[Holding]:
-    """A copy of these documents for one witness. Any thread may read it."""
-    return [
-        Holding(one.name, (_version_of(one),), one.image, tuple(one.operations()))
-        for one in documents
-        if len(one.graph)
-    ]
+def holdings_of(documents: Iterable[Document], known: Versions | None = None) -> list[Holding]:
+    """A copy of these documents for one witness. Any thread may read it.
+
+    It leaves out the images and operations of the `known` versions.
+    """
+    known = known or {}
+    edited = (document for document in documents if len(document.graph))
+    return [_holding_of(document, known.get(document.name)) for document in edited]
+
+
+def _holding_of(document: Document, known: HeldVersion | None) -> Holding:
+    version = _version_of(document)
+    if known is None or (known.incarnation, known.image) != (version.incarnation, version.image):
+        return Holding(document.name, (version,), document.image, tuple(document.operations()))
+    graph = document.graph
+    base = [graph.numbers[head] for head in known.heads if head in graph.numbers]
+    return Holding(document.name, (version,), None, tuple(document.operations(graph.beyond(base))))
 
 
 def _version_of(document: Document) -> HeldVersion:
@@ -96,10 +106,14 @@ def witness_of(
 
 
 def document_parts(
-    witnesses: Sequence[Witness], holdings: Iterable[Holding], others: int = 0
+    witnesses: Sequence[Witness],
+    holdings: Iterable[Holding],
+    others: int = 0,
+    *,
+    is_unmerged: bool = False,
 ) -> Iterator[BackupPart]:
-    """Generate the parts of a backup's documents. For `others`, see BackupWitnesses."""
-    yield BackupWitnesses(tuple(witnesses), others)
+    """Generate the parts of a backup's documents. BackupWitnesses explains the options."""
+    yield BackupWitnesses(tuple(witnesses), others, is_unmerged)
     for holding in holdings:
         yield BackupDocument(holding.name, holding.versions)
         image = holding.image or b""
@@ -232,7 +246,6 @@ class DocumentImporter:
             raise BackupFaultError("no member has signed the list of documents")
         witnesses = first.witnesses
         self.witnessed = {}
-        self._witnessed_heads = set()
         holdings = list(holdings_in(parts, len(witnesses)))
         for number, witness in enumerate(witnesses):
             if not self.is_witness(witness):
@@ -241,9 +254,16 @@ class DocumentImporter:
             if inventory_of(versions.items()) != witness.inventory:
                 raise BackupFaultError("documents are missing: the members have signed others")
             self.witnessed[witness.key] = witness, versions
+        follow_log(self.store, frontiers)
+        if first.is_unmerged:
+            holdings = self._merge_valid(holdings, witnesses, frontiers)
+        sources = [source for source in first.sources if source.key in self.witnessed]
+        if not sources:
+            raise BackupFaultError("the documents lack edits that the members had")
+        self._witnessed_heads = set()
+        for _, versions in self.witnessed.values():
             for held in filter(None, versions.values()):
                 self._witnessed_heads.update(held.heads)
-        follow_log(self.store, frontiers)
         lost = {name for name, frontier in frontiers.items() if frontier.number}
         for holding in holdings:
             if holding.name in frontiers and self._merge(
@@ -251,8 +271,51 @@ class DocumentImporter:
             ):
                 lost.discard(holding.name)
         self.merge_log(frontiers)
-        self.at_ms = time_of(first.sources)
+        self.at_ms = time_of(sources)
         self.warning = self._warning(set(self.witnessed), sorted(lost))
+
+    def _merge_valid(
+        self,
+        holdings: Sequence[Holding],
+        witnesses: Sequence[Witness],
+        frontiers: Mapping[str, Frontier],
+    ) -> list[Holding]:
+        """Merge what is valid, and drop the witnesses whose versions that does not reach.
+
+        Returns the documents with only the versions that were reached.
+        """
+        merged = []
+        for holding in holdings:
+            if holding.name not in frontiers:
+                continue
+            document = self.store.find(holding.name)
+            self._adopt_if_newer(document, holding, witnesses)
+            for operation in holding.operations:
+                document.receive(operation)
+            reached: list[HeldVersion | None] = []
+            for witness, held in zip(witnesses, holding.versions, strict=True):
+                is_reached = held is None or covers(document, held)
+                reached.append(held if is_reached else None)
+                if not is_reached:
+                    self.witnessed.pop(witness.key, None)
+            merged.append(Holding(holding.name, tuple(reached), None, ()))
+        return merged
+
+    def _adopt_if_newer(
+        self, document: Document, holding: Holding, witnesses: Sequence[Witness]
+    ) -> None:
+        if holding.image is None:
+            return
+        offered = (document.incarnation, image_digest(holding.image))
+        holders = set()
+        for witness, held in zip(witnesses, holding.versions, strict=True):
+            if held is None or held.compactions <= document.compactions:
+                continue
+            if (held.incarnation, held.image) == offered:
+                holders.add(witness.key)
+        if self.is_attested(holders):
+            document.adopt(holding.image)
+            self.image_signers.add(frozenset(holders))
 
     def _merge(self, holding: Holding, witnesses: Sequence[Witness], frontier: Frontier) -> bool:
         """Merge one document. Returns whether it starts from a proven image."""

@@ -141,6 +141,15 @@ def batch_of(entry: Entry) -> Batch:
         raise BackupFaultError(f"entry {entry.header.index} cannot be decoded") from None
 
 
+def proves_final(certificate: Certificate, membership: Membership, index: int, top: bytes) -> bool:
+    """True if the certificate proves that the entry with this index and hash is final."""
+    if (certificate.header.index, certificate.header.hash()) != (index, top):
+        return False
+    # An entry that is only prepared under Byzantine trust may still be replaced, and restoring it
+    # would invent a write.
+    return membership.decides(certificate.kind) and membership.is_valid_certificate(certificate)
+
+
 class Importer:
     """Restores a backup into empty records, part by part. Then `origin` names what was restored.
 
@@ -503,14 +512,8 @@ class Importer:
         self.flush()
         keys = self._other_signers_of_last_entry()
         if end.certificate is not None:
-            header = end.certificate.header
-            membership = self._membership(header.epoch)
-            # An entry that is only prepared under Byzantine trust may still be replaced, and
-            # restoring it would invent a write.
-            decides = membership.decides(end.certificate.kind)
-            if (header.index, header.hash()) != (self._index, self._top) or not (
-                decides and membership.is_valid_certificate(end.certificate)
-            ):
+            membership = self._membership(end.certificate.header.epoch)
+            if not proves_final(end.certificate, membership, self._index, self._top):
                 raise BackupFaultError(f"nothing proves that entry {self._index} is final")
             keys |= signers_of(end.certificate, membership.record)
         elif self._index and not keys:

@@ -1,0 +1,125 @@
+"""A small file that says where the newest chain ends, so that a backup need not read the chain.
+
+The tip is only a shortcut. No restore reads it. If it is missing, damaged or out of date, the next
+backup lists the storage, tests the whole chain, and writes a new tip.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from dwcp.wire.documents.frontiers import image_digest
+from dwcp_operator.backups.catalog import Catalog, Chain, digest_of
+from dwcp_operator.backups.encryption import encrypt
+from dwcp_operator.backups.errors import BackupError
+from dwcp_operator.backups.replay import Verified
+from dwcp_runtime.wire.backup import BackupEnd, Versions
+
+TEST_EVERY_BACKUPS: Final = 60
+TEST_EVERY_S: Final = 6 * 3600
+TIP_BYTES_MAX: Final = 64 * 1024**2
+_DIGEST_BYTES: Final = 32
+
+
+class LogEnd(Struct, frozen=True, array_like=True):
+    """The index and hash of a chain's last entry, and the proof that it is final."""
+
+    index: int
+    hash: bytes
+    proof: BackupEnd
+
+
+class ChainTip(Struct, frozen=True, array_like=True):
+    """The newest file of a chain, and what the chain contains."""
+
+    stem: str
+    number: int
+    file_digest: bytes
+    record_hash: bytes
+    log: LogEnd
+    versions: dict[bytes, Versions]
+    """By a member's key, its documents as far as the chain has them."""
+    tested_number: int
+    tested_s: float
+
+    @classmethod
+    def after_test(
+        cls, stem: str, number: int, file_digest: bytes, verified: Verified, now_s: float
+    ) -> ChainTip:
+        """The tip of a chain that was just restored as a whole."""
+        origin = verified.origin
+        log = LogEnd(origin.index, origin.entry, verified.end)
+        versions = _stored_versions(verified)
+        return cls(stem, number, file_digest, verified.record.hash(), log, versions, number, now_s)
+
+    def name(self, number: int) -> str:
+        """The name of the chain's file with this number."""
+        return Chain(self.stem, {}).name(number)
+
+    def is_test_due(self, now_s: float) -> bool:
+        """True if the next backup must test the whole chain, also if the clock has gone back."""
+        is_recent = 0 <= now_s - self.tested_s < TEST_EVERY_S
+        return not is_recent or self.number + 1 - self.tested_number >= TEST_EVERY_BACKUPS
+
+    def matches(self, catalog: Catalog) -> bool:
+        """True if its file is intact, and is the last one. Raises BackupError, OSError."""
+        try:
+            next(catalog.storage.read(self.name(self.number + 1)), None)
+        except FileNotFoundError:
+            return digest_of(catalog.read(self.name(self.number))) == self.file_digest
+        return False
+
+
+def _stored_versions(verified: Verified) -> dict[bytes, Versions]:
+    documents = verified.importer.documents
+    bases = {
+        document.name: (document.incarnation, image_digest(document.image or b""))
+        for document in documents.store
+    }
+    stored: dict[bytes, Versions] = {}
+    for key, (_, versions) in documents.witnessed.items():
+        stored[key] = {
+            name: held
+            for name, held in versions.items()
+            if held is not None and bases.get(name) == (held.incarnation, held.image)
+        }
+    return stored
+
+
+class TipFile:
+    """The stored tip of the series whose files begin with `series`. It is encrypted like them."""
+
+    def __init__(self, catalog: Catalog, series: str) -> None:
+        self._catalog = catalog
+        self._series = series
+        self._name = f"{series}.tip"
+
+    def load(self) -> ChainTip | None:
+        """The tip, or None if it cannot be used."""
+        data = b""
+        with suppress(BackupError, OSError, msgspec.DecodeError):
+            for piece in self._catalog.read(self._name):
+                data += piece
+                if len(data) > TIP_BYTES_MAX:
+                    return None
+            body = data[_DIGEST_BYTES:]
+            if data.startswith(digest_of([body])):
+                tip = msgspec.msgpack.decode(body, type=ChainTip)
+                # The storage must not choose the path that we write to.
+                return tip if Chain(tip.stem, {}).began_s(self._series) else None
+        return None
+
+    def save(self, tip: ChainTip) -> None:
+        """Replace the tip. Raises OSError."""
+        body = msgspec.msgpack.encode(tip)
+        pieces = encrypt([digest_of([body]), body], self._catalog.key)
+        self._catalog.storage.write(self._name, pieces)
+
+    def discard(self) -> None:
+        """Delete the tip. If that fails, it still expires when its next test is due."""
+        with suppress(OSError):
+            self._catalog.storage.delete(self._name)

@@ -1,0 +1,191 @@
+"""Builds an incremental backup from members' downloads, without reading its chain.
+
+Nothing is executed, so nothing that one member sends may be able to break a restore:
+
+- Entries must continue the chain's last hash, and end with a certificate.
+- The marks of a machine's results have no signature. Only those that f+1 members send are kept.
+- A document's new image needs f+1 witnesses.
+- Edits need a current client's signature. Whether they fit their document shows only in a restore,
+  which ignores those that don't (BackupWitnesses.is_unmerged).
+
+All functions raise BackupError if they cannot decide. The caller then tests the whole chain. So a
+liar can make a backup more expensive, but cannot prevent or spoil it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from dwcp.crdt import Operation
+from dwcp.trust_sources import SHARED_VERIFIER
+from dwcp.wire.documents.frontiers import image_digest
+from dwcp.wire.documents.operations import operation_signing_bytes
+from dwcp.wire.epoch_chain import PackedRecords
+from dwcp.wire.quorum import liars, quorum
+from dwcp.wire.records import EpochRecord, scope_of
+from dwcp_operator.backups.chain_tip import LogEnd
+from dwcp_operator.backups.documents import read_holdings, read_witness
+from dwcp_operator.backups.errors import BackupError
+from dwcp_replica.consensus.log.certificates import Membership
+from dwcp_replica.store.backup.documents import Holding, document_parts, inventory_of
+from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.state import batch_of, proves_final
+from dwcp_runtime.files import pieces_of
+from dwcp_runtime.wire.backup import (
+    BackupDamagedError,
+    BackupEnd,
+    BackupEntries,
+    BackupEpochs,
+    BackupPart,
+    ResultMarks,
+    Versions,
+    Witness,
+    framed,
+    parts_of,
+)
+
+NEW_DOCUMENTS_BYTES_MAX: Final = 16 * 1024**2
+"""From one member. They are kept in memory."""
+
+
+@contextmanager
+def _as_backup_error() -> Iterator[None]:
+    try:
+        yield
+    except (BackupFaultError, BackupDamagedError) as error:
+        raise BackupError(str(error)) from None
+
+
+@_as_backup_error()
+def check_log(file: Path, after: LogEnd, genesis: EpochRecord, record: EpochRecord) -> LogEnd:
+    """Check that a download has final entries of one epoch that follow `after`. Returns its end."""
+    index = after.index
+    top = after.hash
+    end = BackupEnd(None)
+    for part in parts_of(pieces_of(file)):
+        if isinstance(part, BackupEnd):
+            end = part
+        elif isinstance(part, BackupEntries):
+            for entry in part.entries:
+                header = entry.header
+                if (header.epoch, header.index, header.prev) != (record.epoch, index + 1, top):
+                    raise BackupError(f"entry {header.index} does not follow entry {index}")
+                batch_of(entry)
+                index = header.index
+                top = header.hash()
+    if index == after.index:
+        return after
+    membership = Membership(record, scope_of(genesis, record), SHARED_VERIFIER)
+    if end.certificate is None or not proves_final(end.certificate, membership, index, top):
+        raise BackupError(f"nothing proves that entry {index} is final")
+    return LogEnd(index, top, end)
+
+
+@_as_backup_error()
+def marks_in(file: Path) -> ResultMarks:
+    """The marks of results in a download."""
+    first = next(parts_of(pieces_of(file)))
+    return first.results if isinstance(first, BackupEpochs) else ()
+
+
+def write(
+    path: Path, log_file: Path, marks: ResultMarks, documents: Sequence[BackupPart], end: LogEnd
+) -> None:
+    """Write the backup. Of a checked download, only the entries are copied. Raises OSError."""
+    with path.open("wb") as out:
+        out.write(framed(BackupEpochs(PackedRecords(), marks)))
+        for part in parts_of(pieces_of(log_file)):
+            if isinstance(part, BackupEntries) and part.entries:
+                out.write(framed(part))
+        out.writelines(map(framed, (*documents, end.proof)))
+
+
+@dataclass(frozen=True, slots=True)
+class _Answer:
+    witness: Witness
+    versions: Versions
+    holdings: dict[str, Holding]
+
+
+class NewDocuments:
+    """What members have added to their documents. `other_sites` count only as witnesses."""
+
+    def __init__(
+        self,
+        genesis: EpochRecord,
+        record: EpochRecord,
+        files: Mapping[bytes, Path],
+        other_sites: Mapping[bytes, Path],
+    ) -> None:
+        self._genesis_hash = genesis.hash()
+        self._record = record
+        self._authors = {client.key for client in record.clients}
+        self._sources = list(self._signed_answers(files))
+        self._answers = [*self._signed_answers(other_sites), *self._sources]
+        if not self._sources or len(self._answers) < quorum(len(record.members), record.trust):
+            raise BackupError("too few members have sent their documents")
+
+    @property
+    def versions(self) -> dict[bytes, Versions]:
+        """By a member's key, the versions that the chain has with this backup."""
+        return {source.witness.key: source.versions for source in self._sources}
+
+    def parts(self) -> list[BackupPart]:
+        """The documents of the backup."""
+        names = {name for answer in self._answers for name in answer.versions}
+        witnesses = [answer.witness for answer in self._answers]
+        others = len(self._answers) - len(self._sources)
+        holdings = map(self._joined, sorted(names))
+        return list(document_parts(witnesses, holdings, others, is_unmerged=True))
+
+    def _signed_answers(self, files: Mapping[bytes, Path]) -> Iterator[_Answer]:
+        for key, file in sorted(files.items()):
+            if file.stat().st_size > NEW_DOCUMENTS_BYTES_MAX:
+                raise BackupError("a member has too many new edits")
+            with suppress(BackupDamagedError, BackupFaultError):
+                witness = read_witness(file)
+                holdings = {holding.name: holding for holding in read_holdings(file)}
+                versions = {name: holding.versions[0] for name, holding in holdings.items()}
+                signed = witness.signing_bytes(self._genesis_hash)
+                is_signed = witness.key == key and SHARED_VERIFIER.verify(key, signed, witness.sig)
+                if is_signed and inventory_of(versions.items()) == witness.inventory:
+                    yield _Answer(witness, versions, holdings)
+
+    def _joined(self, name: str) -> Holding:
+        versions = tuple(answer.versions.get(name) for answer in self._answers)
+        images: set[bytes] = set()
+        operations: dict[Operation, None] = {}  # a set that keeps the causal order
+        for source in self._sources:
+            if (held := source.versions.get(name)) is None:
+                continue
+            holding = source.holdings[name]
+            if holding.image is not None:
+                images.add(holding.image)
+            for operation in holding.operations:
+                if operation not in operations:
+                    self._check_author(operation, held.incarnation)
+                    operations[operation] = None
+        image = next(iter(images), None)
+        if image is not None:
+            digest = image_digest(image)
+            # A restore counts only the witnesses that describe the image correctly.
+            claims = Counter(
+                (held.incarnation, held.compactions)
+                for held in versions
+                if held is not None and held.image == digest
+            )
+            holders = max(claims.values(), default=0)
+            if len(images) > 1 or holders <= liars(len(self._record.members), self._record.trust):
+                raise BackupError(f"the members have different images of {name!r}")
+        return Holding(name, versions, image, list(operations))
+
+    def _check_author(self, operation: Operation, incarnation: int) -> None:
+        signed = operation_signing_bytes(self._genesis_hash, operation.body, incarnation)
+        is_client = operation.author in self._authors
+        if not (is_client and SHARED_VERIFIER.verify(operation.author, signed, operation.sig)):
+            raise BackupError("an edit is not signed by a current client")
