@@ -41,33 +41,40 @@ spec:
                 x-kubernetes-validations:
                 - message: 'is reserved for a member''s volume, which holds its key: use another claim'
                   rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
-              s3:
-                description: S3-compatible store with the backups, instead of a claim.
+              bucket:
+                description: Bucket with the backups, instead of a claim.
                 type: object
                 required:
                 - url
-                - secretName
                 properties:
                   url:
-                    description: Bucket and prefix, such as s3://backups/demo. The bucket must exist.
+                    description: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. The
+                      bucket must exist.
                     type: string
-                    pattern: ^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$
+                    pattern: ^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$
                     maxLength: 512
                   endpoint:
-                    description: 'URL of the store. Absent: Amazon S3. With http://, backups cross the
-                      network in plain text unless keySecretName is set.'
+                    description: 'URL of the store. It needs secretName. Absent: the cloud''s own. With
+                      http://, backups cross the network in plain text unless keySecretName is set.'
                     type: string
                     pattern: ^https?://[!-#%-~]+$
                     maxLength: 512
                   region:
-                    description: Region of the bucket.
+                    description: 'Region of an S3 bucket. Absent: the region that EKS gives the Pod, or
+                      else us-east-1.'
                     type: string
-                    default: us-east-1
                     pattern: ^[A-Za-z0-9_-]+$
                     maxLength: 63
+                  storageAccount:
+                    description: Storage account of an Azure container.
+                    type: string
+                    pattern: ^[a-z0-9]+$
+                    maxLength: 24
                   secretName:
-                    description: Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. It may also
-                      have AWS_SESSION_TOKEN, and ca.crt if a private authority issued the store's certificate.
+                    description: 'Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY,
+                      or AZURE_STORAGE_ACCOUNT_KEY. It may also have AWS_SESSION_TOKEN, and ca.crt if
+                      a private authority issued the store''s certificate. Absent: the Pod uses the cloud
+                      identity of the ServiceAccount in the cluster''s jobPodTemplate.'
                     type: string
                     pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                     maxLength: 253
@@ -160,8 +167,21 @@ spec:
                 type: boolean
                 default: false
             x-kubernetes-validations:
-            - rule: has(self.claim) != has(self.s3)
-              message: spec must have either claim, for a volume, or s3
+            - rule: has(self.claim) != has(self.bucket)
+              message: spec must have either claim, for a volume, or bucket
+              reason: FieldValueInvalid
+            - rule: '!has(self.bucket) || self.bucket.url.startsWith(''az://'') == has(self.bucket.storageAccount)'
+              message: spec.bucket must have storageAccount if url begins with az://, and only then
+              reason: FieldValueInvalid
+            - rule: '!has(self.bucket) || !has(self.bucket.region) || self.bucket.url.startsWith(''s3://'')'
+              message: spec.bucket can have region only if url begins with s3://
+              reason: FieldValueInvalid
+            - rule: '!has(self.bucket) || has(self.bucket.secretName) || !has(self.bucket.endpoint)'
+              message: 'spec.bucket has an endpoint, which must not get the credentials of a ServiceAccount:
+                set secretName, or remove endpoint'
+              reason: FieldValueInvalid
+            - rule: '!has(self.bucket) || has(self.bucket.secretName) || !has(self.bucket.region) || self.bucket.region.matches(''^[a-z]{2,4}(-[a-z]+)+-[0-9]+$'')'
+              message: spec.bucket has no secretName, so region must be one of AWS, such as eu-west-1
               reason: FieldValueInvalid
             - rule: '!has(self.auditClient) || ((!has(self.incremental) || self.incremental == 0) && self.keep
                 == 7 && self.keepDays == 0 && !has(self.fromVolume))'
@@ -194,7 +214,7 @@ spec:
                 - time
                 properties:
                   file:
-                    description: Path on the volume, or below s3.url.
+                    description: Path on the volume, or below bucket.url.
                     type: string
                   genesisHash:
                     description: Hash of the cluster's genesis. A restore needs it.
@@ -252,7 +272,7 @@ spec:
                 - time
                 properties:
                   file:
-                    description: Path on the volume, or below s3.url.
+                    description: Path on the volume, or below bucket.url.
                     type: string
                   genesisHash:
                     description: Hash of the cluster's genesis. A restore needs it.

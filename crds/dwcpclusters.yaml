@@ -6199,36 +6199,42 @@ spec:
                         - message: 'is reserved for a member''s volume, which holds its key: use another
                             claim'
                           rule: '!self.matches(''-[0-9]+-[0-9a-f]{8}$'')'
-                      s3:
-                        description: S3-compatible store with the backups, instead of a claim. This field
-                          is refused in a local cluster.
+                      bucket:
+                        description: Bucket with the backups, instead of a claim. This field is refused
+                          in a local cluster.
                         type: object
                         required:
                         - url
-                        - secretName
                         properties:
                           url:
-                            description: Bucket and prefix, such as s3://backups/demo. The bucket must
-                              exist.
+                            description: s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+                              The bucket must exist.
                             type: string
-                            pattern: ^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$
+                            pattern: ^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$
                             maxLength: 512
                           endpoint:
-                            description: 'URL of the store. Absent: Amazon S3. With http://, backups cross
-                              the network in plain text unless keySecretName is set.'
+                            description: 'URL of the store. It needs secretName. Absent: the cloud''s
+                              own. With http://, backups cross the network in plain text unless keySecretName
+                              is set.'
                             type: string
                             pattern: ^https?://[!-#%-~]+$
                             maxLength: 512
                           region:
-                            description: 'Region of the bucket. Default: "us-east-1".'
+                            description: 'Region of an S3 bucket. Absent: the region that EKS gives the
+                              Pod, or else us-east-1.'
                             type: string
-                            default: us-east-1
                             pattern: ^[A-Za-z0-9_-]+$
                             maxLength: 63
+                          storageAccount:
+                            description: Storage account of an Azure container.
+                            type: string
+                            pattern: ^[a-z0-9]+$
+                            maxLength: 24
                           secretName:
-                            description: Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. It may
-                              also have AWS_SESSION_TOKEN, and ca.crt if a private authority issued the
-                              store's certificate.
+                            description: 'Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY,
+                              or AZURE_STORAGE_ACCOUNT_KEY. It may also have AWS_SESSION_TOKEN, and ca.crt
+                              if a private authority issued the store''s certificate. Absent: the Pod
+                              uses the cloud identity of the ServiceAccount in the cluster''s jobPodTemplate.'
                             type: string
                             pattern: ^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$
                             maxLength: 253
@@ -6252,8 +6258,8 @@ spec:
                             or in ten digits'
                           rule: '!self.matches(''-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$'')'
                       file:
-                        description: Path of the backup on the claim's volume, below s3.url or, for local
-                          clusters, on this machine.
+                        description: Path of the backup on the claim's volume, below bucket.url or, for
+                          local clusters, on this machine.
                         type: string
                         pattern: ^[A-Za-z0-9_./-]+$
                         maxLength: 512
@@ -6595,11 +6601,31 @@ spec:
             - rule: '!has(self.compaction) || !has(self.compaction.age) || !has(self.compaction.revisions)'
               message: 'spec.compaction has both age and revisions: remove one'
               reason: FieldValueInvalid
-            - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.claim) != has(self.bootstrap.backup.s3)'
-              message: spec.bootstrap.backup must have either claim, for a volume, or s3
+            - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.claim) != has(self.bootstrap.backup.bucket)'
+              message: spec.bootstrap.backup must have either claim, for a volume, or bucket
               reason: FieldValueInvalid
             - rule: '!has(self.bootstrap) || has(self.bootstrap.backup.file) || has(self.bootstrap.backup.time)'
               message: spec.bootstrap.backup must have file, time or both
+              reason: FieldValueInvalid
+            - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
+                || self.bootstrap.backup.bucket.url.startsWith(''az://'') == has(self.bootstrap.backup.bucket.storageAccount)'
+              message: spec.bootstrap.backup.bucket must have storageAccount if url begins with az://,
+                and only then
+              reason: FieldValueInvalid
+            - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
+                || !has(self.bootstrap.backup.bucket.region) || self.bootstrap.backup.bucket.url.startsWith(''s3://'')'
+              message: spec.bootstrap.backup.bucket can have region only if url begins with s3://
+              reason: FieldValueInvalid
+            - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
+                || has(self.bootstrap.backup.bucket.secretName) || !has(self.bootstrap.backup.bucket.endpoint)'
+              message: 'spec.bootstrap.backup.bucket has an endpoint, which must not get the credentials
+                of a ServiceAccount: set secretName, or remove endpoint'
+              reason: FieldValueInvalid
+            - rule: '!(has(self.bootstrap) && has(self.bootstrap.backup) && has(self.bootstrap.backup.bucket))
+                || has(self.bootstrap.backup.bucket.secretName) || !has(self.bootstrap.backup.bucket.region)
+                || self.bootstrap.backup.bucket.region.matches(''^[a-z]{2,4}(-[a-z]+)+-[0-9]+$'')'
+              message: spec.bootstrap.backup.bucket has no secretName, so region must be one of AWS, such
+                as eu-west-1
               reason: FieldValueInvalid
             - rule: self.clients.map(c, c.read.map(p, size(bytes(p))).sum()).sum() + self.clients.map(c,
                 c.write.map(p, size(bytes(p))).sum()).sum() <= 65536

@@ -198,7 +198,8 @@ def backup_schema() -> Schema:
         " && !has(self.fromVolume)"
     )
     root["properties"]["spec"]["x-kubernetes-validations"] = [
-        _rule("has(self.claim) != has(self.s3)", f"spec {backup_store.ONE_STORE}"),
+        _rule("has(self.claim) != has(self.bucket)", f"spec {backup_store.ONE_STORE}"),
+        *_bucket_rules("bucket"),
         _rule(
             f"!has(self.auditClient) || ({no_backup_fields})", f"spec {backups.ONLY_FOR_BACKUPS}"
         ),
@@ -366,13 +367,30 @@ def _bootstrap_rules() -> Iterator[Schema]:
     source = "self.bootstrap.backup"
     absent = "!has(self.bootstrap)"
     yield _rule(
-        f"{absent} || has({source}.claim) != has({source}.s3)",
+        f"{absent} || has({source}.claim) != has({source}.bucket)",
         f"spec.bootstrap.backup {backup_store.ONE_STORE}",
     )
     yield _rule(
         f"{absent} || has({source}.file) || has({source}.time)",
         f"spec.bootstrap.backup {backup_store.FILE_OR_TIME}",
     )
+    yield from _bucket_rules("bootstrap.backup.bucket")
+
+
+def _bucket_rules(field: str) -> Iterator[Schema]:
+    bucket = f"self.{field}"
+    absent = f"!{_has('self', tuple(field.split('.')))}"
+    has_secret = f"has({bucket}.secretName)"
+    no_region = f"!has({bucket}.region)"
+    is_azure = f"{bucket}.url.startsWith('az://')"
+    is_aws_region = f"{bucket}.region.matches('{backup_store.AWS_REGION_PATTERN}')"
+    for rule, problem in (
+        (f"{is_azure} == has({bucket}.storageAccount)", backup_store.ACCOUNT_FOR_AZURE),
+        (f"{no_region} || {bucket}.url.startsWith('s3://')", backup_store.REGION_FOR_S3),
+        (f"{has_secret} || !has({bucket}.endpoint)", backup_store.ENDPOINT_NEEDS_SECRET),
+        (f"{has_secret} || {no_region} || {is_aws_region}", backup_store.NOT_AN_AWS_REGION),
+    ):
+        yield _rule(f"{absent} || {rule}", f"spec.{field} {problem}")
 
 
 def _access_rules() -> Iterator[Schema]:

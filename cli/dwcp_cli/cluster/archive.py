@@ -42,14 +42,14 @@ from dwcp_runtime.os_errors import explain
 def archive() -> None:
     """Keep the audit trail in a directory or a bucket.
 
-    A LOCATION is a directory or s3://BUCKET/PREFIX, as for backups. The client needs the right
+    A LOCATION is a directory or a bucket's URL, as for backups. The client needs the right
     `audit`. To ask who changed what, give the location to `dwcp audit`.
     """
 
 
 @archive.command()
 @click.option(
-    "--to", "url", required=True, metavar="LOCATION", help="A directory, or s3://BUCKET/PREFIX."
+    "--to", "url", required=True, metavar="LOCATION", help="A directory, or a bucket's URL."
 )
 @KEY_FILE
 @click.option(

@@ -62,7 +62,7 @@ from dwcp_operator.backups.errors import (
     BackupError,
     RefutedBackupError,
 )
-from dwcp_operator.backups.storage import S3_SCHEME, open_storage
+from dwcp_operator.backups.storage import is_bucket, open_storage
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
 from dwcp_runtime.os_errors import explain
@@ -90,8 +90,9 @@ _at = click.option(
 def backup() -> None:
     """Take, check and restore backups.
 
-    A LOCATION is a directory or s3://BUCKET/PREFIX. A SOURCE is a location, or one backup in it.
-    For S3, set AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, and AWS_REGION or AWS_ENDPOINT_URL.
+    A LOCATION is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
+    A SOURCE is a location, or one backup in it. A bucket's credentials come from the AWS_, GOOGLE_
+    or AZURE_ variables, or else from the identity of this Pod or machine.
     """
 
 
@@ -115,7 +116,7 @@ def keygen(file: Path) -> None:
     default=".",
     show_default=True,
     metavar="LOCATION",
-    help="A directory, or s3://BUCKET/PREFIX.",
+    help="A directory, or a bucket's URL.",
 )
 @KEY_FILE
 @click.option(
@@ -197,7 +198,7 @@ def create(
     policy = BackupPolicy(incremental, keep, keep_days)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
-        if key_file is None and not location.startswith(S3_SCHEME):
+        if key_file is None and not is_bucket(location):
             ignore_backups(Path(location))
     while True:
         code, attempt = 0, None
@@ -220,7 +221,7 @@ def create(
 
 
 def _check_destination(location: str) -> None:
-    if location.startswith(S3_SCHEME) or Path(location).is_dir():
+    if is_bucket(location) or Path(location).is_dir():
         return
     advice = "name another with --to"
     if not Path(location).exists():

@@ -33,7 +33,7 @@ def archive() -> None:
     """Check and manage the archives of the audit trail.
 
     A DWCPBackup with spec.auditClient creates an archive. A LOCATION is its folder: on this
-    machine, or s3://BUCKET/PREFIX.
+    machine, or a bucket's URL.
     """
 
 

@@ -131,9 +131,9 @@ def _store(cluster: KubeCluster, like: str | None) -> Object:
         # Auditors can read an archive's storage, and must not find the values there.
         others = [other for other in others if "auditClient" not in other["spec"]]
     if not others:
-        advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for S3"
+        advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for a bucket"
         raise KubeError(EXIT_BAD_INPUT, f"{cluster.name} has no storage for backups yet: {advice}")
-    fields = ("claim", "s3", "keySecretName")
+    fields = ("claim", "bucket", "keySecretName")
     first, *rest = ({k: v for k, v in one["spec"].items() if k in fields} for one in others)
     if any(store != first for store in rest):
         names = ", ".join(one["metadata"]["name"] for one in others)

@@ -35,7 +35,7 @@ class ArchiveError(Exception):
 
 
 class Location:
-    """A directory or s3://BUCKET/PREFIX. Methods raise ArchiveError and OSError."""
+    """A directory or a bucket. Methods raise ArchiveError and OSError."""
 
     def __init__(self, url: str, key: bytes | None) -> None:
         self.url = url

@@ -1,4 +1,4 @@
-"""Stores files in a directory or in an S3-compatible store. All methods raise OSError.
+"""Stores files in a directory or in a bucket. All methods raise OSError.
 
 A file appears under its name only when it is complete.
 """
@@ -11,16 +11,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from dwcp_operator.backups import bucket_access
 from dwcp_operator.backups.download import SUFFIX
+from dwcp_operator.resource.clouds import AUTHORITY_VARIABLE, cloud_of
 from dwcp_runtime.files import PIECE_BYTES, make_directory, pieces_of, replacing
 
 if TYPE_CHECKING:
-    from obstore.store import ClientConfig
+    from obstore.store import ClientConfig, ObjectStore
 
-S3_SCHEME: Final = "s3://"
+SILENCE_MAX: Final = timedelta(seconds=120)
+"""A request fails if the store is silent for this long. It must suffice to upload one part."""
 DAY_S: Final = 86_400
 
 
@@ -73,22 +77,30 @@ class DirectoryStorage:
 
 
 class Bucket:
-    """A prefix in a bucket. Endpoint and credentials come from the usual AWS_ variables."""
+    """A prefix in a bucket. Endpoint and credentials come from the environment."""
 
     def __init__(self, url: str) -> None:
-        from obstore.store import S3Store
-
         self._url = url.rstrip("/")
+        try:
+            self._cloud = cloud_of(url)
+        except ValueError as error:
+            raise OSError(f"cannot use {self._url}: {error}") from None
+
+    @cached_property
+    def _store(self) -> ObjectStore:
+        """Opened on first use, so that an attempt reports wrong credentials like other errors."""
+        from obstore.store import from_url
+
+        bucket_access.check_credentials(self._cloud)
         # HTTP is used only if the endpoint says so. A download lasts as long as its verification.
-        options: ClientConfig = {"allow_http": True, "timeout": "6h", "read_timeout": "120s"}
-        if authority := os.environ.get("DWCP_S3_CA"):
+        options: ClientConfig = {"allow_http": True, "timeout": "6h", "read_timeout": SILENCE_MAX}
+        if authority := os.environ.get(AUTHORITY_VARIABLE):
             options["root_certificate"] = authority
-        with self._errors():
-            self._store = S3Store.from_url(
-                self._url,
-                client_options=options,
-                retry_config={"max_retries": 5, "retry_timeout": timedelta(seconds=120)},
-            )
+        return from_url(
+            self._url,
+            client_options=options,
+            retry_config={"max_retries": 5, "retry_timeout": SILENCE_MAX},
+        )
 
     def url(self, name: str) -> str:
         """The full name of an object, for users."""
@@ -124,15 +136,32 @@ class Bucket:
 
         try:
             yield
-        except (BaseError, OSError, ValueError) as error:
-            reason = " ".join(str(error).partition("Debug source:")[0].split())
-            kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
-            raise kind(f"cannot use {self._url}: {reason}") from None
+        except ValueError as error:
+            raise OSError(f"cannot use {self._url}: {bucket_access.reason_of(error)}") from None
+        except (BaseError, OSError) as error:
+            reason = bucket_access.reason_of(error)
+            # Callers take a missing file for a new archive, or for damage.
+            if isinstance(error, FileNotFoundError) and not bucket_access.NO_BUCKET.search(reason):
+                raise FileNotFoundError(f"cannot use {self._url}: {reason}") from None
+            advice = bucket_access.advice_for(self._cloud, error)
+            raise OSError(f"cannot use {self._url}: {advice} ({reason})") from None
+        except BaseException as error:
+            if type(error).__name__ != "PanicException":  # it cannot be imported
+                raise
+            raise OSError(
+                f"cannot use {self._url}: the request is not valid: check that the endpoint is a "
+                "URL such as https://s3.example.com"
+            ) from None
 
 
 Storage = DirectoryStorage | Bucket
 
 
+def is_bucket(location: str) -> bool:
+    """True for any URL, so that a mistyped scheme does not become a directory."""
+    return "://" in location
+
+
 def open_storage(location: str) -> Storage:
-    """Open a directory, or s3://BUCKET/PREFIX."""
-    return Bucket(location) if location.startswith(S3_SCHEME) else DirectoryStorage(Path(location))
+    """Open a directory or a bucket."""
+    return Bucket(location) if is_bucket(location) else DirectoryStorage(Path(location))

@@ -26,6 +26,7 @@ from dwcp_operator.kube.objects.names import (
 from dwcp_operator.kube.objects.pod import PodSettings
 from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.resource import rules, template_schema
+from dwcp_operator.resource.backup_store import BackupStore
 from dwcp_operator.resource.pods import PodTemplate
 from dwcp_operator.resource.template import PodOverrides
 
@@ -95,12 +96,26 @@ class PodPolicy:
             self._image(self._spec.image, "spec.image")
             await self._template(self._spec.gateway.pod_template, _GATEWAY)
 
-    async def job(self, claim: str | None = None) -> None:
-        """Check a Pod that writes or serves a backup, and the claim with the backups."""
+    async def job(self, store: BackupStore | None = None) -> None:
+        """Check a Pod that writes or serves a backup, and its access to the backups."""
         self._image(self._spec.job_image, "spec.image")
         await self._template(self._spec.job_pod_template, _JOB)
-        if claim is not None:
-            await self._claim(claim, "the backup claim")
+        if store is None:
+            return
+        if store.claim is not None:
+            await self._claim(store.claim, "the backup claim")
+        if store.bucket is not None and store.bucket.secret_name is None:
+            self._require_job_account()
+
+    def _require_job_account(self) -> None:
+        """A cloud grants roles by name, and nobody has agreed to lend the default account's."""
+        template = self._spec.job_pod_template or PodOverrides()
+        if "serviceAccountName" not in (template.spec or {}):
+            raise RefusedError(
+                "the bucket has no credentials: set bucket.secretName, or name a ServiceAccount "
+                f"with access to it in {_JOB.field}.spec.serviceAccountName of DWCPCluster "
+                f"{self._subject.name}"
+            )
 
     def _image(self, image: str | None, place: str) -> None:
         allowed = self._settings.allowed_images
@@ -158,7 +173,7 @@ class PodPolicy:
         if (await self._labels(ACCOUNT, name) or {}).get(ACCOUNT_LABEL) != "true":
             raise RefusedError(
                 f"{place} is {name}, which is missing or not allowed in templates. If everyone who "
-                "may edit a DWCPCluster here may have its rights, run: kubectl label "
+                "may edit a DWCPCluster or DWCPBackup here may have its rights, run: kubectl label "
                 f"serviceaccount {name} {ACCOUNT_LABEL}=true -n {self._subject.namespace}"
             )
 

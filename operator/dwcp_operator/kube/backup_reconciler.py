@@ -235,10 +235,8 @@ class BackupReconciler:
     async def _lost_secret(self, spec: BackupSpec) -> str | None:
         """What the next attempt would lack in the user's Secrets."""
         needed = [(spec.key_secret_name, "backup.key")]
-        if spec.s3 is not None:
-            needed += [
-                (spec.s3.secret_name, f"AWS_{k}") for k in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY")
-            ]
+        if spec.bucket is not None:
+            needed += [(spec.bucket.secret_name, key) for key in spec.bucket.cloud.keys]
         for name, key in needed:
             secret = name and await self._writer.api.get(SECRET, self._namespace, name)
             if name and not (secret and (secret.get("data") or {}).get(key)):
@@ -316,7 +314,7 @@ class BackupReconciler:
     async def _admit(self, subject: Subject, wanted: DWCPBackup) -> None:
         """Raise RefusedError unless the Pod's template and volumes are allowed."""
         api, source = self._writer.api, wanted.spec.from_volume
-        await PodPolicy(api, self._settings.pod, subject).job(wanted.spec.claim)
+        await PodPolicy(api, self._settings.pod, subject).job(wanted.spec)
         if source is not None:
             claim = await api.get(CLAIM, self._namespace, subject.claim(source.member))
             if claim is None or not is_ours(subject, claim):

@@ -617,8 +617,7 @@ class KubePlatform:
         subject = self._subject
         await self._writer.ensure(self._current, backup.restore_policy(subject))
         if self._current.find(POD, subject.restore_name) is None:
-            source = subject.first_backup
-            await self._admission(self._current).job(source.claim if source else None)
+            await self._admission(self._current).job(subject.first_backup)
             await recovery.serve(self._writer, self._current, self._settings.pod)
 
     async def drop_backup(self) -> None:

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+import re
+from typing import Annotated, Final, Self
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
+from dwcp_operator.resource.clouds import AZURE, S3, Cloud, cloud_of
 from dwcp_operator.resource.fields import ClaimName, Model, SecretName
 
-ONE_STORE: Final = "must have either claim, for a volume, or s3"
+ONE_STORE: Final = "must have either claim, for a volume, or bucket"
+ENDPOINT_NEEDS_SECRET: Final = (
+    "has an endpoint, which must not get the credentials of a ServiceAccount: set secretName, or "  # noqa: S105
+    "remove endpoint"
+)
+ACCOUNT_FOR_AZURE: Final = "must have storageAccount if url begins with az://, and only then"
+REGION_FOR_S3: Final = "can have region only if url begins with s3://"
+NOT_AN_AWS_REGION: Final = "has no secretName, so region must be one of AWS, such as eu-west-1"
+AWS_REGION_PATTERN: Final = "^[a-z]{2,4}(-[a-z]+)+-[0-9]+$"
+"""The token goes to sts.REGION.amazonaws.com. With s3-eu-west-1, that is somebody's bucket."""
+_URL_PATTERN: Final = "^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$"
 FILE_OR_TIME: Final = "must have file, time or both"
 INSTANT_PATTERN: Final = (
     "^[0-9]{4}-[0-9]{2}-[0-9]{2}T[0-9]{2}:[0-9]{2}:[0-9]{2}([.][0-9]{1,3})?"
@@ -16,28 +28,50 @@ INSTANT_PATTERN: Final = (
 )
 
 
-class S3(Model):
-    """A location in an S3-compatible store."""
+class BucketSpec(Model):
+    """A location in an S3-compatible store, Google Cloud Storage or Azure Blob Storage."""
 
-    url: Annotated[str, Field(max_length=512, pattern="^s3://[a-z0-9.-]+(/[A-Za-z0-9_./-]*)?$")]
-    """Bucket and prefix, such as s3://backups/demo. The bucket must exist."""
+    url: Annotated[str, Field(max_length=512, pattern=_URL_PATTERN)]
+    """s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. The bucket must exist."""
     endpoint: Annotated[str, Field(max_length=512, pattern="^https?://[!-#%-~]+$")] | None = None
-    """URL of the store. Absent: Amazon S3. With http://, backups cross the network in plain text
-    unless keySecretName is set."""
-    region: Annotated[str, Field(max_length=63, pattern="^[A-Za-z0-9_-]+$")] = "us-east-1"
-    """Region of the bucket."""
-    secret_name: SecretName
-    """Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. It may also have AWS_SESSION_TOKEN,
-    and ca.crt if a private authority issued the store's certificate."""
+    """URL of the store. It needs secretName. Absent: the cloud's own. With http://, backups cross
+    the network in plain text unless keySecretName is set."""
+    region: Annotated[str, Field(max_length=63, pattern="^[A-Za-z0-9_-]+$")] | None = None
+    """Region of an S3 bucket. Absent: the region that EKS gives the Pod, or else us-east-1."""
+    storage_account: Annotated[str, Field(max_length=24, pattern="^[a-z0-9]+$")] | None = None
+    """Storage account of an Azure container."""
+    secret_name: SecretName | None = None
+    """Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY, or
+    AZURE_STORAGE_ACCOUNT_KEY. It may also have AWS_SESSION_TOKEN, and ca.crt if a private authority
+    issued the store's certificate. Absent: the Pod uses the cloud identity of the ServiceAccount in
+    the cluster's jobPodTemplate."""
+
+    @property
+    def cloud(self) -> Cloud:
+        """The kind of the bucket."""
+        return cloud_of(self.url)
+
+    @model_validator(mode="after")
+    def _fields_fit(self) -> Self:
+        if (self.cloud is AZURE) != (self.storage_account is not None):
+            raise ValueError(ACCOUNT_FOR_AZURE)
+        if self.region is not None and self.cloud is not S3:
+            raise ValueError(REGION_FOR_S3)
+        if self.secret_name is None:
+            if self.endpoint is not None:
+                raise ValueError(ENDPOINT_NEEDS_SECRET)
+            if self.region is not None and not re.fullmatch(AWS_REGION_PATTERN, self.region):
+                raise ValueError(NOT_AN_AWS_REGION)
+        return self
 
 
 class BackupStore(Model):
-    """A volume or an S3-compatible store, and the encryption key."""
+    """A volume or a bucket, and the encryption key."""
 
     claim: ClaimName | None = None
     """PersistentVolumeClaim with the backups."""
-    s3: S3 | None = None
-    """S3-compatible store with the backups, instead of a claim."""
+    bucket: BucketSpec | None = None
+    """Bucket with the backups, instead of a claim."""
     key_secret_name: SecretName | None = None
     """Secret whose backup.key is the encryption key, from `dwcp backup keygen`. Absent: the
     backups are not encrypted."""

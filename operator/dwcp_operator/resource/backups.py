@@ -64,7 +64,7 @@ class BackupSpec(BackupStore):
 
     @model_validator(mode="after")
     def _has_one_store(self) -> Self:
-        if (self.claim is None) == (self.s3 is None):
+        if (self.claim is None) == (self.bucket is None):
             refuse(ONE_STORE)
         return self
 
@@ -98,7 +98,7 @@ class BackupTaken(Model):
     """The result of an attempt that succeeded."""
 
     file: str
-    """Path on the volume, or below s3.url."""
+    """Path on the volume, or below bucket.url."""
     genesis_hash: str
     """Hash of the cluster's genesis. A restore needs it."""
     epoch: int | None = None

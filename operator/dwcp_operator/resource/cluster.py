@@ -152,7 +152,7 @@ class BackupSource(BackupStore):
         ]
         | None
     ) = None
-    """Path of the backup on the claim's volume, below s3.url or, for local clusters, on this
+    """Path of the backup on the claim's volume, below bucket.url or, for local clusters, on this
     machine."""
     time: Annotated[str, Field(max_length=29, pattern=INSTANT_PATTERN)] | None = None
     """Restore the data as it was at this time, such as 2026-01-01T14:30:00Z. Without file, all
@@ -174,7 +174,8 @@ class BackupSource(BackupStore):
     @classmethod
     def _stays_in_its_store(cls, file: str | None, info: ValidationInfo) -> str | None:
         # Without a store, this is a file on the user's own machine, which can have any name.
-        if file is not None and (info.data.get("claim") or info.data.get("s3") or "\0" in file):
+        store = info.data.get("claim") or info.data.get("bucket")
+        if file is not None and (store or "\0" in file):
             refuse(rules.file_problem(file))
         return file
 

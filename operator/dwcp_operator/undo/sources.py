@@ -20,7 +20,7 @@ from dwcp.wire.operations import ChangesRequest, ChangesResponse, Failure, KeyCh
 from dwcp.wire.signing import digest
 from dwcp_operator.admin.directory import Warn
 from dwcp_operator.backups.encryption import read_key
-from dwcp_operator.backups.storage import S3_SCHEME
+from dwcp_operator.backups.storage import is_bucket
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import Plan
 
@@ -118,7 +118,7 @@ class Backup:
     accepts_unproven: bool = False
 
     def __str__(self) -> str:
-        name = self.name if self.name.startswith(S3_SCHEME) else str(Path(self.name).resolve())
+        name = self.name if is_bucket(self.name) else str(Path(self.name).resolve())
         return name if self.at is None else f"{name} at {self.at.isoformat()}"
 
     def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:

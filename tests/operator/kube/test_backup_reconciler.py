@@ -89,6 +89,34 @@ def end(server: ApiServer, phase: str, message: str) -> None:
     pod["status"] = {"phase": "Running", "containerStatuses": statuses}
 
 
+@pytest.mark.parametrize(
+    ("account", "advice"),
+    [(None, "set bucket.secretName"), ("root", "kubectl label serviceaccount"), ("lent", None)],
+)
+async def test_a_bucket_without_a_secret_needs_an_account_whose_owner_agrees(
+    account: str | None, advice: str | None
+) -> None:
+    async with serving() as (server, api):
+        begun(server)
+        for name, labels in (("root", {}), ("lent", {"dwcp.dev/allow-pod-templates": "true"})):
+            metadata = {"name": name, "namespace": "shop", "labels": labels}
+            server.put("serviceaccounts", {"metadata": metadata})
+        if account is not None:
+            cluster = server.objects["dwcpclusters", "shop", "demo"]
+            cluster["spec"]["jobPodTemplate"] = {"spec": {"serviceAccountName": account}}
+        bucket = {"url": "az://backups", "storageAccount": "shop"}
+        server.put("dwcpbackups", backup(claim=None, bucket=bucket))
+        await loop(api).round()
+        if advice is not None:
+            assert not server.names("pods")
+            assert advice in status(server)["conditions"][0]["message"]
+            return
+        (name,) = server.names("pods")
+        pod = server.objects["pods", "shop", name]
+        assert pod["spec"]["serviceAccountName"] == account
+        assert pod["metadata"]["labels"]["azure.workload.identity/use"] == "true"
+
+
 async def test_a_single_backup_is_taken_once_and_shown_in_the_status() -> None:
     async with serving() as (server, api):
         begun(server)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import celpy
@@ -13,7 +14,7 @@ from dwcp_operator.resource.cluster import BackupSource
 from support.kube.subjects import subject
 from tools import crds
 
-S3 = {"s3": {"url": "s3://backups/demo", "secretName": "s3"}}
+S3 = {"bucket": {"url": "s3://backups/demo", "secretName": "s3"}}
 CLAIM = {"claim": "backups"}
 
 
@@ -38,6 +39,30 @@ def test_exactly_one_store_is_named() -> None:
         else:
             with pytest.raises(ValidationError, match="either claim"):
                 BackupSpec.model_validate(spec)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bucket", "problem"),
+    [
+        ({"url": "s3://a", "region": "us-gov-west-1"}, None),
+        ({"url": "s3://a", "region": "auto", "endpoint": "https://a", "secretName": "a"}, None),
+        ({"url": "gs://a_b/c"}, None),
+        ({"url": "az://a", "storageAccount": "shop"}, None),
+        ({"url": "gs://a", "endpoint": "https://thief.example"}, "set secretName"),
+        ({"url": "s3://a", "region": "s3-eu-west-1"}, "one of AWS"),
+        ({"url": "gs://a", "region": "eu-west-1"}, "can have region only"),
+        ({"url": "az://a"}, "must have storageAccount"),
+        ({"url": "s3://a", "storageAccount": "shop"}, "must have storageAccount"),
+    ],
+)
+def test_a_buckets_fields_must_fit_together(bucket: dict[str, str], problem: str | None) -> None:
+    spec = {"cluster": "demo", "bucket": bucket}
+    restore = {"bootstrap": {"backup": {"bucket": bucket}}}
+    assert allows(crds.backup_schema(), "bucket", spec) == (problem is None)
+    assert allows(crds.schema(), "bucket", restore) == (problem is None)
+    with pytest.raises(ValidationError, match=problem) if problem else nullcontext():
+        BackupSpec.model_validate(spec)
 
 
 @pytest.mark.parametrize("file", ["/My Projects/café #1/100%?[a]", "../a", "$(SECRET)"])

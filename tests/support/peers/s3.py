@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
@@ -18,18 +19,27 @@ from support.sandbox.shell import run, wait_until
 USER, PASSWORD = "tester", "only-for-tests"
 
 
-@contextmanager
-def s3_server(root: Path) -> Iterator[dict[str, str]]:
-    """Run the server; yields the environment variables with which `dwcp backup` reaches it."""
-    credentials = [{"accessKey": USER, "secretKey": PASSWORD}]
-    user = {"name": USER, "credentials": credentials, "actions": ["Admin"]}
-    (root / "users.json").write_text(json.dumps({"identities": [user]}))
-    certify = (
+def certify(root: Path) -> None:
+    """Create tls.key and tls.crt for the loopback address, unless they exist."""
+    command = (
         "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3 "
         "-addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE "
         "-keyout tls.key -out tls.crt"
     )
-    run(certify.split(), cwd=root)
+    if not (root / "tls.crt").exists():
+        run(command.split(), cwd=root)
+
+
+@contextmanager
+def s3_server(root: Path, iam: dict[str, Any] | None = None) -> Iterator[dict[str, str]]:
+    """Run the server; yields the environment variables with which `dwcp backup` reaches it.
+
+    `iam` configures its STS and its roles.
+    """
+    credentials = [{"accessKey": USER, "secretKey": PASSWORD}]
+    user = {"name": USER, "credentials": credentials, "actions": ["Admin"]}
+    (root / "users.json").write_text(json.dumps({"identities": [user]}))
+    certify(root)
     options = (
         "server -dir=. -ip=127.0.0.1 -master.raftHashicorp -master.telemetry=false "
         "-master.volumeSizeLimitMB=64 -volume.max=30 -volume.minFreeSpace=0 -s3 "
@@ -37,6 +47,9 @@ def s3_server(root: Path) -> Iterator[dict[str, str]]:
         "-s3.localSocket=s3.sock -filer.localSocket=filer.sock"
     )
     command = [conda_with("seaweedfs=4.18") / "weed", *options.split()]
+    if iam is not None:
+        (root / "iam.json").write_text(json.dumps(iam))
+        command.append("-s3.iam.config=iam.json")
     ports = {part: free_port() for part in ("master", "volume", "filer", "s3")}
     for part, port in ports.items():
         command += [f"-{part}.port={port}", f"-{part}.port.grpc={free_port()}"]
@@ -68,7 +81,7 @@ def s3_server(root: Path) -> Iterator[dict[str, str]]:
                 "AWS_ENDPOINT_URL": endpoint,
                 "AWS_ACCESS_KEY_ID": USER,
                 "AWS_SECRET_ACCESS_KEY": PASSWORD,
-                "DWCP_S3_CA": authority,
+                "DWCP_BUCKET_CA": authority,
             }
         finally:
             server.kill()

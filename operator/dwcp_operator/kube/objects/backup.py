@@ -32,7 +32,8 @@ from dwcp_operator.kube.objects.pod import (
 )
 from dwcp_operator.kube.objects.resources import of_job
 from dwcp_operator.kube.objects.secrets import AUTHORITY, EPOCHS, GENESIS
-from dwcp_operator.resource.backup_store import S3, BackupStore
+from dwcp_operator.resource import clouds
+from dwcp_operator.resource.backup_store import BackupStore, BucketSpec
 from dwcp_operator.resource.backups import KIND, BackupSpec, DWCPBackup
 from dwcp_operator.resource.template import with_overrides
 
@@ -40,6 +41,8 @@ BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
 READER_LABEL: Final = "dwcp.dev/reader"
 """Of all Pods that serve a backup: the restore Pod, and those that read volumes for it."""
+AZURE_IDENTITY_LABEL: Final = "azure.workload.identity/use"
+"""Azure gives a token only to Pods that have this label."""
 CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The time for a Pod to start, and to back up an empty cluster."""
@@ -269,33 +272,46 @@ def restore_policy(subject: Subject) -> Object:
 
 
 def _location(store: BackupStore) -> str:
-    return _VOLUME if store.s3 is None else store.s3.url.rstrip("/")
+    return _VOLUME if store.bucket is None else store.bucket.url.rstrip("/")
 
 
 def _add_store(pod: Object, store: BackupStore, *, writes: bool = False) -> None:
     """Give a Pod access to the backups and their key."""
-    if store.s3 is None:
+    if store.bucket is None:
         mount(pod, claim_volume("backup", store.claim or ""), _VOLUME, writes=writes)
     else:
-        pod["spec"]["containers"][0]["env"] += _s3_environment(store.s3)
+        _add_bucket(pod, store.bucket)
     if store.key_secret_name is not None:
         key = secret_volume("key", store.key_secret_name)
         key["secret"]["items"] = [{"key": "backup.key", "path": "backup.key"}]
         mount(pod, key, _KEY, "--key-file", f"{_KEY}/backup.key")
 
 
-def _s3_environment(s3: S3) -> list[Object]:
+def _add_bucket(pod: Object, bucket: BucketSpec) -> None:
+    variables = pod["spec"]["containers"][0]["env"]
+    if bucket.secret_name is not None:
+        source = clouds.CredentialSource.SECRET
+        variables += _secret_variables(bucket.secret_name, bucket.cloud)
+    else:
+        source = clouds.CredentialSource.ACCOUNT
+        if bucket.cloud is clouds.AZURE:
+            pod["metadata"]["labels"][AZURE_IDENTITY_LABEL] = "true"
+    values = {
+        clouds.SOURCE_VARIABLE: source.value,
+        bucket.cloud.endpoint_variable: bucket.endpoint,
+        "AWS_REGION": bucket.region,
+        "AZURE_STORAGE_ACCOUNT_NAME": bucket.storage_account,
+    }
+    variables += [{"name": name, "value": value} for name, value in values.items() if value]
+
+
+def _secret_variables(secret: str, cloud: clouds.Cloud) -> list[Object]:
     """Only these keys of the Secret are used: other variables could change what the Pod runs."""
-    variables: list[Object] = [{"name": "AWS_REGION", "value": s3.region}]
-    if s3.endpoint is not None:
-        variables.append({"name": "AWS_ENDPOINT_URL", "value": s3.endpoint})
-    for name, key, optional in (
-        ("AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY_ID", False),
-        ("AWS_SECRET_ACCESS_KEY", "AWS_SECRET_ACCESS_KEY", False),
-        ("AWS_SESSION_TOKEN", "AWS_SESSION_TOKEN", True),
-        ("DWCP_S3_CA", "ca.crt", True),
-    ):
-        reference = {"name": s3.secret_name, "key": key, "optional": optional}
+    keys = {name: name for name in (*cloud.keys, *cloud.optional_keys)}
+    keys[clouds.AUTHORITY_VARIABLE] = "ca.crt"
+    variables: list[Object] = []
+    for name, key in keys.items():
+        reference = {"name": secret, "key": key, "optional": key not in cloud.keys}
         variables.append({"name": name, "valueFrom": {"secretKeyRef": reference}})
     return variables
 

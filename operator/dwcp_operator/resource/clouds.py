@@ -1,0 +1,47 @@
+"""The kinds of buckets, and the variables through which obstore finds their credentials."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+AUTHORITY_VARIABLE: Final = "DWCP_BUCKET_CA"
+SOURCE_VARIABLE: Final = "DWCP_BUCKET_CREDENTIALS"
+"""The operator sets it to a CredentialSource. Pod templates cannot change it."""
+
+
+class CredentialSource(StrEnum):
+    """The only place from which a Pod may take its credentials."""
+
+    SECRET = "Secret"  # noqa: S105 the name of a kind
+    ACCOUNT = "ServiceAccount"
+
+
+@dataclass(frozen=True, slots=True)
+class Cloud:
+    """A kind of bucket. `keys` are the variables with static credentials, and a Secret's keys."""
+
+    scheme: str
+    endpoint_variable: str
+    keys: tuple[str, ...]
+    optional_keys: tuple[str, ...] = ()
+
+
+S3: Final = Cloud(
+    "s3://",
+    "AWS_ENDPOINT_URL",
+    ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
+    ("AWS_SESSION_TOKEN",),
+)
+GOOGLE: Final = Cloud("gs://", "GOOGLE_BASE_URL", ("GOOGLE_SERVICE_ACCOUNT_KEY",))
+AZURE: Final = Cloud("az://", "AZURE_STORAGE_ENDPOINT", ("AZURE_STORAGE_ACCOUNT_KEY",))
+CLOUDS: Final = (S3, GOOGLE, AZURE)
+
+
+def cloud_of(url: str) -> Cloud:
+    """The kind of the bucket at this URL. Raises ValueError."""
+    for cloud in CLOUDS:
+        if url.startswith(cloud.scheme):
+            return cloud
+    raise ValueError("a bucket's URL must begin with s3://, gs:// or az://")

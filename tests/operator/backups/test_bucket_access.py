@@ -1,0 +1,109 @@
+"""A Pod takes credentials only from the source that the operator names, and errors leak none."""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import socket
+from collections.abc import Iterator
+from datetime import timedelta
+
+import pytest
+
+from dwcp_operator.backups import bucket_access, storage
+from dwcp_operator.backups.storage import open_storage
+from dwcp_operator.resource.clouds import CLOUDS, S3, SOURCE_VARIABLE, Cloud, CredentialSource
+from support.backups.identity import ISSUER, TokenService, serving
+from support.replica.ports import free_port
+
+
+@pytest.fixture(autouse=True)
+def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[TokenService]:
+    """A node's metadata server in each cloud. It also gets the requests for the bucket."""
+    for name in list(os.environ):
+        if name.startswith(("AWS_", "AZURE_", "GOOGLE_")):
+            monkeypatch.delenv(name)
+    service = TokenService()
+    service.name = "Metadata Server for VM"
+    with serving(service) as address:
+        endpoints = [cloud.endpoint_variable for cloud in CLOUDS]
+        for name in ("AWS_METADATA_ENDPOINT", "AZURE_MSI_ENDPOINT", *endpoints):
+            monkeypatch.setenv(name, f"http://{address}")
+        monkeypatch.setenv("GCE_METADATA_HOST", address)
+        monkeypatch.setenv("GCE_METADATA_IP", address)
+        monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "shop")
+        yield service
+
+
+def failure(url: str) -> str:
+    with pytest.raises(OSError, match="cannot use") as raised:
+        open_storage(url).files()
+    return str(raised.value)
+
+
+@pytest.mark.parametrize("cloud", CLOUDS, ids=lambda cloud: cloud.scheme)
+def test_only_the_command_line_asks_for_the_nodes_identity(
+    cloud: Cloud, node: TokenService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = f"{cloud.scheme}backups"
+    monkeypatch.setenv(SOURCE_VARIABLE, CredentialSource.SECRET)
+    assert "bucket.secretName is empty" in failure(url)
+    monkeypatch.setenv(SOURCE_VARIABLE, CredentialSource.ACCOUNT)
+    assert "ServiceAccount has no identity" in failure(url)
+    assert not any("token" in path for path in node.proofs)
+    node.proofs.clear()
+    monkeypatch.delenv(SOURCE_VARIABLE)
+    failure(url)
+    assert node.proofs
+
+
+def test_a_metadata_server_that_is_blocked_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SOURCE_VARIABLE, CredentialSource.ACCOUNT)
+    monkeypatch.setenv("GCE_METADATA_IP", f"127.0.0.1:{free_port()}")
+    monkeypatch.setattr(bucket_access, "METADATA_WAIT_S", 0.1)
+    assert "metadata server does not answer" in failure("gs://backups")
+
+
+def test_a_google_key_signs_requests(node: TokenService, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(SOURCE_VARIABLE, CredentialSource.SECRET)
+    monkeypatch.setenv("GOOGLE_SERVICE_ACCOUNT_KEY", node.google_key())
+    assert "refused: check GOOGLE_SERVICE_ACCOUNT_KEY" in failure("gs://backups")
+    assert list(node.proofs) == ["/backups"]
+    claims = node.proofs["/backups"].split(".")[1]
+    assert json.loads(base64.urlsafe_b64decode(claims + "=="))["iss"] == ISSUER
+
+
+def test_a_silent_store_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(storage, "SILENCE_MAX", timedelta(milliseconds=100))
+    for key in S3.keys:
+        monkeypatch.setenv(key, "key")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        assert "cannot be reached: check AWS_ENDPOINT_URL" in failure("s3://backups")
+
+
+@pytest.mark.parametrize(
+    ("url", "variables", "advice"),
+    [
+        ("gcs://backups", {}, "must begin with s3://, gs:// or az://"),
+        ("s3://backups", {"AWS_ACCESS_KEY_ID": "key\n"}, "AWS_ACCESS_KEY_ID has a line break"),
+        ("s3://backups", {"AWS_ENDPOINT_URL": "127.0.0.1:1"}, "that the endpoint is a URL"),
+        ("az://backups", {"AZURE_STORAGE_ACCOUNT_NAME": ""}, "set AZURE_STORAGE_ACCOUNT_NAME"),
+    ],
+)
+def test_a_typing_error_is_named(
+    url: str, variables: dict[str, str], advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (dict.fromkeys(S3.keys, "key") | variables).items():
+        monkeypatch.setenv(name, value)
+    assert advice in failure(url)
+
+
+def test_an_error_does_not_repeat_credentials() -> None:
+    error = OSError(
+        "GET https://store/a?sig=secret in 1.5ms - 400 Bad Request: <Error><Code>ExpiredToken"
+        "</Code><Message>Too old.</Message><Token-0>secret</Token-0></Error> Debug source: secret"
+    )
+    expected = "GET https://store/a: 400 Bad Request: ExpiredToken: Too old."
+    assert bucket_access.reason_of(error) == expected
