@@ -17,8 +17,8 @@ crds:
   # Helm never deletes them.
   enabled: true
 
-# Number of operators. One is active, the others are on standby.
-replicas: 1
+# Number of operators. One is active, and the other takes over if the first one's node fails.
+replicas: 2
 
 # Manage only the clusters in these namespaces, and get rights only there. Default: all namespaces.
 namespaces: []
@@ -40,6 +40,7 @@ resources:
     memory: 160Mi
 nodeSelector: {}
 tolerations: []
+# Without a podAntiAffinity here, the operators prefer different nodes and zones.
 affinity: {}
 podAnnotations: {}
 priorityClassName: ""

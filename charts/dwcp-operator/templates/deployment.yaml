@@ -43,9 +43,12 @@ spec:
             - name: POD_UID
               valueFrom:
                 fieldRef: {fieldPath: metadata.uid}
+            - name: NODE_NAME
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
             # The same for every process in this Pod: its predecessor has already exited.
             - name: DWCP_IDENTITY
-              value: $(POD_NAME)_$(POD_UID)
+              value: $(POD_NAME)_$(POD_UID)@$(NODE_NAME)
             - name: DWCP_LEASE_NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
@@ -96,15 +99,20 @@ spec:
       {{- with .Values.tolerations }}
       tolerations: {{- toYaml . | nindent 8 }}
       {{- end }}
-      {{- with .Values.affinity }}
-      affinity: {{- toYaml . | nindent 8 }}
-      {{- else }}
       affinity:
+        {{- with .Values.affinity }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        {{- if not (hasKey (.Values.affinity | default dict) "podAntiAffinity") }}
+        # Only preferred, so that one node is enough. Pods that an upgrade removes do not count.
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
             - weight: 100
               podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
+                topologyKey: {{ . }}
+                matchLabelKeys: [pod-template-hash]
                 labelSelector:
-                  matchLabels: {{- include "dwcp.selector" . | nindent 20 }}
-      {{- end }}
+                  matchLabels: {{- include "dwcp.selector" $ | nindent 20 }}
+            {{- end }}
+        {{- end }}

@@ -158,5 +158,7 @@ def test_changed_code_is_rolled_out(sandbox: Sandbox, readme: Page, tmp_path: Pa
     clone = shutil.copytree(ROOT, tmp_path / "a clone", ignore=unused)
     (clone / "operator/dwcp_operator/added.py").touch()
     readme.sh(f"{DEPLOY} -C '{clone}'")
-    (pod,) = operators(sandbox)
-    readme.sh(f"kubectl exec -n {SYSTEM} {pod} -- python -m dwcp_operator.added")
+    pods = operators(sandbox)
+    assert len(pods) == 2
+    for pod in pods:
+        readme.sh(f"kubectl exec -n {SYSTEM} {pod} -- python -m dwcp_operator.added")

@@ -69,6 +69,7 @@ def install(sandbox: Sandbox, tag: str, namespace: str = SYSTEM, /, **values: ob
     settings: dict[str, object] = {
         "image": {"repository": repository, "tag": version, "pullPolicy": "Never"},
         "volumeAccessMode": "ReadWriteOncePod",
+        "replicas": 1,  # tests kill the operator and read its log; test_standby.py has two
         **values,
     }
     where = f"--namespace={namespace}"

@@ -61,6 +61,8 @@ class Elector:
         self._lease: Object | None = None
         self._seen: tuple[str, float] | None = None
         self._valid_until = 0.0
+        self.last_holder = ""
+        """Who held the Lease when this process last tried to take it."""
         self.contact_at = self._clock()
         """When the API server last answered, by the monotonic clock."""
 
@@ -117,9 +119,10 @@ class Elector:
         if lease is None:
             body = self._body(transitions=0)
             return await self._write(self._api.create(body), sent)
+        spec = lease.get("spec", {})
+        self.last_holder = spec.get("holderIdentity", "")
         if not self._is_free(lease):
             return False
-        spec = lease.get("spec", {})
         body = self._body(transitions=spec.get("leaseTransitions", 0) + 1)
         body["metadata"]["resourceVersion"] = lease["metadata"]["resourceVersion"]
         return await self._write(self._api.replace(body), sent)

@@ -27,6 +27,7 @@ from dwcp_operator.kube.process.elector import Elector, LeaseLostError
 from dwcp_operator.kube.process.loops import Loop, Loops, Name
 from dwcp_operator.kube.process.options import OperatorOptions
 from dwcp_operator.kube.process.scope import RESOURCES, WatchScope, survey
+from dwcp_operator.kube.process.standby import StandbyPlacement
 from dwcp_operator.kube.writer import Writer
 from dwcp_runtime.http_server import HttpServer, runner_of
 
@@ -34,6 +35,7 @@ LEASE_NAME: Final = "dwcp-operator"
 EXIT_CRASHED: Final = 70
 EXIT_LEASE_LOST: Final = 75
 SCOPE_EVERY_S: Final = 5.0
+PLACEMENT_EVERY_S: Final = 5.0
 STANDBY_CHECK_S: Final = 60.0
 """How long a standby may keep the daemon of a deleted resource."""
 GONE_CHECK_S: Final = 5.0
@@ -93,7 +95,7 @@ class Operator:
         api = await KubeApi.connect()
         self = cls(options, api, scope or await survey(api))
         await self._server.start(options.http_host, options.http_port)
-        works = (self._lead(), self._follow_scope(), warn_if_old(api))
+        works = (self._lead(), self._keep_apart(), self._follow_scope(), warn_if_old(api))
         self._tasks = [asyncio.create_task(_or_exit(work)) for work in works]
         return self
 
@@ -145,6 +147,20 @@ class Operator:
         await self._elector.acquire()
         self._leads.set()
         await self._elector.hold()
+
+    async def _keep_apart(self) -> None:
+        """While on standby, stay off the active operator's node."""
+        options = self._options
+        standby = StandbyPlacement(
+            self._api, self._nodes, options.lease_namespace, options.identity
+        )
+        began_s = time.monotonic()
+        while not self._leads.is_set():
+            try:
+                await standby.check(self._elector.last_holder, time.monotonic() - began_s)
+            except ApiError as error:
+                _log.warning("standby-not-moved", extra={"detail": str(error)})
+            await asyncio.sleep(PLACEMENT_EVERY_S)
 
     async def _follow_scope(self) -> None:
         """Say what cannot be watched, and restart the process when that changes."""

@@ -204,7 +204,7 @@ metadata:
     app.kubernetes.io/managed-by: Helm
     helm.sh/chart: "dwcp-operator-0.2.0"
 spec:
-  replicas: 1
+  replicas: 2
   selector:
     matchLabels:
       app.kubernetes.io/name: dwcp-operator
@@ -239,9 +239,12 @@ spec:
             - name: POD_UID
               valueFrom:
                 fieldRef: {fieldPath: metadata.uid}
+            - name: NODE_NAME
+              valueFrom:
+                fieldRef: {fieldPath: spec.nodeName}
             # The same for every process in this Pod: its predecessor has already exited.
             - name: DWCP_IDENTITY
-              value: $(POD_NAME)_$(POD_UID)
+              value: $(POD_NAME)_$(POD_UID)@$(NODE_NAME)
             - name: DWCP_LEASE_NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
@@ -282,11 +285,21 @@ spec:
             capabilities:
               drop: [ALL]
       affinity:
+        # Only preferred, so that one node is enough. Pods that an upgrade removes do not count.
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
+                matchLabelKeys: [pod-template-hash]
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: dwcp-operator
+                    app.kubernetes.io/instance: trial
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                matchLabelKeys: [pod-template-hash]
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: dwcp-operator

@@ -1,0 +1,59 @@
+"""Moves the standby operator off the active operator's node.
+
+The chart only prefers different nodes. A requirement would leave a Pod Pending in a cluster with
+one node, and `helm --wait` would fail. So both can start on one node, for example during a drain,
+and Kubernetes never moves a running Pod.
+
+The standby therefore evicts itself when another node becomes available. That node may be full, and
+the next standby may land in the same place. To come to rest, a standby tries the nodes that were
+already available at its start only after RETRY_S.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from dwcp_operator.kube.api import POD, KubeApi
+from dwcp_operator.kube.placement import NodeCache
+
+RETRY_S: Final = 3600.0
+
+_log = logging.getLogger(__name__)
+
+
+class StandbyPlacement:
+    """The place of this operator's Pod. The chart sets `identity` to POD_UID@NODE."""
+
+    def __init__(self, api: KubeApi, nodes: NodeCache, namespace: str, identity: str) -> None:
+        self._api = api
+        self._nodes = nodes
+        self._namespace = namespace
+        self._identity = identity
+        self._node = _node_of(identity)
+        self._passed_over: set[str] | None = None
+        """The other nodes that have been available since the first check."""
+
+    async def check(self, holder: str, waited_s: float) -> None:
+        """Evict this Pod if it can get away from the Lease's holder. Raises ApiError."""
+        if not self._node or holder == self._identity or _node_of(holder) != self._node:
+            return
+        pod = None
+        # An operator that is limited to some namespaces may read neither nodes nor its own Pod.
+        if nodes := await self._nodes.read(self._api):
+            pod = await self._api.get(POD, self._namespace, self._identity.partition("_")[0])
+        available = {name for name, node in nodes.items() if pod and node.suits(pod["spec"])}
+        available.discard(self._node)
+        if self._passed_over is None:
+            self._passed_over = set(available)
+            detail = f"both operators run on {self._node}: if it fails, no operator takes over"
+            _log.warning("operators-share-node", extra={"detail": detail})
+        self._passed_over &= available
+        worth_trying = available if waited_s >= RETRY_S else available - self._passed_over
+        if pod is not None and worth_trying:
+            await self._api.evict(pod)
+            _log.info("standby-moves", extra={"detail": "another node is available"})
+
+
+def _node_of(identity: str) -> str:
+    return identity.partition("@")[2]
