@@ -38,6 +38,7 @@ PRINTER_COLUMNS: Final = (
     ("Epoch", "integer", ".status.epoch", "The current epoch"),
     ("Term", "integer", ".status.term", "The current term"),
     ("Leader", "string", ".status.leader", "The member that leads now"),
+    ("Updated", "date", ".status.lastSeen", "Age of the status. Over 90 s, do not trust it"),
     ("Age", "date", ".metadata.creationTimestamp", "Time since the cluster was created"),
     ("Mode reason", "string", ".status.modeReason", "Why this mode is active"),
 )
@@ -52,6 +53,7 @@ BACKUP_COLUMNS: Final = (
     ("Revision", "integer", ".status.last.revision", "Revision of the newest backup"),
     ("Last", "date", ".status.last.time", "Time since the newest backup"),
     ("Tested", "date", ".status.tested.time", "Time since the last trial restore"),
+    ("Updated", "date", ".status.lastSeen", "Age of the status. Over 90 s, do not trust it"),
     ("File", "string", ".status.last.file", "The newest backup"),
 )
 

@@ -33,8 +33,8 @@ def test_the_last_backup_is_the_newest_of_this_very_cluster() -> None:
         {"metadata": {"name": "new"}, "spec": {"cluster": "demo"}},
         backup("trail", "demo", "aa", 3) | {"spec": {"cluster": "demo", "auditClient": "archiver"}},
     ]
-    shown = maintenance_of(raw, backups)
+    shown = maintenance_of(raw, backups, 0)
     assert (shown.backup, shown.failing_backups) == (Backup(DAYS[1], 1, 100), ("weekly",))
     assert shown.certificates == (CertificateExpiry("ca.crt in tls", DAYS[3], DAYS[2]),)
     assert (shown.pinned, shown.backups_unknown) == (False, "")
-    assert "right to list" in maintenance_of(raw, None).backups_unknown
+    assert "right to list" in maintenance_of(raw, None, 0).backups_unknown

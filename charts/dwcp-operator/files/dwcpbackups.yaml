@@ -327,6 +327,11 @@ spec:
                 description: Number of failed attempts since the last backup.
                 type: integer
                 default: 0
+              lastSeen:
+                description: When the operator last checked this resource. If it is older than 90 s, do
+                  not trust the status. Absent if no further attempt is planned.
+                type: string
+                format: date-time
               triedAt:
                 description: When the last attempt ended.
                 type: string
@@ -412,6 +417,10 @@ spec:
       type: date
       jsonPath: .status.tested.time
       description: Time since the last trial restore
+    - name: Updated
+      type: date
+      jsonPath: .status.lastSeen
+      description: Age of the status. Over 90 s, do not trust it
     - name: File
       type: string
       jsonPath: .status.last.file

@@ -6728,7 +6728,8 @@ spec:
                 description: The cluster's health in a few words, such as "Healthy" or "1 member down".
                 type: string
               lastSeen:
-                description: When a member last answered the operator. It is updated at least once a minute.
+                description: When the operator last observed the cluster. It is renewed every 30 s. If
+                  it is older than 90 s, do not trust the status.
                 type: string
                 format: date-time
               epoch:
@@ -7274,6 +7275,10 @@ spec:
       type: string
       jsonPath: .status.leader
       description: The member that leads now
+    - name: Updated
+      type: date
+      jsonPath: .status.lastSeen
+      description: Age of the status. Over 90 s, do not trust it
     - name: Age
       type: date
       jsonPath: .metadata.creationTimestamp

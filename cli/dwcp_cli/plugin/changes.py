@@ -15,7 +15,7 @@ from dwcp_cli.cluster.members import MODE
 from dwcp_cli.common.exit_codes import EXIT_BAD_INPUT, EXIT_REFUSED
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import stacked, timeout_option
-from dwcp_cli.common.output import RESULT, cell_text, say, show
+from dwcp_cli.common.output import RESULT, cell_text, say, show, warn
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError, Object
 from dwcp_operator.cluster.changes import (
@@ -32,6 +32,7 @@ from dwcp_operator.cluster.changes import (
     patched,
     wait_until,
 )
+from dwcp_operator.cluster.freshness import status_to_show, why_stale
 
 CONFLICTS_MAX: Final = 10
 _WAITING: Final = stacked(
@@ -108,6 +109,7 @@ def backup(
     created = cluster.kubectl.request("POST", cluster.path("dwcpbackups"), body)
     name = created["metadata"]["name"]
     see = "see " + cluster.command_line(f"get dwcpbackup {name}")
+    _warn_if_stale(cluster)
     if no_wait:
         show({"name": name}, f"The backup is requested: {see}.")
         return
@@ -166,17 +168,25 @@ def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) 
     is_done = partial(change.is_done, save(cluster, change))
     see = "see " + cluster.command_line(f"dwcp status {cluster.name}")
     if timeout_s is None:
-        show(cluster.raw.get("status", {}), f"The change is requested: {see}.")
+        _warn_if_stale(cluster)
+        status = status_to_show(cluster.raw, cluster.kubectl.answered_at_s)
+        show(status, f"The change is requested: {see}.")
         return
     now = _follow(cluster, f"dwcpclusters/{cluster.name}", is_done, timeout_s, see, "Progressing")
     show(now.status, cell_text(change.result(now)))
+
+
+def _warn_if_stale(cluster: KubeCluster) -> None:
+    if problem := why_stale(cluster.raw, cluster.kubectl.answered_at_s):
+        warn(problem)
 
 
 def _follow(
     cluster: KubeCluster, path: str, is_done: IsDone, timeout_s: float, see: str, condition: str
 ) -> Resource:
     def read() -> Resource:
-        return Resource(cluster.get(path))
+        raw = cluster.get(path)
+        return Resource(raw, why_stale(raw, cluster.kubectl.answered_at_s))
 
     try:
         with if_interrupted(f"The operator continues: {see}."):

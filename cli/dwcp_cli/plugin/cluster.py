@@ -119,6 +119,13 @@ class KubeCluster:
         self.raw = self.get(f"dwcpclusters/{self.name}")
         return self.raw
 
+    def read_status(self) -> Object:
+        """Read the status as `dwcp status` prints it. A stale one is marked."""
+        from dwcp_operator.diagnostics.status import resource_status
+
+        raw = self.read()  # unlike `kubectl get`, this also tells the API server's time
+        return resource_status(raw, self.kubectl.answered_at_s)
+
     def patch(self, patch: Object) -> None:
         """Apply a merge patch to the resource."""
         path = self.path(f"dwcpclusters/{self.name}?fieldManager=kubectl-dwcp")

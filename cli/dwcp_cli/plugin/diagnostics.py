@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import chain
 from pathlib import Path
 
 import click
@@ -23,10 +22,7 @@ def status(cluster: KubeCluster, output: str, *, watch: bool) -> None:
 
     The exit code is 1 unless the cluster is available, which means that a write would succeed.
     """
-    from dwcp_operator.diagnostics.status import resource_status
-
-    readings = chain([cluster.raw], iter(cluster.read, None))
-    show_status(lambda: resource_status(next(readings)), output, watch=watch)
+    show_status(cluster.read_status, output, watch=watch)
 
 
 @click.command()

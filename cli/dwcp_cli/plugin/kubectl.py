@@ -22,6 +22,7 @@ from typing import IO, Any, Final
 import click
 
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED
+from dwcp_operator.cluster.freshness import server_time_s
 
 Object = dict[str, Any]
 ANSWER_S_MAX: Final = 30.0
@@ -81,6 +82,8 @@ class Kubectl:
 
     def __init__(self, flags: Sequence[str]) -> None:
         self.command = ("kubectl", *flags)
+        self.answered_at_s = 0.0
+        """The time of the last answer, by the API server's clock."""
         self._proxy: subprocess.Popen[bytes] | None = None
         self._socket_path = ""
         self._starting = threading.Lock()
@@ -159,6 +162,7 @@ class Kubectl:
         try:
             connection.request(method, path, data, {"Content-Type": kind})
             response = connection.getresponse()
+            self.answered_at_s = server_time_s(response.getheader("Date"))
             if response.status >= 300:
                 raise refusal(response.status, response.read())
             yield response

@@ -17,7 +17,7 @@ from dwcp_cli.plugin.changes import save
 from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 from dwcp_cli.plugin.kubectl import KubeError
 from dwcp_operator.cluster.changes import MoveLeader, Restart
-from dwcp_operator.diagnostics.status import resource_status
+from dwcp_operator.cluster.freshness import why_stale
 from dwcp_operator.kube.objects.names import CLIENT_PORT
 
 
@@ -56,9 +56,10 @@ class _Source:
 
     def status(self) -> dict[str, Any]:
         try:
-            status = resource_status(self._cluster.read())
+            status = self._cluster.read_status()
         except KubeError as error:
-            return resource_status({**self._cluster.raw, "status": {"summary": str(error)}})
+            names = {"cluster": self._cluster.name, "namespace": self._cluster.namespace}
+            return {**names, "summary": str(error), "members": []}
         service = f"{self._cluster.name}-members.{self._cluster.namespace}.svc:{CLIENT_PORT}"
         for member in status["members"]:
             member.setdefault("endpoint", f"https://{member['name']}.{service}")
@@ -89,4 +90,6 @@ class _Source:
             await asyncio.to_thread(save, self._cluster, change)
         except KubeError as error:
             return False, str(error)
+        if problem := why_stale(self._cluster.raw, self._cluster.kubectl.answered_at_s):
+            return False, f"The change is saved, but {problem}."
         return True, "The operator carries it out now."

@@ -105,6 +105,12 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     next: "Members that fail are not restarted, and actions wait. See what to do:",
     command: "dwcp status",
   },
+  "Ready Unknown StatusStale": {
+    tone: "warn",
+    title: "Nobody repairs this cluster",
+    next: "Actions wait, and other warnings on this page may be out of date. Find the operator:",
+    command: "kubectl get pods -A -l app.kubernetes.io/name=dwcp-operator",
+  },
   "Consistent False": {
     tone: "bad",
     title: "Repairs have stopped",

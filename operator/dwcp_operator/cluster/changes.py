@@ -40,8 +40,9 @@ class ChangeError(Exception):
 class Resource:
     """A resource with its status. It is not validated: the operator may run another version."""
 
-    def __init__(self, raw: Tree) -> None:
+    def __init__(self, raw: Tree, why_stale: str | None = None) -> None:
         self.raw = raw
+        self.why_stale = why_stale
         self.name: str = raw["metadata"]["name"]
         self.annotations: dict[str, str] = raw["metadata"].get("annotations", {})
         self.spec: Tree = raw["spec"]
@@ -381,11 +382,19 @@ def wait_until(
     user where to look after a timeout.
     """
     began_s, report_s, last = time.monotonic(), 0.0, ""
+    timed_out = f"the change was not complete within {timeout_s:g} s, and goes on: {see}"
+    problem = timed_out
     while (spent_s := time.monotonic() - began_s) < timeout_s:
         _check_unpaused(now := read())
-        if now.status.get("observedGeneration", 0) >= now.raw["metadata"]["generation"]:
+        if now.why_stale:  # keep waiting, because the operator may come back
+            if now.why_stale != last:
+                last = now.why_stale
+                emit(last)
+            problem = f"the change is saved, but {now.why_stale}"
+        elif now.status.get("observedGeneration", 0) >= now.raw["metadata"]["generation"]:
             if is_done(now):
                 return now
+            problem = timed_out
             is_stopped = now.condition("Progressing")["reason"] == Reason.NEEDS_ATTENTION
             if now.inconsistency and is_stopped:
                 raise ChangeError(f"the change is saved, but not complete. {now.inconsistency}")
@@ -395,7 +404,7 @@ def wait_until(
                 last, report_s = step["message"], spent_s + PROGRESS_S
                 emit(f"{last} ({_time_left(now, spent_s, timeout_s)})")
         time.sleep(POLL_S)
-    raise ChangeError(f"the change was not complete within {timeout_s:g} s, and goes on: {see}")
+    raise ChangeError(problem)
 
 
 def _time_left(now: Resource, spent_s: float, timeout_s: float) -> str:

@@ -78,6 +78,9 @@ class OperatorMetrics:
                 ("spread", "How many of the conditions ZonesSpread and NodesSpread are True"),
             )
         )
+        self.last_seen = self._gauge(
+            "last_seen_timestamp_seconds", "The time in a cluster's status.lastSeen", labels
+        )
         self.inconsistent = self._gauge(
             "inconsistent",
             "1 while a cluster's condition Consistent is False with this reason",

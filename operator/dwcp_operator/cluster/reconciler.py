@@ -13,6 +13,7 @@ import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from typing import Final
 
@@ -26,6 +27,7 @@ from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.certificates import certificate_concerns, certificate_status
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from dwcp_operator.cluster.executor import Executor
+from dwcp_operator.cluster.freshness import is_renewal_due
 from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
@@ -87,8 +89,8 @@ PROGRESS_S: Final = 10.0
 CHECK_S: Final = 30.0
 """How often a request is sent to a healthy cluster, to see whether it gets through."""
 CONFIRM_S: Final = 0.1
-LAST_SEEN_S: Final = 60.0
-"""How often the status is written just to show that members still answer."""
+NOISE_PERIODS: Final = 6
+"""Figures that change even in an idle cluster wait for at most this many periods of progress."""
 LONG_WAITS: Final = frozenset(
     {WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH, WaitReason.GATEWAYS, WaitReason.SITES}
 )
@@ -160,6 +162,7 @@ class Reconciler:
         self._export_certificates(exists=False)
         if self._labels is not None:
             self._metrics.votes_needed.remove(*self._labels)
+            self._metrics.last_seen.remove(*self._labels)
             self._metrics.votes.remove(*self._labels)
             self._metrics.spread.remove(*self._labels)
             for reason in InconsistencyReason:
@@ -283,6 +286,8 @@ class Reconciler:
             return
         self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
         self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
+        seen_s = datetime.fromisoformat(stored.last_seen).timestamp() if stored.last_seen else 0
+        self._metrics.last_seen.labels(*self._labels).set(seen_s)
         proven_votes = seen.quorum if is_available(stored) else 0
         self._metrics.votes.labels(*self._labels).set(max(stored.ready_replicas, proven_votes))
         self._metrics.replace_impairments(self._labels, seen.impairments)
@@ -491,11 +496,13 @@ class Reconciler:
 
     def _is_write_due(self, before: ClusterStatus, after: ClusterStatus) -> bool:
         """A change is written at once, and progress now and then. Only what is stored counts."""
+        if after.last_seen and is_renewal_due(before.last_seen, after.last_seen):
+            return True
         age_s = time.monotonic() - self._written_at
         old, new = _without_noise(before), _without_noise(after)
         if age_s < self._progress_s:
             old, new = _without_progress(old), _without_progress(new)
-        is_old = age_s >= self._progress_s * LAST_SEEN_S / PROGRESS_S
+        is_old = age_s >= self._progress_s * NOISE_PERIODS
         return is_old or self._platform.as_stored(old) != self._platform.as_stored(new)
 
     async def _report(self, events: Iterable[Transition]) -> None:

@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from datetime import datetime
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,12 +15,11 @@ import psutil
 
 from dwcp.wire.records import STATE_FORMAT
 from dwcp_operator.admin.errors import AdminError, NoClusterError
+from dwcp_operator.cluster.freshness import status_to_show
 from dwcp_operator.errors import StoreError, UnreadableError
 
 LOCAL_AGE_S_MAX: Final = 2.5
 """A supervisor touches its status after every round, and a round takes up to 2 s."""
-KUBERNETES_AGE_S_MAX: Final = 300
-"""The operator writes the status at least once a minute."""
 
 
 def is_available(status: dict[str, Any]) -> bool:
@@ -97,11 +95,11 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
     return status if is_current and status["conditions"] and not supervisor.get("problem") else None
 
 
-def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
+def resource_status(resource: dict[str, Any], now_s: float) -> dict[str, Any]:
     """The status in a DWCPCluster that was read from Kubernetes, shaped like a local one."""
-    status = resource.get("status", {})
+    status = status_to_show(resource, now_s)
     members = [{"pid": None, "role": "follower", **m} for m in status.get("members", [])]
-    tree = {
+    return {
         "cluster": resource["metadata"]["name"],
         "namespace": resource["metadata"]["namespace"],
         **{k: status.get(k) for k in ("mode", "epoch", "term", "leader")},
@@ -109,20 +107,3 @@ def resource_status(resource: dict[str, Any]) -> dict[str, Any]:
         "conditions": status.get("conditions", []),
         "members": members,
     }
-    return _unless_stale(tree)
-
-
-def _unless_stale(tree: dict[str, Any]) -> dict[str, Any]:
-    """The status. Its health is unknown if the operator has stopped updating it."""
-    last = tree.get("lastSeen")
-    if (
-        last is None
-        or abs(time.time() - datetime.fromisoformat(last).timestamp()) < KUBERNETES_AGE_S_MAX
-    ):
-        return tree
-    message = f"the operator has not updated the status since {last}: check it, and your clock"
-    stale = {"status": "Unknown", "reason": "StatusStale", "message": message}
-    conditions = [
-        c | stale if c["type"] in ("Available", "Ready") else c for c in tree["conditions"]
-    ]
-    return tree | {"summary": "Unknown", "conditions": conditions}

@@ -22,6 +22,7 @@ from kubernetes.aio.client import ApiClient, Configuration
 from kubernetes.aio.client.exceptions import ApiException
 from kubernetes.aio.config import load_incluster_config, load_kube_config
 
+from dwcp_operator.cluster.freshness import server_time_s
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.objects.names import MANAGER, Object
 from dwcp_operator.resource import backups
@@ -126,6 +127,8 @@ class KubeApi:
         self._client = ApiClient(configuration)
         self._manager = MANAGER
         self._headers = {"Accept": "application/json"}
+        self.answered_at_s = 0.0
+        """The time of the last answer, by the API server's clock."""
 
     @classmethod
     async def connect(cls) -> Self:
@@ -339,6 +342,7 @@ class KubeApi:
         )
         answer = await self._client.call_api(*request, _request_timeout=REQUEST_TIMEOUT_S)
         content: bytes = await answer.read()  # type: ignore[no-untyped-call]
+        self.answered_at_s = server_time_s(answer.response.headers.get("Date"))
         if not 200 <= answer.status <= 299:
             self._client.response_deserialize(answer, {})  # raises ApiException
         return content

@@ -25,6 +25,7 @@ from pydantic import ValidationError
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.wire.audit import NO_ARCHIVE
+from dwcp_operator.cluster.freshness import is_renewal_due
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
@@ -182,6 +183,8 @@ class BackupReconciler:
                 await self._write_status(raw, before, "False", cause.reason, cause.text)
             elif not before.conditions or before.conditions[0].reason in {*CauseReason}:
                 await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")
+            else:
+                await self._write_status(raw, before)
             return
         if ended.get("reason") == "OOMKilled":
             late = "its Pod ran out of memory: raise the memory limit"
@@ -222,7 +225,8 @@ class BackupReconciler:
         if spec.suspend or due_s is None or due_s > 0:
             is_over = spec.suspend or due_s is None
             lost = None if is_over else await self._lost_secret(spec)
-            await self._write_status(raw, before, need=("SecretMissing", lost) if lost else None)
+            need = ("SecretMissing", lost) if lost else None
+            await self._write_status(raw, before, need=need, is_over=is_over)
             return IDLE_S if is_over or due_s is None else min(due_s, IDLE_S)
         problem = await self._start(raw, wanted, schedule.runs_per_day if schedule else 1)
         if problem is not None:
@@ -324,12 +328,18 @@ class BackupReconciler:
                 )
 
     async def _write_status(
-        self, raw: Object, status: BackupStatus, *news: str, need: tuple[str, str] | None = None
+        self,
+        raw: Object,
+        status: BackupStatus,
+        *news: str,
+        need: tuple[str, str] | None = None,
+        is_over: bool = False,
     ) -> None:
-        """Write the status if it has changed.
+        """Write the status if it has changed, or if its time is due for renewal.
 
         `news` are the status, reason and message of Complete, which stays as it is without them.
         `need` is the reason and message of a problem that needs the user's help.
+        With `is_over`, the status gets no time: finished backups pile up, and must cost no writes.
         """
         old = {str(c.type): c for c in status.conditions}
         generation = raw["metadata"].get("generation", 0)
@@ -353,6 +363,9 @@ class BackupReconciler:
         after = status.model_copy(
             update={"conditions": conditions, "observed_generation": generation}
         )
+        now = utc_now()
+        if is_over or is_renewal_due(status.last_seen, now):
+            after = after.model_copy(update={"last_seen": None if is_over else now})
         if after.manifest() == (raw.get("status") or {}):
             return
         if written := await self._writer.replace_status(raw, after.manifest()):

@@ -133,6 +133,9 @@ class BackupStatus(Model):
     """Number of backups so far."""
     failures: int = 0
     """Number of failed attempts since the last backup."""
+    last_seen: Time | None = None
+    """When the operator last checked this resource. If it is older than 90 s, do not trust the
+    status. Absent if no further attempt is planned."""
     tried_at: Time | None = None
     """When the last attempt ended."""
     conditions: Annotated[tuple[BackupCondition, ...], Field(strict=False)] = ()

@@ -508,7 +508,8 @@ class ClusterStatus(Model):
     summary: str = ""
     """The cluster's health in a few words, such as "Healthy" or "1 member down"."""
     last_seen: Time | None = None
-    """When a member last answered the operator. It is updated at least once a minute."""
+    """When the operator last observed the cluster. It is renewed every 30 s. If it is older than
+    90 s, do not trust the status."""
     epoch: int | None = None
     """The current epoch."""
     term: int | None = None

@@ -57,7 +57,7 @@ def cluster_status(
         observed_generation=generation,
         mode=_mode(agreed.mode),
         mode_reason=mode_reason(seen.desired.mode, agreed.mode, agreed.round_trip_us),
-        last_seen=max((m.report.seen_at for m in seen.observed.members if m.report), default=None),
+        last_seen=max((m.report.seen_at for m in seen.observed.members if m.report), default=now),
         summary=summary(seen),
         epoch=agreed.epoch,
         term=agreed.view,

@@ -86,7 +86,8 @@ async def test_a_members_text_is_not_read_as_markup(tmp_path: Path) -> None:
 async def test_a_status_that_the_operator_no_longer_updates_is_not_healthy(tmp_path: Path) -> None:
     conditions = [{"type": "Available", "status": "True", "message": ""}]
     old = {"summary": "Healthy", "lastSeen": "2020-01-01T00:00:00Z", "conditions": conditions}
-    status = resource_status({"metadata": {"name": "demo", "namespace": "shop"}, "status": old})
+    raw = {"metadata": {"name": "demo", "namespace": "shop"}, "status": old}
+    status = resource_status(raw, now_s=1_800_000_000)
     (tmp_path / "supervisor.log").touch()
     app = Top(Showing(tmp_path, status))
     async with app.run_test():

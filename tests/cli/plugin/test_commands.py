@@ -163,13 +163,37 @@ def test_status_shows_suspicions(kubernetes: Kubernetes) -> None:
     member = {"name": "demo-0", "suspicion": "silent", "ofANewerOperator": 1}
     known = {"mode": "Internet", "epoch": 0, "term": 7, "leader": "demo-2"}
     raw = demo(**known, members=[member], conditions=[AVAILABLE])
-    kubernetes.answers["get"] = [(0, raw)]
+    kubernetes.answers["GET demo"] = [(200, raw)]
     result = kubernetes.run("status demo")
     assert result.exit_code == 0, result.output
     assert "shop/demo  mode Internet  epoch 0  term 7  leader demo-2" in result.stdout
     assert "demo-0: suspicion: silent" in result.stdout
     tree = json.loads(kubernetes.run("status demo -o json").stdout)
     assert (tree["cluster"], tree["term"], tree["members"][0]["pid"]) == ("demo", 7, None)
+
+
+@pytest.mark.parametrize(
+    ("line", "code_if_stale"),
+    [
+        ("status demo", 1),
+        ("restart demo --no-wait", 0),
+        ("backup demo --claim c --no-wait", 0),
+        ("mode demo Internet --timeout 1", 1),
+    ],
+)
+@pytest.mark.parametrize(("seen", "is_stale"), [("11:59:30", False), ("11:58:00", True)])
+def test_a_status_is_stale_by_the_api_servers_clock(
+    kubernetes: Kubernetes, line: str, code_if_stale: int, seen: str, is_stale: bool
+) -> None:
+    raw = demo(lastSeen=f"2020-01-01T{seen}Z", mode="Internet", conditions=[AVAILABLE])
+    raw["spec"]["mode"] = "Internet"
+    raw["status"]["modeReason"] = "Internet: set in the spec"
+    kubernetes.answers["get"] = [(0, raw)]
+    for request in ("GET demo", "PATCH demo", "POST dwcpbackups"):
+        kubernetes.answers[request] = [(200, raw)]
+    result = kubernetes.run(line)
+    assert ("has not updated the status" in result.output) == is_stale
+    assert result.exit_code == (code_if_stale if is_stale else 0), result.output
 
 
 def test_replace_keeps_a_request_that_somebody_made_meanwhile(kubernetes: Kubernetes) -> None:

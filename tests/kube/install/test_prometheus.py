@@ -145,7 +145,7 @@ def test_a_sites_alerts_count_the_other_sites(
         'dwcp_operator_votes{cluster_namespace="shop",cluster_name="demo"}': votes,
         'dwcp_healthy{namespace="shop",pod="demo-a-0"}': healthy,
     }
-    query = 'count by (alertname) (ALERTS{alertstate="firing"})'
+    query = 'count by (alertname) (ALERTS{alertname!="DWCPStatusStale",alertstate="firing"})'
     firing = [{"labels": f'{{alertname="DWCP{name}"}}', "value": 1} for name in alerts]
     test = {
         "interval": "1m",
@@ -389,6 +389,39 @@ def test_each_finding_of_the_operator_raises_its_alert(reason: str, tmp_path: Pa
         for when, firing in (("3m", 0), (due, 1))
     ]
     test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
+    whole = {"rule_files": ["rules.yaml"], "tests": [test]}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "fires"),
+    [
+        pytest.param("0+60x10", "_", False, id="renewed"),
+        pytest.param("9000+60x10", "_", False, id="a wrong clock"),
+        pytest.param("0+60x3", "_x5 300+60x5", False, id="a takeover"),
+        pytest.param("0+60x3 180x6", "_", True, id="one loop is stuck"),
+        pytest.param("0+60x3", "_", True, id="the operator is gone"),
+        pytest.param("_", "_", True, id="never scraped"),
+    ],
+)
+def test_a_stale_status_raises_an_alert(
+    first: str, second: str, fires: bool, tmp_path: Path
+) -> None:
+    """`first` and `second` are the series of two operators. Another cluster is always renewed."""
+    metric = "dwcp_operator_last_seen_timestamp_seconds"
+    labels = '{cluster_namespace="shop",cluster_name="%s",pod="%s"}'
+    series = [
+        {"series": metric + labels % ("demo", "first"), "values": first},
+        {"series": metric + labels % ("demo", "second"), "values": second},
+        {"series": metric + labels % ("other", "first"), "values": "0+60x10"},
+    ]
+    alert = 'ALERTS{alertname="DWCPStatusStale",alertstate="firing"}'
+    query = f"count(max_over_time({alert}[10m])) or vector(0)"
+    samples = [{"labels": "{}", "value": int(fires)}]
+    check = {"expr": query, "eval_time": "9m", "exp_samples": samples}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
     (tmp_path / "rules.yaml").write_text(yaml.safe_dump(rules()))
     whole = {"rule_files": ["rules.yaml"], "tests": [test]}
     (tmp_path / "test.yaml").write_text(yaml.safe_dump(whole))

@@ -117,6 +117,24 @@ async def test_a_bucket_without_a_secret_needs_an_account_whose_owner_agrees(
         assert pod["metadata"]["labels"]["azure.workload.identity/use"] == "true"
 
 
+async def test_the_status_is_renewed_until_no_attempt_is_planned() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup())
+        work = loop(api)
+        for _ in range(2):
+            await work.round()
+        for age_s, is_renewed in ((5, False), (40, True)):
+            stored = now(-age_s)
+            status(server)["lastSeen"] = stored
+            await work.round()
+            assert (status(server)["lastSeen"] != stored) == is_renewed
+        end(server, "Succeeded", json.dumps(TAKEN))
+        for _ in range(2):
+            await work.round()
+        assert "lastSeen" not in status(server)
+
+
 async def test_a_single_backup_is_taken_once_and_shown_in_the_status() -> None:
     async with serving() as (server, api):
         begun(server)
@@ -141,6 +159,7 @@ async def test_a_single_backup_is_taken_once_and_shown_in_the_status() -> None:
         assert (last["file"], last["revision"]) == ("demo-1.dwcpbackup", 3)
         condition = status(server)["conditions"][0]
         assert (condition["status"], condition["reason"]) == ("True", "Taken")
+        await work.round()  # removes lastSeen
         writes = len(server.writes)
         for _ in range(3):
             await work.round()

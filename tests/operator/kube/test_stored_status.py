@@ -40,7 +40,7 @@ def test_details_that_are_not_stored_cause_no_write(world: World) -> None:
     world.restart_operator()
     world.annotate("example.com/note", "rounds are a second apart again")
     mark = len(world.kube.writes)
-    world.run(5)  # 31 s
+    world.run(5)  # 16 s: a write of progress is due, but no renewal
     assert not [write for write in world.kube.writes[mark:] if "/status" in write]
 
 

@@ -84,6 +84,7 @@ def test_the_crd_has_its_subresources_and_printer_columns() -> None:
         "Epoch",
         "Term",
         "Leader",
+        "Updated",
         "Age",
         "Mode reason",
     ]

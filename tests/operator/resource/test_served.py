@@ -14,6 +14,7 @@ from dwcp_operator.resource.pods import PodTemplate
 from support.client_specs import AT_THE_LIMITS, BEYOND_THE_LIMITS
 from support.gateway.apiserver import Api, serving
 from support.gateway.etcd import etcd_server
+from support.kube.apiserver import now
 from support.kube.product import ROOT
 from support.sandbox.binaries import ensure
 from support.sandbox.layout import default_cache
@@ -56,6 +57,15 @@ async def refusal(api: Api, method: str, path: str, body: object = None) -> str 
         return None if answer.ok else await answer.text()
 
 
+async def printed_row(api: Api, path: str) -> dict[str, object]:
+    """What `kubectl get` shows, by column."""
+    headers = {"Accept": "application/json;as=Table;g=meta.k8s.io;v=v1"}
+    async with api.http.get(path, headers=headers) as answer:
+        table = await answer.json()
+    names = [column["name"] for column in table["columnDefinitions"]]
+    return dict(zip(names, table["rows"][0]["cells"], strict=True))
+
+
 async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> None:
     binary, path = ensure(default_cache()) / "kube-apiserver", f"{CLUSTERS}/quickstart"
     async with etcd_server(tmp_path) as etcd, serving(binary, tmp_path, etcd.url) as api:
@@ -77,12 +87,14 @@ async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> N
 
         status = ClusterStatus(
             genesis_hash="0" * 64,
+            last_seen=now(-600),
             members=(MemberStatus(name="quickstart-0", ready=True, applied_index=7),),
             upgrade=UpgradeStatus(revision="a", updated=0, stable=PodTemplate(image="dwcp:1")),
         ).brief()
         raw = await api.call("GET", path)
         raw = await api.call("PUT", f"{path}/status", raw | {"status": status})
         assert (raw["spec"]["replicas"], raw["status"]) == (7, status)
+        assert (await printed_row(api, path))["Updated"] == "10m"
         assert await refusal(api, "PUT", path, raw | {"spec": {"hibernate": True}}) is None
         smaller = raw | {"spec": {"storage": {"size": "500Mi"}}}
         assert "cannot shrink" in str(await refusal(api, "PUT", path, smaller))

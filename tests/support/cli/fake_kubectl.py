@@ -1,7 +1,7 @@
 """Stands in for `kubectl get` and `kubectl proxy`. The file in $ANSWERS says what they answer.
 
 It maps "METHOD LAST-PART-OF-THE-PATH" to a list of [status, body]; the last one repeats. Each
-command line and request is added to the file $ANSWERS.log.
+command line and request is added to the file $ANSWERS.log. The server's clock stands still.
 """
 
 import json
@@ -27,6 +27,7 @@ def main() -> None:
             left = answers[f"{self.command} {self.path.partition('?')[0].rpartition('/')[2]}"]
             status, answer = left.pop(0) if len(left) > 1 else left[0]
             self.send_response_only(status)
+            self.send_header("Date", "Wed, 01 Jan 2020 12:00:00 GMT")
             self.end_headers()
             self.wfile.write((answer if isinstance(answer, str) else json.dumps(answer)).encode())
 

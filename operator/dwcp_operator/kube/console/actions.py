@@ -24,6 +24,7 @@ from dwcp_operator.cluster.actions import (
     view_of,
 )
 from dwcp_operator.cluster.changes import Resource, new_backup
+from dwcp_operator.cluster.freshness import why_stale
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.errors import UnreadableError
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, ApiError, KubeApi
@@ -134,7 +135,8 @@ class KubeActions:
                 return f"The backup is requested. Follow it with `{command}`."
             patch = (await observe(self._api, self._raw)).confirmed_patch(action)
             await self._patch(self._raw, patch)
-            return APPLIED
+            problem = why_stale(self._raw, self._api.answered_at_s)
+            return f"The change is saved, but {problem}." if problem else APPLIED
 
     async def _patch(self, raw: Object, patch: Object, retries: int = 5) -> None:
         """Patch the resource unless more than its status has changed since it was read."""

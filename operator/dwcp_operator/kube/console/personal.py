@@ -44,9 +44,10 @@ class PersonalSite(KubeSite):
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
         """Only the cluster that the command names: no ports are forwarded to others."""
+        api = self._user(request).api
         with refusals():
-            raw = await self._user(request).api.get(CLUSTER, *self._cluster.split("/"))
-        return [] if raw is None else [row_of(raw)]
+            raw = await api.get(CLUSTER, *self._cluster.split("/"))
+        return [] if raw is None else [row_of(raw, api.answered_at_s)]
 
     async def _resource(self, request: web.Request) -> tuple[KubeApi, Object]:
         if request.query.get("cluster") != self._cluster:

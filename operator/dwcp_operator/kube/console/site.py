@@ -38,6 +38,7 @@ from dwcp_console.users import UserSession, session_of
 from dwcp_gateway.auth.rights import Need, need_of
 from dwcp_gateway.auth.tokens import SESSION_S
 from dwcp_gateway.backend import Backend
+from dwcp_operator.cluster.freshness import status_to_show, why_stale
 from dwcp_operator.kube.api import BACKUP, CLUSTER, SECRET, ApiError, KubeApi
 from dwcp_operator.kube.console.actions import KubeActions, observe, refusals
 from dwcp_operator.kube.objects.names import Object
@@ -184,12 +185,13 @@ class KubeSite:
             raise errors.Refused(Code.INVALID_ARGUMENT, "this is not the name of a namespace")
         with refusals():
             resources = await api.list(CLUSTER, namespace or None)
-        return [row_of(raw) for raw in resources]
+        return [row_of(raw, api.answered_at_s) for raw in resources]
 
     async def monitor(self, request: web.Request) -> Monitor:
         """The cluster's monitor, if the user may read the resource. Pages poll this."""
         api, raw = await self._resource(request)
-        uid, status = raw["metadata"]["uid"], raw.get("status", {})
+        uid = raw["metadata"]["uid"]
+        status = status_to_show(raw, api.answered_at_s)
         watched = self._watched.get(uid)
         if watched is None or (
             watched.has_lost_contact and status.get("epoch", 0) > watched.record.epoch
@@ -204,13 +206,14 @@ class KubeSite:
     async def maintenance(self, request: web.Request) -> Maintenance:
         """From the resource's status, and from the DWCPBackups if the user may list them."""
         api, raw = await self._resource(request)
+        backups = None
         with refusals():
             try:
-                return maintenance_of(raw, await api.list(BACKUP, raw["metadata"]["namespace"]))
+                backups = await api.list(BACKUP, raw["metadata"]["namespace"])
             except ApiError as error:
                 if error.reason != "Forbidden":
                     raise
-        return maintenance_of(raw, None)
+        return maintenance_of(raw, backups, api.answered_at_s)
 
     async def backend(self, request: web.Request) -> Backend:
         """A backend for the first client in spec.clients whose Secret the user may read."""
@@ -257,14 +260,15 @@ class KubeSite:
         return backend
 
 
-def row_of(raw: Object) -> Object:
+def row_of(raw: Object, now_s: float) -> Object:
     """A resource's row in the list of clusters."""
     columns = ("summary", "ready", "mode", "leader")
     name = "{namespace}/{name}".format_map(raw["metadata"])
-    return {"name": name} | {column: raw.get("status", {}).get(column) for column in columns}
+    status = status_to_show(raw, now_s)
+    return {"name": name} | {column: status.get(column) for column in columns}
 
 
-def maintenance_of(raw: Object, backups: Sequence[Object] | None) -> Maintenance:
+def maintenance_of(raw: Object, backups: Sequence[Object] | None, now_s: float) -> Maintenance:
     """What a resource and its namespace's DWCPBackups say. None: the user may not list them."""
     status, name = raw.get("status", {}), raw["metadata"]["name"]
     own = {
@@ -276,10 +280,15 @@ def maintenance_of(raw: Object, backups: Sequence[Object] | None) -> Maintenance
     taken = [one["last"] for one in own.values() if one.get("last")]
     taken = [one for one in taken if one["genesisHash"] == status.get("genesisHash")]
     last = max(taken, key=lambda one: one["time"], default=None)
+    unknown = "You need the right to list DWCPBackups." if backups is None else ""
+    for resource in backups or ():
+        backup_name = resource["metadata"]["name"]
+        if backup_name in own and (problem := why_stale(resource, now_s)):
+            unknown = f"For {backup_name}, {problem}."
     newest = None if last is None else Backup(last["time"], last.get("revision"), last["sizeBytes"])
     return Maintenance(
         backup=newest,
-        backups_unknown="You need the right to list DWCPBackups." if backups is None else "",
+        backups_unknown=unknown,
         failing_backups=tuple(backup for backup, one in own.items() if one.get("failures")),
         certificates=tuple(
             CertificateExpiry(f"{one['file']} in {one['secret']}", one["expires"], one["renewBy"])

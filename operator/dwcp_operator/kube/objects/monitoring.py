@@ -106,6 +106,7 @@ def prometheus_rule(subject: Subject) -> Object:
         _backup_alert(subject),
         *_audit_alerts(subject),
         *_certificate_alerts(subject),
+        _stale_status_alert(subject),
     ]
     group = {"name": f"dwcp.{subject.namespace}.{subject.name}", "rules": rules}
     return _object(subject, "PrometheusRule", subject.name, {"groups": [group]})
@@ -397,6 +398,19 @@ def _certificate_alerts(subject: Subject) -> Iterator[Object]:
         "0m",
         "warning",
         f"{where}: a gateway refuses a client whose certificate has expired.",
+    )
+
+
+def _stale_status_alert(subject: Subject) -> Object:
+    """It compares no clocks, and also fires if no operator exports the metric."""
+    cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
+    return _alert(
+        "DWCPStatusStale",
+        f"absent(changes(dwcp_operator_last_seen_timestamp_seconds{{{cluster}}}[2m]) > 0)",
+        "3m",
+        "warning",
+        f"{subject.namespace}/{subject.name}: no operator updates the status, or Prometheus does "
+        "not scrape the operator.",
     )
 
 

@@ -55,7 +55,7 @@ def test_every_query_is_about_this_cluster() -> None:
         assert 'backup_namespace="shop",backup_cluster="demo"' in rules[name]["expr"]
     del rules["DWCPBackupTooOld"]
     reasons = (*InconsistencyReason, "DiskStalled", "LinkDown", "PacketLoss", "ClocksDisagree")
-    for name in ("DWCPSpreadLost", *(f"DWCP{reason}" for reason in reasons)):
+    for name in ("DWCPSpreadLost", "DWCPStatusStale", *(f"DWCP{reason}" for reason in reasons)):
         assert 'cluster_namespace="shop",cluster_name="demo"' in rules.pop(name)["expr"]
     for name in [name for name in rules if "Certificate" in name]:
         assert 'namespace="shop",pod=~"demo-([0-9]+|gateway-' in rules.pop(name)["expr"]

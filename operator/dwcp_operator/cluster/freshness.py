@@ -1,0 +1,70 @@
+"""Recognizes a status that no operator updates any more.
+
+The operator renews `status.lastSeen` after rounds that have observed the resource. Readers compare
+it with the API server's clock, as `kubectl get` does, because a laptop's clock may be far off.
+
+Resources stay dicts here: the plugin does not load the models.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from typing import Any, Final
+
+RENEW_EVERY_S: Final = 30
+STALE_AFTER_S: Final = 90
+"""Long enough for a standby to take over just before a renewal is due."""
+
+
+def is_renewal_due(stored: str | None, observed: str) -> bool:
+    """Whether a new lastSeen is worth a write. It also is if the clock has gone back."""
+    return stored is None or abs(_unix_s(observed) - _unix_s(stored)) >= RENEW_EVERY_S
+
+
+def server_time_s(date_header: str | None) -> float:
+    """The time of an HTTP answer. Without a valid Date header, the time by our own clock."""
+    with suppress(ValueError):
+        return parsedate_to_datetime(date_header or "").timestamp()
+    return time.time()
+
+
+def why_stale(resource: dict[str, Any], now_s: float) -> str | None:
+    """Why the status of a DWCPCluster or DWCPBackup cannot be trusted, or None if it can."""
+    status = resource.get("status", {})
+    since = status.get("lastSeen")
+    if since is None and not status.get("conditions"):  # no operator has ever seen it
+        since = resource["metadata"].get("creationTimestamp")
+    if since is None:
+        return None
+    age_s = now_s - _unix_s(since)
+    if age_s <= -STALE_AFTER_S:
+        return f"the status is dated {since}, in the future: check the clock of the operator's node"
+    if age_s >= STALE_AFTER_S:
+        advice = "check that it runs, its log, and its node's clock"
+        return f"the operator has not updated the status since {since}: {advice}"
+    return None
+
+
+def status_to_show(resource: dict[str, Any], now_s: float) -> dict[str, Any]:
+    """A cluster's status. A stale one keeps its problems, but claims no health and no progress."""
+    status: dict[str, Any] = resource.get("status", {})
+    message = why_stale(resource, now_s)
+    if message is None:
+        return status
+    unknown = {"status": "Unknown", "reason": "StatusStale", "message": message}
+    conditions = [{"type": kind, **unknown} for kind in ("Ready", "Available")]
+    conditions += [
+        condition
+        for condition in status.get("conditions", ())
+        if condition["type"] not in ("Ready", "Available", "Progressing")
+    ]
+    members = [member | {"ready": None} for member in status.get("members", ())]
+    health = {"summary": "Unknown", "ready": None, "leader": None}
+    return status | health | {"members": members, "conditions": conditions}
+
+
+def _unix_s(moment: str) -> float:
+    return datetime.fromisoformat(moment).timestamp()
