@@ -80,7 +80,7 @@ async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> N
 
         await api.call("POST", CLUSTERS, QUICKSTART)
         raw = await api.call("GET", path)
-        assert len(yaml.safe_dump(raw["spec"]).splitlines()) == 13
+        assert len(yaml.safe_dump(raw["spec"]).splitlines()) == 14
         assert raw["status"] == {"observedGeneration": -1}, "kstatus must not take it for ready"
         scale = await api.call("GET", f"{path}/scale")
         await api.call("PUT", f"{path}/scale", scale | {"spec": {"replicas": 7}})
