@@ -21,10 +21,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+import msgspec
+
 from dwcp.crdt import Operation
 from dwcp.trust_sources import SHARED_VERIFIER
 from dwcp.wire.documents.frontiers import image_digest
-from dwcp.wire.documents.operations import operation_signing_bytes
+from dwcp.wire.documents.operations import decode_operation_header, operation_signing_bytes
 from dwcp.wire.epoch_chain import PackedRecords
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.records import EpochRecord, scope_of
@@ -112,6 +114,13 @@ class _Answer:
     holdings: dict[str, Holding]
 
 
+def _lamport_of(operation: Operation) -> int:
+    try:
+        return decode_operation_header(operation.body).lamport
+    except msgspec.DecodeError:
+        raise BackupError("an edit is malformed") from None
+
+
 class NewDocuments:
     """What members have added to their documents. `other_sites` count only as witnesses."""
 
@@ -159,7 +168,7 @@ class NewDocuments:
     def _joined(self, name: str) -> Holding:
         versions = tuple(answer.versions.get(name) for answer in self._answers)
         images: set[bytes] = set()
-        operations: dict[Operation, None] = {}  # a set that keeps the causal order
+        operations: dict[Operation, None] = {}  # a set with a repeatable order
         for source in self._sources:
             if (held := source.versions.get(name)) is None:
                 continue
@@ -182,7 +191,8 @@ class NewDocuments:
             holders = max(claims.values(), default=0)
             if len(images) > 1 or holders <= liars(len(self._record.members), self._record.trust):
                 raise BackupError(f"the members have different images of {name!r}")
-        return Holding(name, versions, image, list(operations))
+        # A restore drops edits if too many wait for earlier ones, so a liar must not order them.
+        return Holding(name, versions, image, sorted(operations, key=_lamport_of))
 
     def _check_author(self, operation: Operation, incarnation: int) -> None:
         signed = operation_signing_bytes(self._genesis_hash, operation.body, incarnation)

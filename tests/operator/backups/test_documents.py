@@ -14,6 +14,7 @@ from dwcp.crdt import Document, Operation, Rules
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.columns import Column
 from dwcp.crdt.image import Image, ObjectImage
+from dwcp.crdt.pending_operations import HELD_PER_AUTHOR_MAX
 from dwcp.trusted_history import TrustedHistory
 from dwcp.wire.chain import Certificate, EntryHeader, VoteSig, vote_signing_bytes
 from dwcp.wire.documents.frontiers import Frontier, compress_image, decompress_image, image_digest
@@ -207,6 +208,16 @@ def test_a_liar_cannot_spoil_an_untested_backup(tmp_path: Path, lie: str, compac
     else:
         texts, verified = restore([*chain, *unmerged(tmp_path, LIES[lie](), *honest)])
         assert (texts, verified.warning) == ({"notes": "abc"}, "")
+
+
+def test_the_order_of_a_liars_edits_cannot_spoil_an_untested_backup(tmp_path: Path) -> None:
+    text = "x" * (HELD_PER_AUTHOR_MAX + 2)
+    (honest,) = has(copy(text))
+    backwards = replace(honest, operations=honest.operations[::-1])
+    first_key = min(signer.public_key for signer in KEYS.signers)
+    held = [[backwards if signer.public_key == first_key else honest] for signer in KEYS.signers]
+    texts, verified = restore([*state(), *unmerged(tmp_path, *held)])
+    assert (texts, verified.warning) == ({"notes": text}, "")
 
 
 @pytest.mark.parametrize("kind", [BackupImage, BackupOperations])
