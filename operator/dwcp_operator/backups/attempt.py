@@ -127,6 +127,7 @@ class Attempt:
             if volumes is None:
                 row = self._take_tested(policy.incremental, timeout_s)
             else:
+                self._tip_file.discard()
                 verified = volumes.take(self._genesis, self._trusted, self.file)
                 row = self._store(self._catalog.next_name(self._name, time.time()), verified)
             if policy.keep or policy.keep_days:
@@ -150,13 +151,12 @@ class Attempt:
 
     def _take_untested(self, incremental: int) -> dict[str, object] | None:
         """Continue the newest chain without reading it. None if the chain must be tested."""
-        if (tip := self._tip_file.load()) is None:
+        if not incremental or (tip := self._tip_file.load()) is None:
             return None
         if tip.number < incremental and not tip.is_test_due(time.time()):
             with suppress(BackupError, NotTakenError, OSError):  # the test reports lasting ones
                 if tip.matches(self._catalog):
                     return self._store_untested(self._fetch_increment(tip))
-        self._tip_file.discard()  # no later attempt may continue a chain that fails its test
         return None
 
     def _fetch_increment(self, tip: ChainTip) -> ChainTip:
@@ -225,6 +225,7 @@ class Attempt:
 
     def _take_tested(self, incremental: int, timeout_s: float) -> dict[str, object]:
         chains = self._catalog.chains(self._name)
+        self._tip_file.discard()  # no later attempt may continue a chain that fails its test
         if not chains or not (incremental or max(chains[-1].files)):
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:

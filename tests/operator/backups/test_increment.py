@@ -45,12 +45,17 @@ def counted(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 class CountingStorage(DirectoryStorage):
+    unreadable: tuple[str, ...] = ()
+    """Reading fails for the names with these endings."""
+
     def files(self) -> list[StoredFile]:
         files = super().files()
         count(len(files) * LISTED_FILE_BYTES)
         return files
 
     def read(self, name: str) -> Iterator[bytes]:
+        if name.endswith(self.unreadable):
+            raise OSError("the store is busy")
         return counted(super().read(name))
 
     def write(self, name: str, pieces: Iterator[bytes]) -> None:
@@ -172,3 +177,16 @@ async def test_a_mark_that_only_one_member_has_is_not_stored(
     row = await series.take()
     head = next(parts_of(series.catalog.read(Path(row["file"]).name)))
     assert head.results == (common,)
+
+
+async def test_a_broken_chain_is_not_continued_when_its_tip_is_readable_again(
+    series: Series,
+) -> None:
+    await series.take_until_untested()
+    storage = series.catalog.storage
+    storage.delete(series.catalog.chains()[-1].name(1))
+    storage.unreadable = (".tip",)
+    assert "is missing" in (await series.take())["warning"]
+    storage.unreadable = ()
+    await series.take()
+    assert series.restore().revision == 1 + series.cluster.written
