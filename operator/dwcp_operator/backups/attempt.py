@@ -131,7 +131,7 @@ class Attempt:
                 verified = volumes.take(self._genesis, self._trusted, self.file)
                 row = self._store(self._catalog.next_name(self._name, time.time()), verified)
             if policy.keep or policy.keep_days:
-                self._prune(policy.keep or 1, policy.keep_days, on_removed)
+                self._prune(policy, on_removed)
         if volumes is None:
             self._note_for_console(row)
         row["seconds"] = round(time.monotonic() - self._began_s, 3)
@@ -417,9 +417,11 @@ class Attempt:
     def _downloader(self, http: aiohttp.ClientSession) -> Downloader:
         return Downloader(http, self._permit, self._trust)
 
-    def _prune(self, keep: int, days: int, on_removed: Callable[[str], None]) -> None:
+    def _prune(self, policy: BackupPolicy, on_removed: Callable[[str], None]) -> None:
         try:
-            expired = self._catalog.expired(self._name, keep, days, time.time())
+            expired = self._catalog.expired(
+                self._name, policy.keep or 1, policy.keep_days, time.time(), policy.incremental
+            )
             for chain in self._catalog.chains(self._name):
                 # An empty cluster with a lost cluster's name must not delete that one's backups.
                 if chain.name(0) in expired and self._catalog.genesis(chain) != self._genesis:

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from statistics import median_low
 from typing import Final
@@ -138,18 +138,27 @@ class Catalog:
             intact = digest_of(self.read(name)) == digest_of(pieces_of(path))
         except BackupError:
             intact = False
+        except OSError:
+            with suppress(OSError):
+                self.storage.delete(name)  # or each retry would push out an older backup
+            raise
         if not intact:
             self.storage.delete(name)  # it must not count as a backup to keep
             raise OSError(f"{self.storage.url(name)} differs from what was written")
 
-    def expired(self, cluster: str, keep: int, days: int, now_s: float) -> list[str]:
-        """The files to delete, in an order that leaves usable chains if it is interrupted."""
+    def expired(
+        self, cluster: str, keep: int, days: int, now_s: float, incremental: int = 0
+    ) -> list[str]:
+        """The files to delete, in an order that leaves usable chains if it is interrupted.
+
+        `incremental` is the planned number of incremental backups in a chain.
+        """
         chains = self.chains(cluster)
         # A chain without its full backup cannot be restored, so it does not count as one to keep.
-        starts = [chain.began_s(cluster) for chain in chains if 0 in chain.files]
+        whole = [chain for chain in chains if 0 in chain.files]
+        starts = [chain.began_s(cluster) for chain in whole]
         oldest_s = min(starts[-keep:], default=0)
         if days:  # the chain that began last before the period covers its start
-            whole = [chain for chain in chains if 0 in chain.files]
             # A name is later than its file if the clock was ahead at an earlier backup.
             times = [min(one.began_s(cluster), one.files[0].written_s) for one in whole]
             ages = _ages_s(times, now_s)
@@ -158,7 +167,16 @@ class Catalog:
             ]
             oldest_s = min(oldest_s, max(before, default=0))
         old = [chain for chain in chains if chain.began_s(cluster) < oldest_s]
+        # A fault can cause a full backup every minute. Those must not push out the earlier days.
+        if any(max(chain.files) < incremental for chain in whole[-keep:-1]):
+            spared = _longest_of_each_day(whole, cluster)[-keep:]
+            old = [chain for chain in old if chain not in spared]
         return [file.name for chain in old for file in reversed(chain.files.values())]
+
+
+def _longest_of_each_day(chains: list[Chain], cluster: str) -> list[Chain]:
+    days = groupby(chains, key=lambda chain: chain.began_s(cluster) // DAY_S)
+    return [max(of_day, key=lambda chain: len(chain.files)) for _, of_day in days]
 
 
 def _is_etcd_snapshot(path: Path) -> bool:

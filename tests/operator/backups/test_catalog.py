@@ -105,3 +105,22 @@ def test_an_etcd_snapshot_is_named(tmp_path: Path, source: str) -> None:
     (tmp_path / "nightly.db").write_bytes(bytes(16) + bytes.fromhex("edda0ced") + bytes(4076))
     with pytest.raises(BackupError, match="restore it with etcdutl"):
         Catalog.find(str(tmp_path / source), KEY)
+
+
+def test_unplanned_full_backups_neither_push_out_earlier_days_nor_pile_up(tmp_path: Path) -> None:
+    catalog = Catalog(DirectoryStorage(tmp_path), KEY)
+
+    def take(*files: str) -> list[str]:
+        for file in files:
+            (tmp_path / file).touch()
+        for expired in catalog.expired("demo", 3, 0, 9 * DAY_S, incremental=1):
+            (tmp_path / expired).unlink()
+        return [chain.name(0) for chain in catalog.chains()]
+
+    planned = take(name(2), name(2, 1), name(3), name(3, 1), name(4))
+    for _ in range(20):
+        kept = take(catalog.next_name("demo", 3.5 * DAY_S))
+    assert kept[:-3] == planned
+    for day in (5, 6, 7):
+        kept = take(name(day), name(day, 1))
+    assert kept == [name(5), name(6), name(7)]

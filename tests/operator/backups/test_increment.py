@@ -190,3 +190,17 @@ async def test_a_broken_chain_is_not_continued_when_its_tip_is_readable_again(
     storage.unreadable = ()
     await series.take()
     assert series.restore().revision == 1 + series.cluster.written
+
+
+async def test_a_failing_store_costs_no_older_backup(series: Series) -> None:
+    await series.take_until_untested()
+    storage = series.catalog.storage
+    (old,) = series.catalog.chains()
+    storage.unreadable = (".dwcpbackup",)
+    with pytest.raises(OSError, match="busy"):
+        await series.take(keep=2)
+    assert series.catalog.chains() == [old]
+    for _ in range(3):
+        storage.unreadable = (series.catalog.chains()[-1].last.name,)
+        assert "has a gap" in (await series.take(keep=2))["warning"]
+    assert series.catalog.chains()[0] == old
