@@ -44,6 +44,7 @@ class OperatorMetrics:
         self.age = self._gauge("last_reconcile_age_seconds", "Time since a round ended")
 
     def _add_figures_for_alerts(self) -> None:
+        self._backup_series: dict[tuple[str, str], dict[Gauge, tuple[str, ...]]] = {}
         backup_labels = ["backup_namespace", "backup_cluster", "backup"]
         self.backup_deadline = self._gauge(
             "backup_deadline_timestamp_seconds",
@@ -92,6 +93,17 @@ class OperatorMetrics:
             [*labels, "reason", "members"],
         )
         self._impairments: dict[tuple[str, str], set[tuple[str, str]]] = {}
+
+    def show_backup(self, gauge: Gauge, labels: tuple[str, ...], value: float) -> None:
+        """Set a series of a DWCPBackup, until `hide_backup` removes it."""
+        namespace, _cluster, name, *_ = labels
+        gauge.labels(*labels).set(value)
+        self._backup_series.setdefault((namespace, name), {})[gauge] = labels
+
+    def hide_backup(self, namespace: str, name: str) -> None:
+        """Remove all series of a DWCPBackup."""
+        for gauge, labels in self._backup_series.pop((namespace, name), {}).items():
+            gauge.remove(*labels)
 
     def replace_impairments(
         self, cluster: tuple[str, str], impairments: Iterable[Impairment]

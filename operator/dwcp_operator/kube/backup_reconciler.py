@@ -20,7 +20,6 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
-from prometheus_client import Gauge
 from pydantic import ValidationError
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
@@ -80,14 +79,12 @@ class BackupReconciler:
         self._uid: str | None = None
         self._renew_at_s = 0.0
         self._metrics = metrics
-        self._shown: dict[Gauge, tuple[str, ...]] = {}
 
     def touch(self) -> None:
         """Do nothing: every round reads everything."""
 
     async def close(self) -> None:
-        """Remove the resource's metrics."""
-        self._hide_metrics()
+        """Do nothing: the alerts need the metrics most after a crash."""
 
     async def report_failure(self, problem: str) -> None:
         """Show in the status that rounds fail."""
@@ -101,7 +98,7 @@ class BackupReconciler:
         """
         raw = await self._writer.api.get(BACKUP, self._namespace, self._name)
         if raw is None or "deletionTimestamp" in raw["metadata"]:
-            self._hide_metrics()
+            self._metrics.hide_backup(self._namespace, self._name)
             return None
         if self._uid not in (None, raw["metadata"]["uid"]):
             return None  # a new resource with the same name has its own loop
@@ -128,7 +125,7 @@ class BackupReconciler:
 
     def _show_metrics(self, raw: Object, wanted: DWCPBackup) -> None:
         """Export what the alerts need to know about a schedule."""
-        self._hide_metrics()
+        self._metrics.hide_backup(self._namespace, self._name)
         spec = wanted.spec
         if spec.schedule is None:
             return
@@ -140,20 +137,12 @@ class BackupReconciler:
                 overdue_s = Schedule(spec.schedule, spec.time_zone).overdue_s(since_s)
             except ScheduleError:
                 overdue_s = since_s  # no backup will come
-            self._show(self._metrics.backup_deadline, labels, overdue_s + build.DEADLINE_S)
+            deadline_s = overdue_s + build.DEADLINE_S
+            self._metrics.show_backup(self._metrics.backup_deadline, labels, deadline_s)
         if spec.audit_client is not None:  # a suspended archive loses rows too
             archive = _archive_of(last)
             found_s = _unix_s(archive.gap_found_at) if archive.gap_found_at else 0
-            self._show(self._metrics.audit_gap, (*labels, archive.id), found_s)
-
-    def _show(self, gauge: Gauge, labels: tuple[str, ...], value: float) -> None:
-        gauge.labels(*labels).set(value)
-        self._shown[gauge] = labels
-
-    def _hide_metrics(self) -> None:
-        for gauge, labels in self._shown.items():
-            gauge.remove(*labels)
-        self._shown.clear()
+            self._metrics.show_backup(self._metrics.audit_gap, (*labels, archive.id), found_s)
 
     # --- attempts --------------------------------------------------------------------------------
 

@@ -113,6 +113,13 @@ class Operator:
 
     async def reconcile(self, name: Name, is_deleted: Callable[[], bool]) -> None:
         """Wait for the Lease, then run a resource's loop until kopf has seen its deletion."""
+        try:
+            await self._run_until_deleted(name, is_deleted)
+        finally:
+            if name.kind == BACKUP.kind:
+                self.metrics.hide_backup(name.namespace, name.name)
+
+    async def _run_until_deleted(self, name: Name, is_deleted: Callable[[], bool]) -> None:
         while not is_deleted():
             if not self._leads.is_set():
                 with suppress(TimeoutError):
@@ -122,6 +129,11 @@ class Operator:
                 await self.loops.run(name, self._loop(name))
             except LeaseLostError as error:
                 _exit_for(error)
+            except Exception:
+                if name.kind != BACKUP.kind:
+                    raise
+                # If kopf restarted the loop, its metrics would vanish, and with them its alerts.
+                _log.exception("round-failed", extra={"cluster": f"{name.namespace}/{name.name}"})
             # A 404 can come from a proxy, and kopf never restarts a daemon that has returned.
             if not is_deleted():
                 await asyncio.sleep(GONE_CHECK_S)

@@ -9,7 +9,8 @@ import pytest
 
 from dwcp.limits import Backoff
 from dwcp_operator.cluster.metrics import OperatorMetrics
-from dwcp_operator.kube.api import CLUSTER, ApiError
+from dwcp_operator.kube.api import BACKUP, CLUSTER, ApiError
+from dwcp_operator.kube.objects.backup import BACKUP_LABEL
 from dwcp_operator.kube.process import loops as pace
 from dwcp_operator.kube.process import operator as process
 from dwcp_operator.kube.process.loops import IDLE_ROUNDS_PER_S, IDLE_S_MIN, Loops, Name
@@ -173,3 +174,41 @@ async def test_idle_rounds_are_spaced_out_when_there_are_many_clusters() -> None
         assert loops.spread(IDLE_S_MIN) == 200 / IDLE_ROUNDS_PER_S
         assert loops.spread(0.25) == 0.25
         assert loops.spread(60.0) == 60.0
+
+
+async def test_a_crashing_backup_loop_keeps_its_deadline_until_the_resource_is_deleted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(process, "GONE_CHECK_S", 0)
+    created = "1970-01-01T00:00:00Z"
+    metadata = {"name": "nightly", "namespace": "shop", "uid": "u1", "creationTimestamp": created}
+    spec = {"cluster": "demo", "claim": "backups", "schedule": "@daily"}
+    backup = {"apiVersion": BACKUP.api_version, "kind": BACKUP.kind, "metadata": metadata}
+    # The API server would never send a Pod without the time of its creation.
+    pod = {
+        "name": "odd",
+        "namespace": "shop",
+        "creationTimestamp": "",
+        "labels": {BACKUP_LABEL: "nightly"},
+        "ownerReferences": [{"uid": "u1", "controller": True}],
+    }
+    was_shown = []
+
+    def is_shown() -> bool:
+        return b'backup="nightly"' in operator.metrics.render()
+
+    def is_deleted() -> bool:
+        was_shown.append(is_shown())
+        return len(was_shown) > 4
+
+    async with serving() as (server, api):
+        server.put("dwcpbackups", backup | {"spec": spec})
+        server.put("pods", {"metadata": pod})
+        operator = Operator(from_environment(), api, WatchScope())
+        await operator._elector.acquire()
+        operator._leads.set()
+        await operator.reconcile(Name(BACKUP.kind, "shop", "nightly"), is_deleted)
+        await operator._http.close()
+    assert b'"ValueError"} 2.0' in operator.metrics.render()
+    assert all(was_shown[1:])
+    assert not is_shown()
