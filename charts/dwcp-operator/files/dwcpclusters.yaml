@@ -163,8 +163,8 @@ spec:
                     description: Keep the history for this long, such as 30m or 24h. 0s keeps it until
                       a client compacts.
                     type: string
-                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                    maxLength: 8
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                    maxLength: 18
                   revisions:
                     description: Keep this many revisions, however old they are.
                     type: integer
@@ -3859,16 +3859,16 @@ spec:
                       Default: "300s".'
                     type: string
                     default: 300s
-                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                    maxLength: 8
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                    maxLength: 18
                   settleTime:
                     description: 'How long an updated member must be ready before the next one is updated,
                       up to 600s. Use at least the time for which your cluster''s DNS caches addresses,
                       often 5 s or 30 s. Default: "10s".'
                     type: string
                     default: 10s
-                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                    maxLength: 8
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                    maxLength: 18
                   window:
                     description: 'When working members may be restarted. Absent: at any time.'
                     type: object
@@ -3955,8 +3955,8 @@ spec:
                   member that lost its volume, has a log that cannot be repaired, or is proven to lie,
                   is replaced at once. Default: "1800s".'
                 type: string
-                pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                maxLength: 8
+                pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                maxLength: 18
               hibernate:
                 description: 'Stop all members and keep their volumes. Set it to false to start them again.
                   This field is refused in a local cluster. Default: false.'
@@ -3966,8 +3966,8 @@ spec:
                   60s. Members wait at least five round trips to a quorum, and up to four times the timeout
                   if they are overloaded. This field is refused with spec.policy. Default: "2s".'
                 type: string
-                pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                maxLength: 8
+                pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                maxLength: 18
               clients:
                 description: 'The clients that may connect, and their rights. Each gets a key of its own.
                   A client that is given no rights has none. The first name cannot change. Default: [{"name":
@@ -4238,8 +4238,8 @@ spec:
                     description: 'How often an idle watch that asked for progress notifications gets one,
                       at least 100ms. A change restarts the gateways. Absent: 600s, as in etcd.'
                     type: string
-                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                    maxLength: 8
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                    maxLength: 18
                   tls:
                     description: The gateways' certificates. Without secretName, the operator creates
                       them, and renews them 30 days before they expire. This field is refused in a local
@@ -6487,14 +6487,14 @@ spec:
                   requestTimeout:
                     description: 'Like spec.requestTimeout. Absent: 2s. Default: "2s".'
                     type: string
-                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                    maxLength: 8
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                    maxLength: 18
                   keepHistory:
                     description: 'How long old revisions are kept. A site that writes more than its share
                       in this time is refused. 0s keeps them for as long as there is room. Default: "0s".'
                     type: string
-                    pattern: ^([0-9]{1,6}(ms|s|m|h)|[0-9]{1,4}d)$
-                    maxLength: 8
+                    pattern: ^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$
+                    maxLength: 18
                   machine:
                     description: Like spec.machine. A site approves a new version once its own members
                       have the code.

@@ -118,5 +118,5 @@ ClaimName = Annotated[
 ]
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Unique = AfterValidator(_unique)
-DURATION: Final = Field(json_schema_extra={"pattern": rules.DURATION_PATTERN, "maxLength": 8})
+DURATION: Final = Field(json_schema_extra={"pattern": rules.DURATION_PATTERN, "maxLength": 18})
 """Text such as 10s; to be used with `checked`."""

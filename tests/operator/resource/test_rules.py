@@ -103,6 +103,8 @@ def test_a_failing_member_is_replaced_after_half_a_minute_or_more_or_never(text:
         ("500ms", 500),
         ("0s", 0),
         ("5m", 300_000),
+        ("1h30m", 5_400_000),
+        ("1h0m0s", 3_600_000),
         ("7d", 604_800_000),
         ("1.5s", None),
         ("", None),

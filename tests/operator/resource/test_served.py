@@ -38,6 +38,8 @@ PROBLEMS: list[tuple[dict[str, Any], str | None]] = [
     ({"site": SITE, "policy": POLICY}, None),
     ({"replaceAfter": "0s", "requestTimeout": "60s"}, None),
     ({"replaceAfter": "7d", "requestTimeout": "1m", "compaction": {"age": "9999d"}}, None),
+    ({"replaceAfter": "1h30m", "compaction": {"age": "999999h59m59s"}}, None),
+    ({"requestTimeout": "1m1s"}, "use 100ms to 60s"),
     ({"replicas": 3}, "spec.replicas"),
     ({"requestTimeout": "61s"}, "use 100ms to 60s"),
     ({"replaceAfter": "5s"}, "use 30s or more"),
