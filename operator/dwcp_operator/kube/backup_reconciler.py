@@ -31,7 +31,7 @@ from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
 from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.backup_schedule import Schedule, ScheduleError, due_in_s
-from dwcp_operator.kube.causes import cause_of
+from dwcp_operator.kube.causes import fault_of
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
@@ -168,7 +168,7 @@ class BackupReconciler:
         ended = container_exit(pod, build.CONTAINER)
         late = None if ended else _stuck(pod)
         if not ended and not has_ended(pod) and late is None:
-            if (cause := await cause_of(self._writer.api, pod)) is not None:
+            if (cause := await fault_of(self._writer.api, pod)) is not None:
                 await self._write_status(raw, before, "False", cause.reason, cause.text)
             elif not before.conditions or before.conditions[0].reason in {*CauseReason}:
                 await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")

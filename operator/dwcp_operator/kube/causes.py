@@ -3,6 +3,10 @@
 Most causes are in the Pod's status. Those of volumes are only in Events, which are read for Pods
 that have been pending for a while. The texts have no counts or times, so that they stay the same
 from one attempt to the next, and can be grouped.
+
+In a cloud, a healthy Pod may wait minutes for a new node, or for its disk to be created, detached
+and attached. Kubernetes reports such waits just like failures. So these causes "may pass" until the
+Pod is older than spec.upgrade.stepDeadline, unless they name an object that does not exist.
 """
 
 from __future__ import annotations
@@ -24,7 +28,8 @@ from dwcp_operator.plan.observation import Cause, CauseReason
 
 EVENT: Final = Kind("v1", "Event")
 PENDING_S_MIN: Final = 5
-PROVISIONING_S_MAX: Final = 45
+PROVISIONING_S_MAX: Final = 120
+JOB_PATIENCE_S: Final = 300
 SHORT_RUN_S: Final = 600
 """A kubelet, too, forgets earlier crashes of a container that has run for this long."""
 DETAIL_LENGTH_MAX: Final = 400
@@ -37,6 +42,10 @@ _IMAGE: Final = frozenset(
 )
 _NORMAL: Final = frozenset({None, "ContainerCreating", "PodInitializing", "CrashLoopBackOff"})
 _MOUNT: Final = frozenset({"FailedMount", "FailedAttachVolume", "FailedMapVolume"})
+_NETWORK: Final = frozenset({"FailedCreatePodSandBox", "NetworkNotReady"})
+_MISSING_OBJECT: Final = re.compile(
+    r'(secret|configmap|persistentvolumeclaim|storageclass\S*) "[^"]*" not found|non-existent'
+)
 _BACK_OFF: Final = re.compile(r'^Back-off pulling image "[^"]*"(: ErrImagePull)?:? ?')
 
 
@@ -46,16 +55,26 @@ async def read_causes(api: KubeApi, snapshot: KubeSnapshot, *, gateways: bool) -
     pods = [one for (kind, _), one in snapshot.objects.items() if kind == POD.kind]
     if gateways:
         pods += await api.list(POD, subject.namespace, gateway.selector(subject))
+    patience_s = subject.cluster.spec.upgrade.step_deadline_ms / 1000
     causes = {}
     for pod in pods[:PODS_MAX]:
         name = pod["metadata"]["name"]
-        if cause := await cause_of(api, pod, snapshot.find(CLAIM, subject.claim(name))):
+        claim = snapshot.find(CLAIM, subject.claim(name))
+        if cause := await cause_of(api, pod, claim, patience_s):
             causes[name] = cause
     return causes
 
 
-async def cause_of(api: KubeApi, pod: Object, claim: Object | None = None) -> Cause | None:
-    """Why the Pod is not ready. None if it is, or may just need more time. `claim` is its data."""
+async def fault_of(api: KubeApi, pod: Object) -> Cause | None:
+    """Why the Pod of a backup or a recovery is not ready, unless it may only need more time."""
+    cause = await cause_of(api, pod)
+    return None if cause is None or cause.may_pass else cause
+
+
+async def cause_of(
+    api: KubeApi, pod: Object, claim: Object | None = None, patience_s: float = JOB_PATIENCE_S
+) -> Cause | None:
+    """Why the Pod is not ready. None if it is, or if no cause is known. `claim` is its data."""
     status = pod.get("status", {})
     if "deletionTimestamp" in pod["metadata"] or condition_of(pod, "Ready").get("status") == "True":
         return None
@@ -67,22 +86,33 @@ async def cause_of(api: KubeApi, pod: Object, claim: Object | None = None) -> Ca
     refusal = scheduled.get("message", "") if scheduled.get("status") == "False" else ""
     if not refusal and age_s(pod) < PENDING_S_MIN:
         return None
+    is_early = age_s(pod) < patience_s
     if claim is not None and claim.get("status", {}).get("phase") == "Pending":
         warning = await _last_warning(api, claim)
         if warning or "unbound" in refusal:
-            return _unbound(claim, warning.get("message") or refusal)
+            return _unbound(claim, warning.get("message") or refusal, is_early=is_early)
+        if not refusal and not is_early:  # a provisioner that is down posts no Warning
+            return _unbound(claim, "its provisioner has not created one", is_early=False)
     if refusal:
         detail = _detail(refusal.partition(" preemption:")[0])
-        return Cause(CauseReason.UNSCHEDULABLE, f"no node can run the Pod: {detail}")
+        text = f"no node can run the Pod: {detail}"
+        return _wait(CauseReason.UNSCHEDULABLE, text, is_early=is_early)
     if condition_of(pod, "PodReadyToStartContainers").get("status") == "True":
         return None  # its volumes are mounted, whatever happened before
-    warning = await _last_warning(api, pod)
+    return _of_warning(await _last_warning(api, pod), is_early=is_early)
+
+
+def _of_warning(warning: Object, *, is_early: bool) -> Cause | None:
+    detail = _detail(warning.get("message", ""))
     if warning.get("reason") in _MOUNT:
-        detail = _detail(warning["message"])
-        return Cause(CauseReason.MOUNT, f"a volume cannot be mounted: {detail}")
-    if warning.get("reason") == "FailedCreatePodSandBox":
-        return Cause(CauseReason.CONTAINER, f"the Pod cannot start: {_detail(warning['message'])}")
+        return _wait(CauseReason.MOUNT, f"a volume cannot be mounted: {detail}", is_early=is_early)
+    if warning.get("reason") in _NETWORK:
+        return _wait(CauseReason.CONTAINER, f"the Pod cannot start: {detail}", is_early=is_early)
     return None
+
+
+def _wait(reason: CauseReason, text: str, *, is_early: bool) -> Cause:
+    return Cause(reason, text, may_pass=is_early and not _MISSING_OBJECT.search(text))
 
 
 def is_being_provisioned(claim: Object) -> bool:
@@ -146,11 +176,11 @@ def _run_s(ended: Object) -> float:
     return (end - began).total_seconds()
 
 
-def _unbound(claim: Object, why: str) -> Cause:
+def _unbound(claim: Object, why: str, *, is_early: bool) -> Cause:
     name = claim["spec"].get("storageClassName")
     which = f"the StorageClass {name}" if name else "that there is a default StorageClass"
     text = f"the claim {claim['metadata']['name']} gets no volume ({_detail(why)}): check {which}"
-    return Cause(CauseReason.UNBOUND, text)
+    return _wait(CauseReason.UNBOUND, text, is_early=is_early and bool(name))
 
 
 async def _last_warning(api: KubeApi, resource: Object) -> Object:

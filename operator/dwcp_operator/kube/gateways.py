@@ -100,6 +100,7 @@ class Gateways:
         self._waiting_since_s = self._waiting_since_s or time.monotonic()
         name = snapshot.subject.gateway_name
         causes = [cause for pod, cause in snapshot.causes.items() if pod.startswith(f"{name}-")]
+        causes = [cause for cause in causes if not cause.may_pass]
         for cause in dict.fromkeys(causes):
             yield Concern(cause.reason, f"Gateways: {cause.reason}", f"{name}: {cause.text}")
         if not causes and time.monotonic() - self._waiting_since_s >= deadline_s:

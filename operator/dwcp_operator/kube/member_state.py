@@ -14,10 +14,10 @@ from dwcp_operator.kube import sites
 from dwcp_operator.kube.api import CLAIM, POD
 from dwcp_operator.kube.causes import condition_of
 from dwcp_operator.kube.objects.names import Object
-from dwcp_operator.kube.objects.pod import SPEC_HASH, has_first_secrets
+from dwcp_operator.kube.objects.pod import CONTAINER, SPEC_HASH, has_first_secrets
 from dwcp_operator.kube.objects.storage import blank_generation
 from dwcp_operator.kube.snapshot import KubeSnapshot
-from dwcp_operator.plan.observation import CauseReason, MemberObserved, NodeState, Volume
+from dwcp_operator.plan.observation import Cause, CauseReason, MemberObserved, NodeState, Volume
 from dwcp_operator.resource.rules import size_bytes
 from dwcp_runtime.addresses import join_address
 
@@ -25,6 +25,8 @@ GROWS_ONLINE_MS: Final = 180_000
 """A kubelet checks volumes about once a minute, and most drivers expand them while in use. A
 volume that has not grown after this long needs a restart."""
 ENDED_PHASES: Final = frozenset({"Failed", "Succeeded"})
+STARTING_MS: Final = 20_000
+"""How long a new process may need until it answers."""
 FORGET_S: Final = 3600.0
 _ABOUT_THE_CLAIM: Final = (CauseReason.UNBOUND, CauseReason.UNSCHEDULABLE, CauseReason.MOUNT)
 
@@ -121,8 +123,14 @@ def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bo
     return (
         wanted.storage_class_name not in (None, claim["spec"].get("storageClassName"))
         or _storage(claim["spec"]["resources"]["requests"]) != size_bytes(wanted.size)
-        or (cause is not None and cause.reason in _ABOUT_THE_CLAIM)
+        or (cause is not None and _may_be_to_blame(claim, cause))
     )
+
+
+def _may_be_to_blame(claim: Mapping[str, Any], cause: Cause) -> bool:
+    if cause.reason is CauseReason.UNSCHEDULABLE and claim["spec"].get("volumeName"):
+        return True  # its empty volume may tie the Pod to the wrong place
+    return cause.reason in _ABOUT_THE_CLAIM and not cause.may_pass
 
 
 def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
@@ -167,7 +175,16 @@ def _with_pod(member: MemberObserved, pod: Object, age_ms: _Age) -> MemberObserv
     since_ms = age_ms("pod", ready.get("lastTransitionTime") or metadata.get("creationTimestamp"))
     if ready.get("status") == "True":
         return replace(member, revision=revision, serving=True, steady_for_ms=since_ms)
-    return replace(member, revision=revision, unready_for_ms=since_ms)
+    is_starting = member.fault is None and _is_starting(pod, age_ms)
+    return replace(member, revision=revision, unready_for_ms=since_ms, is_starting=is_starting)
+
+
+def _is_starting(pod: Object, age_ms: _Age) -> bool:
+    container = container_status(pod, CONTAINER)
+    started = container.get("state", {}).get("running", {}).get("startedAt")
+    if started and not container.get("restartCount"):
+        return age_ms("started", started) < STARTING_MS
+    return bool(pod.get("status", {}).get("phase") == "Pending")
 
 
 def _with_claim(

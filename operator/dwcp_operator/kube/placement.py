@@ -22,7 +22,7 @@ from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import ZONE_LABEL
 from dwcp_operator.kube.objects.site import is_local
 from dwcp_operator.kube.snapshot import KubeSnapshot
-from dwcp_operator.plan.observation import MemberObserved, Node, NodeState
+from dwcp_operator.plan.observation import CauseReason, MemberObserved, Node, NodeState
 from dwcp_operator.plan.placement import Place
 
 NODE: Final = Kind("v1", "Node")
@@ -178,7 +178,10 @@ class Places:
         if node in self._nodes and self._zone(self._nodes[node].labels) != place.zone:
             return place  # zones overlap, and the next try would end in the same way
         is_late = age_s(pod) >= (START_WAIT_S if node else ROOM_WAIT_S)
-        return place if is_late and name in snapshot.causes else None
+        cause = snapshot.causes.get(name)
+        if cause is None or (cause.may_pass and cause.reason is not CauseReason.UNSCHEDULABLE):
+            return None  # a slow disk would be just as slow in another place
+        return place if is_late else None
 
     def located(self, snapshot: KubeSnapshot, member: MemberObserved) -> MemberObserved:
         """The member with its node and zone. A Pod whose place was refused counts as ended."""

@@ -300,7 +300,7 @@ class KubePlatform:
         if (stored := self.state.genesis) and len(stored.epochs or b"") > EPOCHS_WARNING_BYTES:
             text = f"{EPOCHS_FILE} is outgrowing the Secrets: plan a restore into a new cluster"
             yield Concern(EventReason.MANY_CHANGES, "Many changes", text)
-        if (cause := snapshot.causes.get(name)) is not None:
+        if (cause := snapshot.causes.get(name)) is not None and not cause.may_pass:
             yield Concern(cause.reason, f"Restore: {cause.reason}", f"{name}: {cause.text}")
         if seen.begun and not seen.desired.paused:
             yield from self._gateways.concerns(snapshot, seen.desired.rolling.deadline_ms / 1000)

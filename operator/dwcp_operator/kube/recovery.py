@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
-from dwcp_operator.kube.causes import cause_of
+from dwcp_operator.kube.causes import fault_of
 from dwcp_operator.kube.member_state import (
     container_status,
     has_ended,
@@ -97,7 +97,7 @@ async def _url(writer: Writer, claim: str, pod: Object) -> str:
     url = pod_url(pod, SERVE_PORT)
     if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
         return f"{url}/backup#{claim}"  # so that errors name the volume
-    cause = await cause_of(writer.api, pod)
+    cause = await fault_of(writer.api, pod)
     why = termination_message(pod, backup.CONTAINER) or (cause and cause.text)
     if why or has_ended(pod):
         why = why or "its Pod has ended"

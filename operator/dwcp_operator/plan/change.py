@@ -28,7 +28,7 @@ from dwcp_operator.plan.agreement import (
     has_settled,
     verified_reports,
 )
-from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, is_stranded, leaving
+from dwcp_operator.plan.departures import LAG_MAX, DepartureReason, is_overdue, is_stranded, leaving
 from dwcp_operator.plan.inconsistency import find_inconsistency
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
@@ -98,7 +98,8 @@ def never_joined(observed: Observed) -> list[str]:
 
 def _is_given_up(desired: Desired, member: MemberObserved) -> bool:
     """Whether a learner has not answered for too long. Its node may be gone too."""
-    is_late = 0 < desired.replace_after_ms <= member.failing_for_ms
+    is_waiting = member.cause is not None and member.cause.may_pass
+    is_late = is_overdue(desired, member) and not is_waiting
     return member.report is None and (is_late or is_stranded(desired, member))
 
 

@@ -143,9 +143,18 @@ def is_stranded(desired: Desired, member: MemberObserved) -> bool:
 def _has_failed(desired: Desired, member: MemberObserved) -> bool:
     """True for a member that has failed for long, and not because of a new revision."""
     lacks_code = member.cause is not None and member.cause.reason is CauseReason.MACHINE
-    if lacks_code or not 0 < desired.replace_after_ms <= member.failing_for_ms:
+    if lacks_code or not is_overdue(desired, member):
         return False
     return desired.rolling.settled or not member.running
+
+
+def is_overdue(desired: Desired, member: MemberObserved) -> bool:
+    """True after spec.replaceAfter. A replica that has a node may first finish starting there."""
+    has_no_node = member.cause is not None and member.cause.reason is CauseReason.UNSCHEDULABLE
+    allowed_ms = desired.replace_after_ms
+    if member.is_starting and not has_no_node and member.node_state is not NodeState.NOT_READY:
+        allowed_ms += desired.rolling.deadline_ms
+    return desired.replace_after_ms > 0 and member.failing_for_ms >= allowed_ms
 
 
 def _outdated(

@@ -66,6 +66,8 @@ class Cause:
 
     reason: CauseReason
     text: str
+    may_pass: bool = False
+    """It is a wait for a node, a disk or an address, and has not taken too long yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -285,6 +287,7 @@ class MemberObserved:
     - `was_refused`: it is new, and found no room in the place that the planner chose.
     - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
     - `cause`: why it does not run, if the platform knows.
+    - `is_starting`: the platform still prepares its process, or has only just started it.
     - `evicted`: it is being stopped on purpose, as by a drain.
     - `is_remote`: another site runs it, so only its report is known.
     """
@@ -313,6 +316,7 @@ class MemberObserved:
     was_refused: bool = False
     failing_for_ms: int = 0
     cause: Cause | None = None
+    is_starting: bool = False
     evicted: bool = False
     is_remote: bool = False
 
@@ -320,6 +324,11 @@ class MemberObserved:
     def ready(self) -> bool:
         """Whether the member runs, and its signed report says that it votes."""
         return self.running and self.report is not None and self.report.ready
+
+    @property
+    def fault(self) -> Cause | None:
+        """Why the member does not run, unless it may only need more time."""
+        return None if self.cause is None or self.cause.may_pass else self.cause
 
     @property
     def has_lost_its_log(self) -> bool:

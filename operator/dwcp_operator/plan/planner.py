@@ -136,7 +136,8 @@ def _serve(
 
 def _lacks_state(member: MemberObserved) -> bool:
     """True for a member that has run for a while without a report: it may wait for the backup."""
-    return member.running and member.report is None and member.unready_for_ms >= SERVE_AGAIN_MS
+    has_started = member.running and not member.is_starting
+    return has_started and member.report is None and member.unready_for_ms >= SERVE_AGAIN_MS
 
 
 def _begin(

@@ -498,7 +498,8 @@ def _progressing(seen: Situation) -> Verdict:
         return "False", Reason.NEEDS_ATTENTION, "the change has stopped: see Degraded"
     if waits:
         advice = _quorum_advice(seen) if waits[0].reason is WaitReason.QUORUM else ""
-        return "True", *(_causes(seen) or (waits[0].reason, waiting(waits) + advice))
+        cause = _causes(seen) or _usual_waits(seen)
+        return "True", *(cause or (waits[0].reason, waiting(waits) + advice))
     if seen.steps:
         return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
     rule, runs = seen.desired.mode, seen.agreed.mode
@@ -510,8 +511,30 @@ def _progressing(seen: Situation) -> Verdict:
 
 
 def _causes(seen: Situation) -> tuple[StrEnum, str] | None:
-    """Why members, or those that are to join, do not run: the first reason, and all messages."""
+    """Why replicas do not run, except for the usual waits of a planned start."""
+    is_planned = not seen.begun or seen.planned is not None
+    needed = () if is_planned else seen.desired.members
+    return _described(seen, [m for m in _stopped(seen) if m.fault or m.name in needed])
+
+
+def _usual_waits(seen: Situation) -> tuple[StrEnum, str] | None:
+    """What the replicas of a planned start wait for, and which of their nodes are away."""
+    replicas = _stopped(seen)
+    if (described := _described(seen, replicas)) is None:
+        return None
+    reason, message = described
+    displaced = [m for m in replicas if m.node_state not in (None, NodeState.READY)]
+    return reason, "; ".join(filter(None, (_unreachable(displaced), message)))
+
+
+def _stopped(seen: Situation) -> list[MemberObserved]:
+    """The members, and those that are to join, that do not run for a known cause."""
     replicas = () if seen.hibernates else (*seen.observed.members, *seen.observed.joining)
+    return [replica for replica in replicas if replica.cause is not None]
+
+
+def _described(seen: Situation, replicas: list[MemberObserved]) -> tuple[StrEnum, str] | None:
+    """The reason of the first cause, and the messages of all."""
     causes = {m.name: m.cause for m in replicas if m.cause is not None}
     if not causes:
         return None
@@ -536,6 +559,8 @@ def _degraded(seen: Situation) -> Verdict:
         return "False", seen.planned, "the members are starting"
     if seen.planned is not None:
         who = missing[0] if missing else "a member"
+        if (restarted := seen.observed.member(who)).cause is not None:
+            return "False", seen.planned, f"{_with_node(restarted)} waits: {restarted.cause.text}"
         return "False", seen.planned, f"{who} is being restarted for a change"
     silent = [m for m in seen.observed.joining if _is_silent(seen, m)]
     if unready := [*map(seen.observed.member, missing), *silent]:
@@ -570,7 +595,7 @@ def _is_silent(seen: Situation, joining: MemberObserved) -> bool:
 
 
 def _is_lost(member: MemberObserved) -> bool:
-    return not member.is_remote and (member.volume is Volume.ABSENT or member.cause is not None)
+    return not member.is_remote and (member.volume is Volume.ABSENT or member.fault is not None)
 
 
 def _fault(seen: Situation) -> tuple[StrEnum, str] | None:

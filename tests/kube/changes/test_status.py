@@ -19,14 +19,21 @@ pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
 CHART = ROOT / "charts" / "dwcp-cluster"
 REPORTED_S_MAX = 60
 ONE: dict[str, Any] = {"trust": "Crash", "replicas": 1}
+IMPATIENT: dict[str, Any] = {"upgrade": {"stepDeadline": "10s"}, **ONE}
 STUCK = {
     "typo": ({"image": "localhost/dwcp:typo"}, "ImageUnavailable", "typo-2 and typo-3: "),
-    "large": ({"resources": {"requests": {"cpu": "999"}}, **ONE}, "Unschedulable", "cpu"),
+    "large": ({"resources": {"requests": {"cpu": "999"}}, **IMPATIENT}, "Unschedulable", "cpu"),
     "class": ({"storage": {"storageClassName": "no"}, **ONE}, "VolumeUnbound", "not found"),
     "mount": ({"tls": {"secretName": "no"}, **ONE}, "VolumeNotMounted", '"no" not found'),
     "small": ({"resources": {"limits": {"memory": "24Mi"}}, **ONE}, "OutOfMemory", "limit"),
 }
 """By the cluster's name: its spec, the reason of Ready, and a part of the message."""
+RACES = {
+    "FailedToUpdateEndpoint": ("UID in precondition",),
+    "FailedMount": ("failed to sync", "no relationship found between node"),
+    "FailedAttachVolume": ("Multi-Attach",),
+}
+"""Races within Kubernetes that any workload can meet: reasons, and parts of their messages."""
 
 
 def warnings(sandbox: Sandbox, namespace: str) -> dict[str, str]:
@@ -38,8 +45,7 @@ def warnings(sandbox: Sandbox, namespace: str) -> dict[str, str]:
             f"{e.get('message')}"
         )
         for e in events["items"]
-        # Kubernetes' own controller can lose a race against the deletion of any Service.
-        if e["reason"] != "FailedToUpdateEndpoint" or "UID in precondition" not in e["message"]
+        if not any(text in e.get("message", "") for text in RACES.get(e["reason"], ()))
     }
 
 

@@ -5,11 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import aiohttp
+import pytest
 
-from dwcp_operator.kube.causes import cause_of
+from dwcp_operator.kube.causes import cause_of, fault_of
 from support.client_specs import with_all_rights
 from support.kube.apiserver import Object, now, serving
-from support.kube.genesis_setup import published, reconciler
+from support.kube.genesis_setup import platform_of, published, reconciler
 from support.kube.rounds import condition, rounds
 from support.kube.subjects import UID, resource
 
@@ -75,10 +76,11 @@ async def test_a_pod_waits_for_its_volume_and_then_the_status_says_why_there_is_
         for claim in claims:
             claim["status"] = {"phase": "Pending"}
             claim["metadata"]["annotations"] |= {"volume.kubernetes.io/storage-provisioner": "x"}
+            claim["metadata"]["creationTimestamp"] = now(-60)
         await rounds(loop, 1)
         assert not server.names("pods"), "the scheduler would warn about them"
         for claim in claims:
-            claim["metadata"]["creationTimestamp"] = now(-60)
+            claim["metadata"]["creationTimestamp"] = now(-600)
             server.put("events", warning(claim["metadata"]["uid"], "ProvisioningFailed", "full"))
         await rounds(loop, 1)
         for name in server.names("pods"):
@@ -100,3 +102,64 @@ async def test_the_status_names_the_cause_of_a_gateway() -> None:
             server.put("pods", {"metadata": metadata, "status": container(lastState=KILLED)})
         await rounds(reconciler(api, http), 1)
         assert condition(server, "Degraded")["message"].count("demo-gateway: the container") == 1
+
+
+@pytest.mark.parametrize(
+    ("event", "reason"),
+    [
+        ("FailedMount", "VolumeNotMounted"),
+        ("FailedAttachVolume", "VolumeNotMounted"),
+        ("FailedCreatePodSandBox", "ContainerCannotStart"),
+        ("FailedScheduling", "Unschedulable"),
+        ("ProvisioningFailed", "VolumeUnbound"),
+        ("none", "VolumeUnbound"),
+    ],
+)
+async def test_a_wait_is_a_fault_only_if_it_lasts(event: str, reason: str) -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("dwcpclusters", resource(storage={"storageClassName": "fast"}))
+        loop = reconciler(api, http)
+        await rounds(loop, 3)
+        pod = server.objects["pods", "shop", "demo-0"]
+        claim_key = ("persistentvolumeclaims", "shop", f"demo-0-{UID[:8]}")
+        claim = server.objects[claim_key]
+        pod["metadata"]["creationTimestamp"] = now(-150)
+        pod["status"] = unscheduled("full") if reason == "Unschedulable" else {"phase": "Pending"}
+        about = claim if reason == "VolumeUnbound" else pod
+        claim["status"] = {"phase": "Pending" if about is claim else "Bound"}
+        if event != "none":
+            server.put("events", warning(about["metadata"]["uid"], event, "not yet"))
+        metadata = server.objects["dwcpclusters", "shop", "demo"]["metadata"]
+        metadata["generation"] += 1  # an edit discards the blank claims that do not work
+        await rounds(loop, 2)
+        assert condition(server, "Degraded")["status"] == "False"
+        assert event == "none" or condition(server, "Progressing")["reason"] == reason
+        assert server.objects[claim_key]["metadata"]["uid"] == claim["metadata"]["uid"]
+        ours = [body for body in server.objects.values() if "note" in body]
+        assert {body["type"] for body in ours} == {"Normal"}
+        assert await fault_of(api, pod) is None, "a backup or a recovery waits too"
+
+        server.objects["dwcpclusters", "shop", "demo"]["metadata"]["generation"] -= 1
+        pod["metadata"]["creationTimestamp"] = now(-301)
+        await rounds(loop, 1)
+        assert condition(server, "Degraded")["reason"] == reason
+
+
+async def test_a_missing_secret_is_a_fault_at_once() -> None:
+    async with serving() as (server, api):
+        server.put("events", warning("p", "FailedMount", 'SetUp failed: secret "tls" not found'))
+        assert await fault_of(api, {"metadata": OLD, "status": {"phase": "Pending"}})
+
+
+async def test_the_time_for_a_start_begins_after_the_disk_is_attached() -> None:
+    cases = [(-1, 0, True), (-60, 0, False), (-1, 1, False)]
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("dwcpclusters", resource())
+        await rounds(reconciler(api, http), 3)
+        for started_s, restarts, is_starting in cases:
+            state = {"running": {"startedAt": now(started_s)}}
+            status = container(state=state, restartCount=restarts) | {"phase": "Running"}
+            server.objects["pods", "shop", "demo-0"]["status"] = status
+            platform = platform_of(api, http)
+            await platform.read()
+            assert platform.member("demo-0").is_starting == is_starting

@@ -282,6 +282,23 @@ def test_a_member_whose_node_is_gone_is_replaced_only_after_the_timeout() -> Non
     assert change.members == ("demo-0", "demo-4", "demo-2", "demo-3")
 
 
+@pytest.mark.parametrize(("extra_ms", "is_replaced"), [(60_000, False), (300_000, True)])
+def test_a_member_may_finish_starting_but_not_forever(extra_ms: int, *, is_replaced: bool) -> None:
+    world = World(4, gone=frozenset({"demo-3"}))
+    *others, slow = world.observed().members
+    slow = replace(slow, is_starting=True, failing_for_ms=HOUR_MS + extra_ms)
+    observed = replace(world.observed(), members=(*others, slow))
+    assert (wanted_change(world.desired(), observed) is not None) == is_replaced
+
+
+def test_a_learner_whose_disk_is_slow_is_not_given_up() -> None:
+    world = World(5, joining=("demo-4",), gone=frozenset({"demo-4"}))
+    learner = replace(world.observed().joining[0], is_starting=True)
+    change = wanted_change(world.desired(), replace(world.observed(), joining=(learner,)))
+    assert change is not None
+    assert change.joining == ("demo-4",)
+
+
 def test_a_member_that_has_recovered_is_not_replaced() -> None:
     world = World(4)
     observed = world.observed()
