@@ -18,6 +18,7 @@ from dwcp.net.member_client import MemberError, checked_genesis, follow_chain
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.records import Identity, Member, SignedGenesis, is_complete
 from dwcp.wire.status import StatusView
+from dwcp_operator.cluster.dns_check import DnsCheck
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.history import HistoryKeeper
 from dwcp_operator.cluster.keys import Keyring
@@ -63,6 +64,7 @@ class Observer:
         self._genesis = genesis
         self._http = http
         self._recent = RecentAnswers()
+        self._dns = DnsCheck()
         self.history = HistoryKeeper(platform, genesis)
         self.identities: dict[str, Identity] = {}
         """The verified identities of members that waited when they were last seen."""
@@ -135,7 +137,11 @@ class Observer:
             self._genesis.origin = backup.origin
         if backup.problem:
             self.problems["backup"] = backup.problem
+        dns_problem = self._dns.problem(members, time.monotonic())
+        if dns_problem is not None:
+            self._silent.clear()  # another learner would not find the members either
         observed = Observed(
+            dns_problem=dns_problem,
             source=backup.state,
             keys=signed or not self._keyring.missing(tokens=True),
             genesis=self._genesis.held(),

@@ -129,6 +129,8 @@ class KubePlatform:
         self._ages = Ages()
         self._nodes, self._places = nodes or NodeCache(), Places()
         self._new_claims: set[str] = set()
+        self._refused_pods: set[str] = set()
+        """The replicas whose Pods do not exist, because we could not create them."""
         self._named: set[str] = set()
         """The replicas that may have a token. We may not list Secrets."""
         self._records: tuple[bytes, bytes | None] | None = None
@@ -201,6 +203,11 @@ class KubePlatform:
         self._places.update(snapshot, await self._nodes.read(api))
         self._remember(snapshot)
         self._new_claims.clear()
+        self._refused_pods = {
+            name
+            for name in self._refused_pods
+            if snapshot.find(CLAIM, snapshot.subject.claim(name)) and not snapshot.find(POD, name)
+        }
         return True
 
     async def have_keys_changed(self) -> bool:
@@ -370,6 +377,7 @@ class KubePlatform:
     def member(self, name: str) -> MemberObserved:
         """The state of the member's Pod and volume."""
         member = member_state(self._current, name, self._ages, begun=self.state.genesis is not None)
+        member = replace(member, cannot_be_created=name in self._refused_pods)
         return self._places.located(self._current, member)
 
     def contact(self, name: str) -> MemberContact:
@@ -425,7 +433,11 @@ class KubePlatform:
             return
         if (CLAIM.kind, subject.claim(name)) in self._current.taken:
             raise TakenError(CLAIM.kind, subject.claim(name))
-        await self._admission(self._current).member(template)
+        try:
+            await self._admission(self._current).member(template)
+        except RefusedError:
+            self._refused_pods.add(name)
+            raise
         if self._would_wait(name):
             return
         if not published:
@@ -436,6 +448,8 @@ class KubePlatform:
         try:
             self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:
+            if not error.is_conflict:  # a successor would have another name
+                self._refused_pods.add(name)
             raise RefusedError(str(error)) if error.is_refusal else error from None
         await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")
 

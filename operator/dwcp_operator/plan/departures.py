@@ -9,7 +9,8 @@ one by one. If there are to be fewer members, those that do not vote leave first
 A member also leaves if its volume ties it to a drained node, or for a better spread (placement.py).
 
 A member stays if it fails while a new revision is rolled out, or has the wrong code of a state
-machine: its successor would fail too. The same holds for a member behind a cut link.
+machine: its successor would fail too. The same holds for a member behind a cut link, and for
+the causes in shared_causes.py.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from dwcp_operator.plan.observation import (
     Volume,
 )
 from dwcp_operator.plan.placement import crowded, crowding
+from dwcp_operator.plan.shared_causes import has_shared_cause
 
 LAG_MAX: Final = 100
 """A member has caught up if it is at most this many entries behind the agreed final index."""
@@ -97,7 +99,7 @@ def leaving(
             reasons[member.name] = DepartureReason.LIES
         elif member.name in desired.removals:
             reasons[member.name] = DepartureReason.REQUESTED
-        elif may_time_out and _has_failed(desired, member) and is_failing(member, agreed):
+        elif may_time_out and _has_failed(desired, observed, member) and is_failing(member, agreed):
             reasons[member.name] = DepartureReason.FAILING
         elif may_time_out and desired.is_misplaced(member) and member.name not in agreed.good:
             reasons[member.name] = DepartureReason.MISPLACED  # its old address may be gone
@@ -140,8 +142,12 @@ def is_stranded(desired: Desired, member: MemberObserved) -> bool:
     return is_pending and is_late and (is_drained or is_excluded)
 
 
-def _has_failed(desired: Desired, member: MemberObserved) -> bool:
-    """True for a member that has failed for long, and not because of a new revision."""
+def _has_failed(desired: Desired, observed: Observed, member: MemberObserved) -> bool:
+    """True for a member that has failed for long, if a successor might do better."""
+    if has_shared_cause(desired, observed, member):
+        return False
+    if observed.dns_problem is not None and not observed.joining:
+        return False  # the member is broken, but a successor could not join now
     lacks_code = member.cause is not None and member.cause.reason is CauseReason.MACHINE
     if lacks_code or not is_overdue(desired, member):
         return False

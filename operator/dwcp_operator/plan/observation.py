@@ -287,6 +287,7 @@ class MemberObserved:
     - `was_refused`: it is new, and found no room in the place that the planner chose.
     - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
     - `cause`: why it does not run, if the platform knows.
+    - `cannot_be_created`: the platform has refused the last attempt to create its process.
     - `is_starting`: the platform still prepares its process, or has only just started it.
     - `evicted`: it is being stopped on purpose, as by a drain.
     - `is_remote`: another site runs it, so only its report is known.
@@ -316,6 +317,7 @@ class MemberObserved:
     was_refused: bool = False
     failing_for_ms: int = 0
     cause: Cause | None = None
+    cannot_be_created: bool = False
     is_starting: bool = False
     evicted: bool = False
     is_remote: bool = False
@@ -358,6 +360,7 @@ class Observed:
     `retained` are replicas that are no longer wanted, and still have a volume.
     `request` is None until the operator's first request since the quorum formed has a result.
     `nodes` are those that may have room for a new member.
+    `dns_problem` says that the operator can resolve none of the members' names.
     `lost_history` says how the members contradict what the operator has verified, and what to do.
     `protected` are the members that must not run then, because they may have the only good copy.
     """
@@ -372,6 +375,7 @@ class Observed:
     retained: tuple[str, ...] = ()
     request: RequestResult | None = None
     nodes: tuple[Node, ...] = ()
+    dns_problem: str | None = None
     lost_history: str | None = None
     protected: tuple[str, ...] = ()
 

@@ -29,6 +29,7 @@ from dwcp_operator.plan.observation import (
     Observed,
     Volume,
 )
+from dwcp_operator.plan.shared_causes import has_shared_cause
 from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 from dwcp_operator.resource.cluster import ConditionType, StatusCondition
 from dwcp_operator.resource.sites import HOW_TO
@@ -197,7 +198,7 @@ def situation(desired: Desired, observed: Observed, steps: tuple[PlanStep, ...])
     agreed = agreement(reports, desired.members, desired.trust)
     hidden = (member.name for member in observed.members if _is_hidden_voter(member, agreed))
     good = tuple(sorted(agreed.good.union(hidden)))
-    impairments = tuple(find_impairments(desired, reports, agreed))
+    impairments = tuple(find_impairments(desired, observed, agreed))
     inconsistency = find_inconsistency(desired, observed)
     return Situation(
         desired, observed, steps, agreed, good, inconsistency=inconsistency, impairments=impairments
@@ -359,9 +360,9 @@ Verdict = tuple[Status, StrEnum, str]
 
 
 def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
-    yield "Available", _available(seen)
+    yield "Available", _with_dns(seen, _available(seen))
     yield "Progressing", _progressing(seen)
-    yield "Degraded", _degraded(seen)
+    yield "Degraded", _with_dns(seen, _degraded(seen))
     yield "QuorumAtRisk", _quorum_at_risk(seen)
     yield "ByzantineFault", _byzantine_fault(seen)
     yield "ZonesSpread", _spread(seen, "zone")
@@ -370,6 +371,14 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
     yield "LimitReached", _limit_reached(seen)
     yield "Consistent", _consistent(seen)
     yield "Impaired", _impaired(seen)
+
+
+def _with_dns(seen: Situation, verdict: Verdict) -> Verdict:
+    """Add a failure of DNS to a problem that it may have caused."""
+    status, reason, message = verdict
+    if seen.observed.dns_problem and reason in (Reason.REQUESTS_FAIL, Reason.MEMBERS_NOT_READY):
+        return status, reason, f"{message}; {seen.observed.dns_problem}"
+    return verdict
 
 
 def _impaired(seen: Situation) -> Verdict:
@@ -576,6 +585,8 @@ def _degraded(seen: Situation) -> Verdict:
 
 
 def _is_rejoining(seen: Situation, member: MemberObserved) -> bool:
+    if has_shared_cause(seen.desired, seen.observed, member):
+        return False
     return member.failing_for_ms < REJOIN_MS_MAX and not is_behind_cut_link(member, seen.agreed)
 
 

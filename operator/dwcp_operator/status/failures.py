@@ -17,6 +17,7 @@ from typing import Final
 
 from dwcp_operator.plan.departures import is_failing
 from dwcp_operator.plan.observation import Observed
+from dwcp_operator.plan.shared_causes import has_shared_cause
 from dwcp_operator.resource.cluster import ClusterStatus
 from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.conditions import Situation
@@ -77,6 +78,7 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
         name: known.get(name) or now
         for name in seen.desired.members
         if is_failing(seen.observed.member(name), seen.agreed)
+        and not has_shared_cause(seen.desired, seen.observed, seen.observed.member(name))
     }
 
 

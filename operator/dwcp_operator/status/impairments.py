@@ -15,8 +15,8 @@ from typing import Final
 
 from dwcp.wire.quorum import liars
 from dwcp.wire.status import CLOCK_SKEW_S
-from dwcp_operator.plan.agreement import Agreement
-from dwcp_operator.plan.observation import Desired, Report
+from dwcp_operator.plan.agreement import Agreement, verified_reports
+from dwcp_operator.plan.observation import Desired, Observed, Report
 from dwcp_operator.status.phrases import listed
 from dwcp_runtime.cut_links import Ends
 
@@ -26,6 +26,7 @@ SHOWN_PER_REASON_MAX: Final = 6
 class ImpairmentReason(StrEnum):
     """The reasons of the condition Impaired, the worst first."""
 
+    DNS = "DNSFailure"
     DISK_STALLED = "DiskStalled"
     LINK_DOWN = "LinkDown"
     PACKET_LOSS = "PacketLoss"
@@ -34,6 +35,7 @@ class ImpairmentReason(StrEnum):
 
 
 SUMMARIES: Final = {
+    ImpairmentReason.DNS: "DNS fails",
     ImpairmentReason.DISK_STALLED: "Disk stalled",
     ImpairmentReason.LINK_DOWN: "Link down",
     ImpairmentReason.PACKET_LOSS: "Packet loss",
@@ -44,7 +46,7 @@ SUMMARIES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Impairment:
-    """One problem, with its member or the two ends of its link."""
+    """One problem, with its members or the two ends of its link."""
 
     reason: ImpairmentReason
     members: tuple[str, ...]
@@ -53,13 +55,20 @@ class Impairment:
     @property
     def costs_votes(self) -> bool:
         """True if it can explain why members do not vote."""
-        return self.reason in (ImpairmentReason.DISK_STALLED, ImpairmentReason.LINK_DOWN)
+        return self.reason in (
+            ImpairmentReason.DNS,
+            ImpairmentReason.DISK_STALLED,
+            ImpairmentReason.LINK_DOWN,
+        )
 
 
 def find_impairments(
-    desired: Desired, reports: Mapping[str, Report], agreed: Agreement
+    desired: Desired, observed: Observed, agreed: Agreement
 ) -> Iterator[Impairment]:
     """All problems, the worst first."""
+    reports = verified_reports(observed)
+    if observed.dns_problem is not None:
+        yield Impairment(ImpairmentReason.DNS, tuple(reports), observed.dns_problem)
     for name, report in reports.items():
         if report.disk_stalled:
             message = f"the disk of {name} is stalled"

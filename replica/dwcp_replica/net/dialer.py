@@ -16,7 +16,7 @@ from dwcp.limits import Backoff
 from dwcp.limits.channel import QUEUE_BYTES_MAX, Channel
 from dwcp.net.dial import host_of
 from dwcp.net.frame_rules import FrameError
-from dwcp.net.resolve import dns_problem
+from dwcp.net.resolve import lookup_problem
 from dwcp.wire.decoders import MAX_FRAME_BYTES
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
@@ -93,7 +93,7 @@ class PeerLink:
 
     @property
     def is_unresolved(self) -> bool:
-        """True while there is no connection, because DNS gives no address."""
+        """True while there is no connection, and DNS gives no current address."""
         return not self.connected and self._last_reason == "dns"
 
     def renumber(self, number: int) -> None:
@@ -179,7 +179,7 @@ class PeerLink:
         except aiohttp.WSServerHandshakeError:
             return "handshake"
         except (aiohttp.ClientError, OSError):
-            return "dns" if dns_problem(host_of(url)) else "unreachable"
+            return "dns" if lookup_problem(host_of(url)) else "unreachable"
 
     def _answer(self, challenge: bytes) -> bytes:
         try:

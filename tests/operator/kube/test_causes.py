@@ -7,6 +7,8 @@ from typing import Any
 import aiohttp
 import pytest
 
+from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.causes import cause_of, fault_of
 from support.client_specs import with_all_rights
 from support.kube.apiserver import Object, now, serving
@@ -163,3 +165,16 @@ async def test_the_time_for_a_start_begins_after_the_disk_is_attached() -> None:
             platform = platform_of(api, http)
             await platform.read()
             assert platform.member("demo-0").is_starting == is_starting
+
+
+async def test_a_refused_pod_is_remembered_until_it_exists() -> None:
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("dwcpclusters", resource())
+        platform = platform_of(api, http)
+        loop = Reconciler(platform, http, OperatorMetrics())
+        server.invalid = lambda _: "a webhook denied the request"
+        await rounds(loop, 3)
+        assert platform.member("demo-0").cannot_be_created
+        server.invalid = lambda _: ""
+        await rounds(loop, 2)
+        assert not platform.member("demo-0").cannot_be_created

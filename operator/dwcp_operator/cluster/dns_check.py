@@ -1,0 +1,50 @@
+"""Notices that DNS resolves none of the members' names.
+
+Nothing else shows that at first: connections stay open, and processes remember addresses. But new
+clients fail, and so does each member that restarts.
+
+The operator's regular request looks up all members, so a healthy cluster costs no extra queries.
+Only members that answer count, since a Pod that does not run has no name. Those of other sites do
+not count, since their names are under another's control.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from dwcp.net.dial import host_of
+from dwcp.net.resolve import look_up, lookup_problem
+from dwcp_operator.plan.observation import MemberObserved
+
+PATIENCE_S: Final = 8.0
+"""Longer than the 5 s after which the C library repeats a lost query."""
+REPEAT_S: Final = 2.0
+
+
+class DnsCheck:
+    """Follows the lookups for one cluster, and repeats them while they fail."""
+
+    def __init__(self) -> None:
+        self._failing_since_s: float | None = None
+        self._repeat_at_s = 0.0
+
+    def problem(self, members: Iterable[MemberObserved], now_s: float) -> str | None:
+        """What is wrong with DNS and what to do, once that has lasted for a while."""
+        hosts = [host_of(m.endpoint) for m in members if m.report and not m.is_remote]
+        if not hosts or not all(map(lookup_problem, hosts)):
+            self._failing_since_s = None
+            return None
+        if self._failing_since_s is None:
+            self._failing_since_s = now_s
+        if now_s >= self._repeat_at_s:
+            self._repeat_at_s = now_s + REPEAT_S
+            for host in hosts:
+                look_up(host)
+        if now_s - self._failing_since_s < PATIENCE_S:
+            return None
+        return (
+            f"DNS gives the operator no address for any member, such as {hosts[0]}. New clients "
+            "and restarted members may be unable to connect: check the name servers and the "
+            "network to them"
+        )
