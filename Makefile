@@ -64,7 +64,7 @@ lock: .venv/bin/pip ## update the locked requirements
 demo: setup ## four replicas; one is killed, one lies; nothing is lost (no root, no network)
 	@$(BIN)/dwcp demo --file examples/quickstart.yaml
 
-kube-demo: setup ## the same on real Kubernetes, on this machine, as root (Debian)
+kube-demo: setup-dev ## the same on real Kubernetes, on this machine, as root (Debian)
 	@PYTHONPATH=tests $(BIN)/python -m support.kube.demo
 
 kube-down: setup ## remove everything that kube-demo started

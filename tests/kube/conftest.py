@@ -16,7 +16,9 @@ import pytest
 
 from support.kube import product, reliability
 from support.kube.exits import Exit, ExitWatch
+from support.kube.pool import SIZE, Pool
 from support.kube.product import Cluster, Make
+from support.sandbox import bring_up
 from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import SandboxError
 from support.speed import assert_fast
@@ -129,3 +131,30 @@ def make(sandbox: Sandbox, namespace: str) -> Make:
         return Cluster(sandbox, namespace, name)
 
     return apply
+
+
+@pytest.fixture(scope="module")
+def empty_pool(sandbox: Sandbox) -> Iterator[Pool]:
+    """Add the pool's nodes, and move all Pods off them. The nodes stay as long as the sandbox."""
+    if len(sandbox.nodes) < 1 + SIZE:
+        _, archive = product.build(sandbox)
+        bring_up.up(sandbox, 1 + SIZE, product.VOLUMES, [archive])
+    pool = Pool(sandbox)
+    dns = ("scale", "deployment/coredns", "--namespace=kube-system")
+    sandbox.kubectl(*dns, "--replicas=1")
+    sandbox.kubectl("drain", *pool.names(), "--force", "--delete-emptydir-data", timeout_s=120)
+    sandbox.kubectl("uncordon", *pool.names())
+    yield pool
+    sandbox.kubectl(*dns, "--replicas=2")
+
+
+@pytest.fixture
+def pool(
+    empty_pool: Pool, sandbox: Sandbox, namespace: str, conditions_recover: None
+) -> Iterator[Pool]:
+    """Six nodes in three zones. Afterwards they are restored, and the namespace is emptied."""
+    yield empty_pool
+    empty_pool.repair()
+    for kinds in ("dwcpclusters", "pods,pvc"):
+        sandbox.kubectl("delete", kinds, "--all", f"--namespace={namespace}", timeout_s=120)
+    empty_pool.restore_names()

@@ -181,7 +181,7 @@ def test_the_lock_can_be_taken_again_after_its_directory_was_removed(short: layo
 
 def test_commands_need_a_sandbox(short: layout.Layout) -> None:
     with pytest.raises(shell.SandboxError, match=r"run `python -m support\.sandbox up`"):
-        record.require_nodes(short)
+        record.require(short)
 
 
 def test_kubectl_gets_all_its_arguments() -> None:

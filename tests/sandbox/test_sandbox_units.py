@@ -8,12 +8,13 @@ import json
 import struct
 import tomllib
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
 
 from support.peers.build import MODULES
-from support.sandbox import binaries, images, layout, shell, smoke, wheels
+from support.sandbox import Sandbox, binaries, images, layout, record, shell, smoke, wheels
 from support.sandbox.components import control_plane, dns, node, pki, storage
 from support.sandbox.host import network
 
@@ -34,7 +35,6 @@ def test_nodes_share_no_name_address_or_subnet(place: layout.Layout) -> None:
         {n.name for n in nodes},
         {n.address(layout.IPV4) for n in nodes},
         {n.bridge for n in nodes},
-        {n.zone for n in nodes},
         {n.containerd_socket for n in nodes},
     ):
         assert len(values) >= len(nodes)
@@ -75,10 +75,14 @@ def test_state_path_must_fit(path: str) -> None:
         layout.Layout(Path(path))
 
 
-def test_unknown_node_is_answered_with_the_known_ones(place: layout.Layout) -> None:
-    assert place.node_named("node-2", 2).number == 2
-    with pytest.raises(shell.SandboxError, match="use one of node-1, node-2"):
-        place.node_named("node-3", 2)
+def test_a_renamed_node_keeps_its_zone_and_loses_its_old_name() -> None:
+    with TemporaryDirectory(dir="/tmp") as state:
+        sandbox = Sandbox(Path(state))
+        record.write(sandbox.layout, record.Record(nodes=4, volumes=0, programs=""))
+        assert sandbox.rename_node("node-2", 1) == "node-2-gen1"
+        assert [n.zone for n in sandbox.nodes] == ["zone-1", "zone-2", "zone-3", "zone-1"]
+        with pytest.raises(shell.SandboxError, match="use one of node-1, node-2-gen1, node-3"):
+            sandbox.node_named("node-2")
 
 
 # ---- network --------------------------------------------------------------------------------

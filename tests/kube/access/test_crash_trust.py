@@ -24,7 +24,6 @@ Keys = dict[str, bytes]
 @pytest.fixture(scope="module")
 def cluster(sandbox: Sandbox, namespace: str, image: str) -> Cluster:
     cluster = Cluster(sandbox, namespace, "trusting")
-    sandbox.recycle_volumes()
     sandbox.kubectl("apply", f"--filename={ROOT / 'examples' / 'trusting.yaml'}", cluster.where)
     cluster.wait_all_ready()
     cluster.start_client(image)

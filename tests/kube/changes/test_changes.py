@@ -27,7 +27,6 @@ SETTLE = "--set=upgrade.settleTime=6s"
 @pytest.fixture(scope="module")
 def cluster(sandbox: Sandbox, namespace: str, image: str) -> Cluster:
     """A cluster that is installed, upgraded and finally uninstalled with its chart."""
-    sandbox.recycle_volumes()
     cluster = Cluster(sandbox, namespace, "changing")
     sandbox.helm("install", cluster.name, CHART, cluster.where, SETTLE)
     cluster.wait_all_ready()

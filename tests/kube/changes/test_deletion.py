@@ -15,7 +15,6 @@ from support.backups import velero
 from support.kube import product
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
-from support.sandbox.components import storage
 from support.sandbox.shell import run
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
@@ -180,8 +179,7 @@ def hibernate(cluster: Cluster) -> None:
 
 def folder_of(cluster: Cluster, claim: str) -> Path:
     volume = cluster.sandbox.get("pvc", claim, cluster.where)["spec"]["volumeName"]
-    node, number = storage.parse_volume_name(cluster.sandbox.layout, volume)
-    return node.volume(number)
+    return cluster.sandbox.volume_directory(volume)
 
 
 def put_back(cluster: Cluster, claim: str, copy: Path) -> None:

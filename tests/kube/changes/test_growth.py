@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 
 import pytest
 
@@ -16,16 +15,17 @@ from support.sandbox.shell import CommandError
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(400)]
 
+SIZED = "sandbox-sized"
 MIB, GROWN_MIB, LARGE_MIB = 320, 400, 480
 LENT_MIB_MAX = 4
 """XFS preallocates space for a growing file, which the log can still use on a full disk."""
 
 
 @pytest.fixture(scope="module")
-def cluster(sandbox: Sandbox, namespace: str, image: str) -> Iterator[Cluster]:
+def cluster(sandbox: Sandbox, namespace: str, image: str) -> Cluster:
     """A cluster whose volumes are separate file systems of the requested size."""
-    disks.add(sandbox, 4, MIB)
-    storage = {"size": f"{MIB}Mi", "storageClassName": disks.CLASS_NAME}
+    sandbox.apply(disks.storage_class(SIZED, enforce_size=True))
+    storage = {"size": f"{MIB}Mi", "storageClassName": SIZED}
     sandbox.apply(
         {
             "apiVersion": "dwcp.dev/v1alpha1",
@@ -37,9 +37,7 @@ def cluster(sandbox: Sandbox, namespace: str, image: str) -> Iterator[Cluster]:
     cluster = Cluster(sandbox, namespace, "growing")
     cluster.wait_all_ready()
     cluster.start_client(image)
-    yield cluster
-    sandbox.kubectl("delete", "dwcpcluster,pod,pvc", "--all", cluster.where, timeout_s=120)
-    disks.remove(sandbox)
+    return cluster
 
 
 def test_volumes_grow_under_load_and_nobody_is_restarted(
@@ -85,8 +83,7 @@ def write_mib(cluster: Cluster, mib: int) -> None:
 
 
 def lacking(cluster: Cluster, mib: int) -> str:
-    """Wait condition: all claims have this size. Also runs the disks' driver."""
-    disks.grow(cluster.sandbox)
+    """Wait condition: all claims have this size."""
     for claim in cluster.sandbox.get("pvc", cluster.where)["items"]:
         holds = claim["status"]["capacity"]["storage"]
         if holds != f"{mib}Mi" or claim["status"].get("conditions"):

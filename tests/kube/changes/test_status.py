@@ -52,7 +52,6 @@ def warnings(sandbox: Sandbox, namespace: str) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def cluster(sandbox: Sandbox, namespace: str) -> Cluster:
     """Helm waits for the cluster with kstatus, as Flux does."""
-    sandbox.recycle_volumes()
     cluster = Cluster(sandbox, namespace, "source")
     values = ("--set=upgrade.settleTime=0s", "--set=gateway.replicas=2", "--wait", "--timeout=110s")
     sandbox.helm("install", cluster.name, CHART, cluster.where, *values)

@@ -10,32 +10,20 @@ from support.kube import reliability
 from support.kube.load import Load
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
-from support.sandbox.components import storage
+from support.sandbox.components import disks, storage
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(400)]
-
-OTHER = "sandbox-other"
-NUMBERS = (81, 83, 85, 87)
-"""Odd-numbered volumes are for a single Pod. The sandbox's own volumes have lower numbers."""
 
 
 def test_another_storage_class_replaces_every_member_under_load(
     make: Make, sandbox: Sandbox, image: str
 ) -> None:
-    sandbox.apply({**storage.storage_class(), "metadata": {"name": OTHER}})
-    node = sandbox.nodes[0]
-    for number in NUMBERS:
-        node.volume(number).mkdir(parents=True, exist_ok=True)
-        volume = storage.volume(node, number)
-        volume["metadata"] = {"name": f"other-{number}"}
-        volume["spec"]["storageClassName"] = OTHER
-        sandbox.apply(volume)
-    cluster = make("moved")
+    cluster = make("moved", storage={"storageClassName": storage.CLASS_NAME})
     cluster.wait_all_ready()
     cluster.start_client(image)
     began = time.monotonic()
     with Load(cluster) as load:
-        cluster.patch(storage={"storageClassName": OTHER})
+        cluster.patch(storage={"storageClassName": disks.CLASS_NAME})
         sandbox.wait_until(lambda: lacking(cluster), 180)
     assert load.result is not None
     assert load.result.lost == 0
@@ -44,7 +32,7 @@ def test_another_storage_class_replaces_every_member_under_load(
     tag = cluster.status()["clusterId"][:8]
     claims = {c["metadata"]["name"]: c for c in sandbox.get("pvc", cluster.where)["items"]}
     for i in (4, 5, 6, 7):
-        assert claims[f"moved-{i}-{tag}"]["spec"]["storageClassName"] == OTHER
+        assert claims[f"moved-{i}-{tag}"]["spec"]["storageClassName"] == disks.CLASS_NAME
     assert f"moved-0-{tag}" in claims, "what was left is kept"
 
 

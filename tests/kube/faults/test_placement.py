@@ -7,18 +7,15 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any
 
 import pytest
 
 from dwcp_operator.kube.objects.pod import ZONE_LABEL
 from dwcp_operator.plan.departures import STRANDED_MS
-from support.kube import product, reliability
-from support.kube.load import Load
+from support.kube import product
+from support.kube.pool import Pool, under_load
 from support.kube.product import Cluster, Make
-from support.sandbox import bring_up
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components import storage
 from support.speed import assert_fast
@@ -26,38 +23,7 @@ from support.speed import assert_fast
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.faults, pytest.mark.timeout(1200)]
 
 POOL = tuple(f"node-{number}" for number in range(2, 7))
-PAUSE_MS_MAX = 5000
-
-
-@pytest.fixture(scope="module", autouse=True)
-def pool(sandbox: Sandbox) -> Iterator[None]:
-    _, archive = product.build(sandbox)
-    bring_up.up(sandbox, max(1 + len(POOL), len(sandbox.nodes)), product.VOLUMES, [archive])
-    dns = ("scale", "deployment/coredns", "--namespace=kube-system")
-    sandbox.kubectl(*dns, "--replicas=1")
-    sandbox.kubectl("drain", *POOL, "--force", "--delete-emptydir-data")
-    sandbox.kubectl("uncordon", *POOL)
-    yield
-    sandbox.kubectl(*dns, "--replicas=2")
-
-
-@pytest.fixture(autouse=True)
-def clean(sandbox: Sandbox, namespace: str, conditions_recover: None) -> Iterator[None]:
-    yield
-    for node in sandbox.nodes:
-        sandbox.start_node(node.name)
-        sandbox.kubectl("label", "node", node.name, f"{ZONE_LABEL}={node.zone}", "--overwrite")
-    sandbox.kubectl("uncordon", *POOL)
-    for kinds in ("dwcpclusters", "pods,pvc"):
-        sandbox.kubectl("delete", kinds, "--all", f"--namespace={namespace}", timeout_s=120)
-
-
-def on(nodes: Sequence[str]) -> dict[str, Any]:
-    """A pod template for these nodes."""
-    rule = {"key": "kubernetes.io/hostname", "operator": "In", "values": nodes}
-    terms = {"nodeSelectorTerms": [{"matchExpressions": [rule]}]}
-    affinity = {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}
-    return {"spec": {"affinity": affinity}}
+LOCAL = {"storageClassName": storage.CLASS_NAME}
 
 
 def settled(cluster: Cluster, count: int, without: str = "") -> dict[str, str]:
@@ -96,33 +62,19 @@ def wait_named(cluster: Cluster, *words: str) -> None:
     wait(missing, 90)
 
 
-@contextmanager
-def under_load(cluster: Cluster, image: str, what: str) -> Iterator[None]:
-    pod = product.client_pod(cluster.namespace, cluster.name, image)
-    pod["spec"]["nodeName"] = "node-1"
-    cluster.sandbox.apply(pod)
-    cluster.sandbox.wait(f"pod/{cluster.name}-app", "--for=condition=Ready", cluster.where)
-    began_s = time.monotonic()
-    with Load(cluster) as load:
-        yield
-    assert load.result is not None
-    reliability.note(f"{what}, under load", load.result, f"{time.monotonic() - began_s:.0f} s")
-    assert load.result.lost == 0
-    longest = load.result.pauses[:5]
-    assert_fast(load.result.pause_ms, PAUSE_MS_MAX, f"the longest pause in ms, of {longest}")
-
-
 @pytest.mark.parametrize(("size", "width", "kind"), [(6, 3, "zones"), (4, 4, "nodes")])
 def test_the_spread_survives_replacements_and_scaling(
-    sandbox: Sandbox, make: Make, image: str, size: int, width: int, kind: str
+    sandbox: Sandbox, pool: Pool, make: Make, image: str, size: int, width: int, kind: str
 ) -> None:
     nodes, even = POOL[:width], [size // width] * width
     if kind == "zones":
         zones = [{"name": n.zone, "nodeSelector": {ZONE_LABEL: n.zone}} for n in sandbox.nodes[1:4]]
-        cluster = make(kind, mode="Auto", replicas=size, placement={"zones": zones})
+        cluster = make(kind, mode="Auto", replicas=size, storage=LOCAL, placement={"zones": zones})
     else:
         sandbox.kubectl("label", "nodes", *nodes, f"{ZONE_LABEL}-")
-        cluster = make(kind, mode="Auto", replicas=size, podTemplate=on(nodes))
+        cluster = make(
+            kind, mode="Auto", replicas=size, storage=LOCAL, podTemplate=pool.template(nodes)
+        )
     founders = settled(cluster, size)
     assert counts(founders) == even
     what = f"{size} members in {width} {kind}: all replaced, 9 and back, {kind} stopped in turn"
@@ -145,8 +97,10 @@ def test_the_spread_survives_replacements_and_scaling(
     assert "SpreadLost" not in cluster.events()
 
 
-def test_a_lost_spread_is_restored_when_there_is_room(sandbox: Sandbox, make: Make) -> None:
-    cluster = make("room", podTemplate=on(POOL[:4]))
+def test_a_lost_spread_is_restored_when_there_is_room(
+    sandbox: Sandbox, pool: Pool, make: Make
+) -> None:
+    cluster = make("room", storage=LOCAL, podTemplate=pool.template(POOL[:4]))
     node = settled(cluster, 4)["room-1"]
     volumes = sandbox.get("pv", f"--selector={storage.LABEL}={node}")["items"]
     free = (one["metadata"]["name"] for one in volumes if "claimRef" not in one["spec"])
@@ -161,9 +115,9 @@ def test_a_lost_spread_is_restored_when_there_is_room(sandbox: Sandbox, make: Ma
     assert counts(settled(cluster, 4)) == [1, 1, 1, 1]
 
 
-def test_a_rebooted_node_keeps_its_member(sandbox: Sandbox, make: Make) -> None:
+def test_a_rebooted_node_keeps_its_member(sandbox: Sandbox, pool: Pool, make: Make) -> None:
     """There is a spare node, so a replacement would succeed."""
-    cluster = make("reboot", podTemplate=on(POOL))
+    cluster = make("reboot", storage=LOCAL, podTemplate=pool.template(POOL))
     places = settled(cluster, 4)
     node = places["reboot-1"]
     sandbox.kubectl("drain", node)
@@ -185,10 +139,10 @@ def test_a_rebooted_node_keeps_its_member(sandbox: Sandbox, make: Make) -> None:
 
 
 def test_all_nodes_of_a_pool_are_drained_and_removed(
-    sandbox: Sandbox, make: Make, image: str
+    sandbox: Sandbox, pool: Pool, make: Make, image: str
 ) -> None:
     """Only the disruption budget paces the drains. Removed machines return as the new nodes."""
-    cluster = make("pool", mode="Auto", podTemplate=on(POOL))
+    cluster = make("pool", mode="Auto", storage=LOCAL, podTemplate=pool.template(POOL))
     old, removed = settled(cluster, 4), None
     with under_load(cluster, image, "4 nodes with local volumes drained and removed in turn"):
         for node in old.values():

@@ -15,7 +15,6 @@ pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(900)]
 
 
 def test_a_short_run_passes_and_leaves_nothing(sandbox: Sandbox, tmp_path: Path) -> None:
-    sandbox.recycle_volumes()
     path = f"{sandbox.programs}:{os.environ['PATH']}"
     dwcp = [sys.executable, "-c", "from dwcp_cli import main; main()"]
     done = subprocess.run(

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import uuid
 from copy import deepcopy
 from typing import Any
 
 from support.kube.product import Cluster
 from support.sandbox.cluster import Sandbox
-from support.sandbox.components import storage
+from support.sandbox.components import disks
 from support.sandbox.shell import run
 
 Object = dict[str, Any]
@@ -40,7 +41,6 @@ def back_up(cluster: Cluster) -> list[Object]:
 
 def restore(sandbox: Sandbox, objects: list[Object], namespace: str) -> None:
     """Create the objects. Each claim gets another volume, with a copy of the old one's files."""
-    free = [pv for pv in sandbox.get("pv")["items"] if pv["status"]["phase"] == "Available"]
     items = [restored(one, namespace) for one in objects]
     for body in items:
         spec = body.get("spec", {})
@@ -48,12 +48,21 @@ def restore(sandbox: Sandbox, objects: list[Object], namespace: str) -> None:
         if body["kind"] == "Service" and spec["clusterIP"] != "None":
             del spec["clusterIP"], spec["clusterIPs"]
         if body["kind"] == "PersistentVolumeClaim":
-            target = next(pv for pv in free if pv["spec"]["accessModes"] == spec["accessModes"])
-            free.remove(target)
-            node, number = storage.parse_volume_name(sandbox.layout, spec["volumeName"])
-            run(["cp", "--archive", f"{node.volume(number)}/.", target["spec"]["local"]["path"]])
-            spec["volumeName"] = target["metadata"]["name"]
+            spec["volumeName"] = _copy_disk(sandbox, body)
             annotations = body["metadata"]["annotations"].items()
             body["metadata"]["annotations"] = {k: v for k, v in annotations if "pv.kube" not in k}
     listing = {"apiVersion": "v1", "kind": "List", "items": items}
     sandbox.kubectl("create", "--filename=-", stdin=json.dumps(listing))
+
+
+def _copy_disk(sandbox: Sandbox, claim: Object) -> str:
+    """Copy the disk that `claim` names within its zone, and return the new volume's name."""
+    original = claim["spec"]["volumeName"]
+    name = f"restored-{uuid.uuid4()}"
+    copy = disks.Disk(sandbox.layout, name)
+    copy.create()
+    run(["cp", "--archive", f"{sandbox.volume_directory(original)}/.", copy.directory])
+    zone = sandbox.get("pv", original)["metadata"]["labels"][disks.LABEL]
+    disk_class = sandbox.get("storageclass", claim["spec"]["storageClassName"])
+    sandbox.apply(disks.volume(name, claim, disk_class, zone))
+    return name

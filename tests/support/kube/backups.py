@@ -29,7 +29,7 @@ def claim(sandbox: Sandbox, namespace: str, name: str = "backups") -> None:
 def folder_of(sandbox: Sandbox, namespace: str, name: str = "backups") -> Path:
     """Where the files of a bound claim are on this machine."""
     volume = sandbox.get("pvc", name, f"--namespace={namespace}")["spec"]["volumeName"]
-    return Path(sandbox.get("pv", volume)["spec"]["local"]["path"])
+    return sandbox.volume_directory(volume)
 
 
 def take(sandbox: Sandbox, namespace: str, name: str, **spec: Any) -> None:

@@ -78,7 +78,6 @@ def clear(cluster: Cluster) -> None:
     if cluster.sandbox.get("dwcpclusters", cluster.where)["items"]:
         cluster.sandbox.kubectl("delete", "dwcpcluster,pod", "--all", cluster.where)
     cluster.sandbox.kubectl("delete", "pvc,secret", "--all", cluster.where)
-    cluster.sandbox.recycle_volumes()
 
 
 def apply(cluster: Cluster) -> str:

@@ -100,7 +100,6 @@ def kube_sites(sandbox: Sandbox, *names: str) -> Iterator[list[KubeSite]]:
     """Sites that have applied nothing yet. Their namespaces are removed after the block."""
     run, ports = next(_RUNS), itertools.count(FIRST_PORT, 2 * SLOTS)
     sites = [KubeSite(sandbox, f"{name}-{run}", name, next(ports)) for name in names]
-    sandbox.recycle_volumes()
     for site in sites:
         product.make_namespace(sandbox, site.namespace)
     try:
@@ -108,7 +107,6 @@ def kube_sites(sandbox: Sandbox, *names: str) -> Iterator[list[KubeSite]]:
     finally:
         spaces = (site.namespace for site in sites)
         sandbox.kubectl("delete", "namespace", *spaces, "--timeout=120s", timeout_s=130)
-        sandbox.recycle_volumes()
 
 
 @contextmanager

@@ -56,7 +56,7 @@ SHOP_LIBRARIES: Final = (
 
 class Provider:
     def __init__(self) -> None:
-        self.sandbox = Sandbox(zones=3)
+        self.sandbox = Sandbox()
         self.programs = self.sandbox.layout.state / "applications"
         """Pods mount this folder. That saves importing an image with Vault, which has 400 MB."""
 

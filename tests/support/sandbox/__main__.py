@@ -74,7 +74,7 @@ def _run_in(sandbox: Sandbox, arguments: argparse.Namespace) -> None:
 def _exec_inside(sandbox: Sandbox, words: Sequence[str]) -> None:
     """Replace this process by a command inside the namespace, so that it gets our terminal."""
     packages.require_root()
-    record.require_nodes(sandbox.layout)
+    record.require(sandbox.layout)
     command = list(words[1:] if words[:1] == ["--"] else words)
     if not command:
         raise SandboxError("say what to run: run-in -- COMMAND [ARGUMENTS]")
@@ -145,7 +145,7 @@ def _recycle(sandbox: Sandbox, _: argparse.Namespace) -> None:
 
 
 def _kubeconfig(sandbox: Sandbox, arguments: argparse.Namespace) -> None:
-    record.require_nodes(sandbox.layout)
+    record.require(sandbox.layout)
     if arguments.service_account is None:
         print(sandbox.kubeconfig)
         return
@@ -206,7 +206,7 @@ def _add_cluster_commands(add: Callable[[str, Command, str], argparse.ArgumentPa
         ("node-start", _node_start, "start a stopped node again"),
     ):
         add(name, command, text).add_argument("name", metavar="NODE")
-    add("recycle-volumes", _recycle, "wipe the volumes whose claims are gone")
+    add("recycle-volumes", _recycle, "wipe the local volumes whose claims are gone")
     subparser = add("kubeconfig", _kubeconfig, "print the path of a kubeconfig")
     subparser.add_argument("--service-account", metavar="NAMESPACE/NAME")
 

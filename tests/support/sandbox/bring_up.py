@@ -11,7 +11,7 @@ from pathlib import Path
 
 from support.sandbox import binaries, record, teardown
 from support.sandbox.cluster import Sandbox
-from support.sandbox.components import control_plane, dns, node, pki, storage
+from support.sandbox.components import control_plane, disks, dns, node, pki, storage
 from support.sandbox.host import cgroups, network, packages
 from support.sandbox.host.processes import boot_id
 from support.sandbox.images import COMPONENT_IMAGES, Images
@@ -26,7 +26,7 @@ PROBE_NAME = f"kubernetes.default.svc.{DNS_DOMAIN}"
 
 
 def up(sandbox: Sandbox, nodes: int, volumes: int, archives: Sequence[Path]) -> None:
-    """Bring the sandbox up with `nodes` nodes and `volumes` volumes per node and access mode.
+    """Bring the sandbox up with `nodes` nodes and `volumes` local volumes per node and mode.
 
     A sandbox that is up and healthy is left as it is. One of another boot, other programs or
     more nodes is taken down first. `archives` are imported into every node.
@@ -72,6 +72,8 @@ def _clear_stale(sandbox: Sandbox, nodes: int, volumes: int) -> None:
         reason = "with other programs"
     elif stored.nodes > nodes:
         reason = f"with {stored.nodes} nodes"
+    elif any(stored.generations.values()):
+        reason = "with renamed nodes"
     elif stored.stack != sandbox.layout.stack:
         reason = "with other IP families"
     elif stored.volumes != volumes:
@@ -103,7 +105,7 @@ def _healthy(sandbox: Sandbox, nodes: int) -> bool:
         return False
     wanted = sandbox.layout.nodes(nodes)
     names = [*control_plane.ORDER, *(name for n in wanted for name in node.process_names(n))]
-    if not all(sandbox.processes.alive(name) for name in names):
+    if not all(sandbox.processes.alive(name) for name in (*names, disks.PROCESS)):
         return False
     try:
         return not sandbox.unready(wanted) and not _dns_missing(sandbox)
@@ -128,6 +130,7 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
             _start_components(sandbox, ("etcd", "kube-apiserver"))
             wait_until(lambda: _api_missing(sandbox), timeout_s=API_TIMEOUT_S)
         _start_components(sandbox, control_plane.ORDER[2:])
+        sandbox.processes.start(disks.PROCESS, disks.driver_command(layout), control_group(sandbox))
         with step("containerd and the sandbox's images"):
             for runtime in runtimes:
                 runtime.result()
@@ -136,6 +139,7 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
         # All kubelets replace the same socket for device plugins, and fail if two do so at once.
         wait_until(partial(_nodes_missing, sandbox, [n]), timeout_s=READY_TIMEOUT_S)
     with step("volumes and cluster DNS objects"):
+        sandbox.apply(disks.manifest())
         sandbox.apply(storage.manifest(nodes, wanted.volumes))
         sandbox.apply(dns.manifest(min(DNS_REPLICAS_MAX, wanted.nodes), layout.primary))
     with step(f"{wanted.nodes} nodes Ready"):
@@ -192,7 +196,7 @@ def _api_missing(sandbox: Sandbox) -> str:
 
 def _nodes_missing(sandbox: Sandbox, nodes: list[Node]) -> str:
     names = [name for n in nodes for name in node.process_names(n)]
-    sandbox.processes.require(*control_plane.ORDER, *names)
+    sandbox.processes.require(*control_plane.ORDER, disks.PROCESS, *names)
     return sandbox.unready(nodes)
 
 

@@ -6,14 +6,15 @@ import json
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from support.sandbox import binaries, diagnostics, record
-from support.sandbox.components import dns, node, pki, storage
+from support.sandbox.components import disks, dns, node, pki, storage
 from support.sandbox.host import network
 from support.sandbox.host.processes import Processes
-from support.sandbox.layout import NODES_MAX, Layout, Node, default_cache, default_state
+from support.sandbox.layout import Layout, Node, default_cache, default_state
 from support.sandbox.shell import SandboxError, run, wait_until, write_file
 
 TOKEN_DURATION = "24h"
@@ -23,7 +24,6 @@ class Sandbox:
     """The sandbox in a state directory; making the object does nothing to the machine.
 
     `stack` is a key of layout.STACKS. The default is that of the running sandbox, or else ipv4.
-    Nodes that this object starts are assigned to `zones` zones in turn.
     """
 
     def __init__(
@@ -31,10 +31,9 @@ class Sandbox:
         state_dir: Path | None = None,
         cache_dir: Path | None = None,
         stack: str | None = None,
-        zones: int = NODES_MAX,
     ) -> None:
         place = Layout((state_dir or default_state()).resolve())
-        self.layout = Layout(place.state, stack or (record.read(place) or place).stack, zones)
+        self.layout = Layout(place.state, stack or (record.read(place) or place).stack)
         self.cache = (cache_dir or default_cache()).resolve()
         self.processes = Processes(self.layout.processes, self.layout.logs)
 
@@ -60,7 +59,18 @@ class Sandbox:
     @property
     def nodes(self) -> list[Node]:
         """The nodes, stopped ones too; SandboxError when there is no sandbox."""
-        return self.layout.nodes(record.require_nodes(self.layout))
+        stored = record.require(self.layout)
+        return [
+            replace(original, generation=stored.generations.get(original.machine, 0))
+            for original in self.layout.nodes(stored.nodes)
+        ]
+
+    def node_named(self, name: str) -> Node:
+        """The node called `name`; SandboxError lists the names."""
+        by_name = {known.name: known for known in self.nodes}
+        if name not in by_name:
+            raise SandboxError(f"there is no node {name}: use one of {', '.join(by_name)}")
+        return by_name[name]
 
     def environment(self) -> dict[str, str]:
         """Variables with which kubectl, helm and client libraries find the sandbox."""
@@ -83,7 +93,7 @@ class Sandbox:
         return self._tool("helm", *words, stdin=None, timeout_s=timeout_s)
 
     def _tool(self, name: str, *words: str | Path, stdin: str | None, timeout_s: float) -> str:
-        record.require_nodes(self.layout)
+        record.require(self.layout)
         command = [*self.enter, self.programs / name, *words]
         return run(command, stdin=stdin, env=self.environment(), timeout_s=timeout_s)
 
@@ -122,29 +132,50 @@ class Sandbox:
 
     def stop_node(self, name: str) -> None:
         """Simulate a power failure: the node's kubelet, containerd and pods end at once."""
-        target = self.layout.node_named(name, len(self.nodes))
+        target = self.node_named(name)
         node.power_off(self.layout, target, self.processes)
 
     def start_node(self, name: str, timeout_s: float = 60.0) -> None:
         """Start a stopped node again and wait until it is Ready."""
-        target = self.layout.node_named(name, len(self.nodes))
+        target = self.node_named(name)
         node.start_runtime(self.layout, target, self.processes)
         node.start_kubelet(self.layout, target, self.programs, self.processes)
         self.wait_until(lambda: self.unready([target]), timeout_s)
 
+    def rename_node(self, name: str, generation: int) -> str:
+        """Give a stopped node the name of another generation, and return that name.
+
+        It keeps its zone, address and images. Local volumes belong to generation 0.
+        """
+        renamed = replace(self.node_named(name), generation=generation)
+        pki.create(self.layout, [renamed])
+        with record.locked(self.layout):
+            stored = record.require(self.layout)
+            stored.generations[renamed.machine] = generation
+            record.write(self.layout, stored)
+        return renamed.name
+
     def unready(self, nodes: list[Node]) -> str:
-        """The names of `nodes` whose Ready condition is not True; empty when all are."""
+        """The names of `nodes` that are not Ready, or cannot mount disks yet."""
         ready = {
             item["metadata"]["name"]
             for item in self.get("nodes")["items"]
+            if disks.ZONE_KEY in item["metadata"]["labels"]
             for condition in item.get("status", {}).get("conditions", [])
             if condition["type"] == "Ready" and condition["status"] == "True"
         }
         waiting = [n.name for n in nodes if n.name not in ready]
         return f"Ready of {', '.join(waiting)}" if waiting else ""
 
+    def volume_directory(self, name: str) -> Path:
+        """Where the files of a PersistentVolume are on this machine."""
+        spec = self.get("pv", name)["spec"]
+        if "local" in spec:
+            return Path(spec["local"]["path"])
+        return disks.Disk(self.layout, name).directory
+
     def recycle_volumes(self) -> int:
-        """Wipe and recreate the volumes whose claims are gone. Return their number."""
+        """Wipe and recreate the local volumes whose claims are gone. Return their number."""
         names = storage.released(self.get("pv", f"--selector={storage.LABEL}")["items"])
         if not names:
             return 0

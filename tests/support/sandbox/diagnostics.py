@@ -16,6 +16,7 @@ QUESTIONS = {
     "events.txt": ("get", "events", "-A", "--sort-by=.lastTimestamp", "--output=wide"),
     "nodes.txt": ("describe", "nodes"),
     "pods.txt": ("describe", "pods", "-A"),
+    "attachments.txt": ("get", "volumeattachments"),
     "claims.txt": ("describe", "pvc", "-A"),
 }
 

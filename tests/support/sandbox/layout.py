@@ -15,6 +15,7 @@ from pathlib import Path
 from support.sandbox.shell import SandboxError
 
 NODES_MAX = 9
+ZONES = 3
 VOLUMES_MAX = 99
 
 DNS_DOMAIN = "sandbox.test"  # not cluster.local, so that nothing can depend on that
@@ -74,19 +75,25 @@ class Node:
 
     number: int
     root: Path
-    zones: int = NODES_MAX
+    generation: int = 0
+    """How many nodes ran on this machine before. Each one has a new name."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.number <= NODES_MAX:
             raise SandboxError(f"nodes are numbered 1 to {NODES_MAX}, not {self.number}")
 
     @property
-    def name(self) -> str:
+    def machine(self) -> str:
+        """The name that a node shares with its successors."""
         return f"node-{self.number}"
 
     @property
+    def name(self) -> str:
+        return f"{self.machine}-gen{self.generation}" if self.generation else self.machine
+
+    @property
     def zone(self) -> str:
-        return f"zone-{(self.number - 1) % self.zones + 1}"
+        return f"zone-{(self.number - 1) % ZONES + 1}"
 
     def address(self, family: Family) -> str:
         return str(family.nodes[10 + self.number])
@@ -122,7 +129,6 @@ class Layout:
 
     state: Path
     stack: str = "ipv4"
-    zones: int = NODES_MAX
 
     def __post_init__(self) -> None:
         # The longest socket below, nodes/1/kubelet/pod-resources/kubelet.sock, must fit 107 bytes.
@@ -183,15 +189,8 @@ class Layout:
         return self.state / "resolv.conf"
 
     def node(self, number: int) -> Node:
-        return Node(number, self.state / "nodes" / str(number), self.zones)
+        return Node(number, self.state / "nodes" / str(number))
 
     def nodes(self, count: int) -> list[Node]:
         """Nodes 1 to `count`."""
         return [self.node(number) for number in range(1, count + 1)]
-
-    def node_named(self, name: str, count: int) -> Node:
-        """The node called `name` among the first `count`; SandboxError lists the names."""
-        by_name = {node.name: node for node in self.nodes(count)}
-        if name not in by_name:
-            raise SandboxError(f"there is no node {name}: use one of {', '.join(by_name)}")
-        return by_name[name]

@@ -48,6 +48,8 @@ class Record:
     boot: str = field(default_factory=boot_id)
     tunables: dict[str, str] = field(default_factory=dict)
     absent: list[str] = field(default_factory=list)
+    generations: dict[str, int] = field(default_factory=dict)
+    """The generation of each machine whose node was renamed."""
 
 
 def read(layout: Layout) -> Record | None:
@@ -69,14 +71,14 @@ def machine_before() -> tuple[dict[str, str], list[str]]:
     return tunables, [path for path in HOST_DIRECTORIES if not Path(path).exists()]
 
 
-def require_nodes(layout: Layout) -> int:
-    """The number of nodes of the sandbox; SandboxError when there is no sandbox."""
+def require(layout: Layout) -> Record:
+    """The record of the sandbox; SandboxError when there is no sandbox."""
     record = read(layout)
     if record is None:
         raise SandboxError(
             f"there is no sandbox in {layout.state}: run `python -m support.sandbox up`"
         )
-    return record.nodes
+    return record
 
 
 @contextmanager

@@ -112,8 +112,11 @@ def smoke(sandbox: Sandbox) -> None:
         _expect("serving" in sandbox.kubectl("logs", SERVER, f"--namespace={NAMESPACE}"), "a log")
         _check_rights(sandbox)
         _check_refused(sandbox, nodes[0].name)
-    with step("smoke: the volume is recycled"):
+    with step("smoke: the disk is deleted with its claim"):
+        volume = sandbox.get("pvc", CLAIM, f"--namespace={NAMESPACE}")["spec"]["volumeName"]
+        directory = sandbox.volume_directory(volume)
         _clean_up(sandbox)
+        sandbox.wait_until(lambda: f"the deletion of {directory}" if directory.exists() else "")
     say("smoke: all checks passed")
 
 
@@ -180,11 +183,10 @@ def _check_refused(sandbox: Sandbox, node: str) -> None:
 
 
 def _clean_up(sandbox: Sandbox) -> None:
-    """Remove the namespace, and recycle the volume that its claim leaves behind.
+    """Remove the namespace.
 
     The pods go first: deletion of a namespace that still has some is tried again only later.
     """
     where = (f"--namespace={NAMESPACE}", "--ignore-not-found")
     sandbox.kubectl("delete", "pod,pvc", "--all", *where)
     sandbox.kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found", "--timeout=60s")
-    sandbox.recycle_volumes()

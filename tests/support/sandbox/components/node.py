@@ -18,6 +18,8 @@ from support.sandbox.shell import CommandError, SandboxError, run, wait_until, w
 
 PAUSE_IMAGE = "localhost/sandbox/pause:1"
 STOP_GRACE_S = 0.0
+ZONE_LABEL = "topology.kubernetes.io/zone"
+MACHINE_LABEL = "sandbox.dwcp.dev/machine"
 
 
 def containerd_config(layout: Layout, node: Node, cni_plugins: Path) -> str:
@@ -73,7 +75,7 @@ def cni_config(layout: Layout, node: Node) -> dict[str, object]:
 
 def cni_name(layout: Layout, node: Node) -> str:
     """The network's name, with which CNI prefixes its notes in /var/lib/cni/results."""
-    return f"{layout.name}-{node.name}"
+    return f"{layout.name}-{node.machine}"
 
 
 def kubelet_config(layout: Layout, node: Node) -> dict[str, object]:
@@ -103,7 +105,9 @@ def kubelet_config(layout: Layout, node: Node) -> dict[str, object]:
         "resolvConf": str(layout.resolv_conf),
         "podLogsDir": str(node.root / "pod-logs"),
         "volumePluginDir": str(node.root / "volume-plugins"),
-        "nodeStatusUpdateFrequency": "4s",
+        # Mounting and detaching a disk each wait for an update of the node's status.
+        "nodeStatusUpdateFrequency": "1s",
+        "nodeStatusReportFrequency": "4s",
         "syncFrequency": "10s",  # file systems grow when their pod is synced
         "nodeLeaseDurationSeconds": 12,
         # Tests kill the same container again and again; nobody needs to wait minutes for that.
@@ -117,17 +121,17 @@ def kubelet_config(layout: Layout, node: Node) -> dict[str, object]:
 
 
 def pods_group(layout: Layout, node: Node) -> str:
-    return f"{layout.name}/{node.name}"
+    return f"{layout.name}/{node.machine}"
 
 
 def runtime_group(layout: Layout, node: Node) -> str:
     """Beside the pods' group, since with cgroup v2 only leaves may hold processes."""
-    return f"{layout.name}/{node.name}-runtime"
+    return f"{layout.name}/{node.machine}-runtime"
 
 
 def process_names(node: Node) -> tuple[str, str]:
     """containerd's and the kubelet's names among the sandbox's processes."""
-    return f"{node.name}-containerd", f"{node.name}-kubelet"
+    return f"{node.machine}-containerd", f"{node.machine}-kubelet"
 
 
 def start_runtime(layout: Layout, node: Node, processes: Processes) -> None:
@@ -175,7 +179,11 @@ def start_kubelet(layout: Layout, node: Node, programs: Path, processes: Process
     """Start the kubelet on `node`; it registers the node by itself."""
     config = node.root / "kubelet.json"
     write_file(config, json.dumps(kubelet_config(layout, node), indent=1))
-    labels = f"topology.kubernetes.io/zone={node.zone},topology.kubernetes.io/region=sandbox"
+    labels = [
+        f"{ZONE_LABEL}={node.zone}",
+        "topology.kubernetes.io/region=sandbox",
+        f"{MACHINE_LABEL}={node.machine}",
+    ]
     command: list[str | Path] = [
         *layout.enter,
         programs / "kubelet",
@@ -185,7 +193,7 @@ def start_kubelet(layout: Layout, node: Node, programs: Path, processes: Process
         f"--node-ip={','.join(map(node.address, layout.families))}",
         f"--root-dir={node.kubelet_root}",
         f"--cert-dir={node.root / 'serving'}",
-        f"--node-labels={labels}",
+        f"--node-labels={','.join(labels)}",
         "--v=1",
     ]
     _, name = process_names(node)

@@ -1,4 +1,4 @@
-"""Volumes: PersistentVolumes of type `local`, made beforehand, on directories of the nodes.
+"""Local volumes: PersistentVolumes of type `local`, made beforehand, on directories of the nodes.
 
 Unlike host-path volumes these honour fsGroup, are bound to their node, and work with
 ReadWriteOncePod. That access mode cannot be combined with another, so each node has as many
@@ -21,12 +21,11 @@ RELEASED_PHASES = frozenset({"Released", "Failed"})
 
 
 def storage_class() -> dict[str, Any]:
-    """The default class; a volume is chosen when a pod is scheduled."""
-    default = {"storageclass.kubernetes.io/is-default-class": "true"}
+    """The class of local volumes; a volume is chosen when a pod is scheduled."""
     return {
         "apiVersion": "storage.k8s.io/v1",
         "kind": "StorageClass",
-        "metadata": {"name": CLASS_NAME, "annotations": default},
+        "metadata": {"name": CLASS_NAME},
         "provisioner": "kubernetes.io/no-provisioner",
         "volumeBindingMode": "WaitForFirstConsumer",
         "reclaimPolicy": "Retain",

@@ -25,6 +25,7 @@ PROGRAMS = {
     "openssl": "openssl",
     "nsenter": "util-linux",
     "losetup": "mount",
+    "mkfs.xfs": "xfsprogs",
 }
 CNI_PACKAGE = "containernetworking-plugins"
 CNI_DIRECTORIES = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
