@@ -8,14 +8,17 @@ from contextlib import contextmanager
 from subprocess import run
 
 import pytest
-from support.sandbox.shell import SandboxError
 
+from support.kube import backups
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
+from support.sandbox.components import disks
+from support.sandbox.shell import SandboxError
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 REPLACE_AFTER_S = 30
+ATTACH_S = 60
 DROP_DNS = """
 table inet silent_dns {
     chain queries {
@@ -58,3 +61,20 @@ def test_silent_dns_is_named_and_replaces_nobody(sandbox: Sandbox, make: Make, i
     cluster.put("key", "value")
     assert claims(cluster) == before
     assert "MemberInvited" not in cluster.events()
+
+
+def test_disks_that_take_a_minute_are_no_fault(sandbox: Sandbox, make: Make) -> None:
+    """The founders, a new member and a backup all wait longer than spec.replaceAfter."""
+    sandbox.apply(disks.storage_class("slow", attach_s=ATTACH_S))
+    storage = {"storageClassName": "slow"}
+    cluster = make("source", storage=storage, replaceAfter=f"{REPLACE_AFTER_S}s")
+    cluster.wait_ready(ATTACH_S + 120)
+    backups.claim(sandbox, cluster.namespace, "backups", **storage)
+    backups.take(sandbox, cluster.namespace, "once")
+    cluster.scale(5)
+    cluster.wait_members([f"source-{number}" for number in range(5)], ATTACH_S + 120)
+    backups.last_of(sandbox, cluster.namespace, "once")
+    assert len(claims(cluster)) == 5
+    for name in ("source", "once"):
+        selector = f"--field-selector=type=Warning,involvedObject.name={name}"
+        assert sandbox.get("events", cluster.where, selector)["items"] == []

@@ -11,7 +11,7 @@ from support.kube.subjects import subject
 from support.sandbox.cluster import Sandbox
 
 
-def claim(sandbox: Sandbox, namespace: str, name: str = "backups") -> None:
+def claim(sandbox: Sandbox, namespace: str, name: str = "backups", **spec: Any) -> None:
     """Create a claim."""
     sandbox.apply(
         {
@@ -21,6 +21,7 @@ def claim(sandbox: Sandbox, namespace: str, name: str = "backups") -> None:
             "spec": {
                 "accessModes": ["ReadWriteOnce"],
                 "resources": {"requests": {"storage": "1Gi"}},
+                **spec,
             },
         }
     )
