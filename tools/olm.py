@@ -100,9 +100,9 @@ def _installation(repository: str) -> dict[str, Any]:
     del variables["DWCP_NAMESPACES"]["value"]
     variables["DWCP_NAMESPACES"]["valueFrom"] = {"fieldRef": targets}
     account = {"serviceAccountName": pod["spec"]["serviceAccountName"]}
-    for_nodes = [rule for rule in rules if rule["resources"] == ["nodes"]]
+    unscoped = [rule for rule in rules if rule["resources"] in (["nodes"], ["persistentvolumes"])]
     return {
-        "permissions": [{**account, "rules": [rule for rule in rules if rule not in for_nodes]}],
-        "clusterPermissions": [{**account, "rules": for_nodes}],
+        "permissions": [{**account, "rules": [rule for rule in rules if rule not in unscoped]}],
+        "clusterPermissions": [{**account, "rules": unscoped}],
         "deployments": [{"name": NAME, "spec": deployment}],
     }

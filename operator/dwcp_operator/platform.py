@@ -171,6 +171,15 @@ class Platform(SecretStore, Protocol):
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
         """Stop the member so that it starts again from `template`; False if it was stopping."""
 
+    async def note_move(self, name: str, place: Place | None) -> None:
+        """Remember that the member leaves its node for a better spread.
+
+        `place` is where it starts next. None if it is replaced instead.
+        """
+
+    def resting_zones(self) -> frozenset[str | None]:
+        """The zones where a move was undone, and the next one is not due."""
+
     async def stop_member(self, name: str) -> bool:
         """Stop the member and keep its volume; False if there was nothing to stop."""
 

@@ -92,9 +92,10 @@ class Cluster(RuleBasedStateMachine):
         nodes=st.sampled_from(("abcd", "aabbcc", "aaaa", "aaabc", "abc")),
         first=st.lists(edits, max_size=2),
         then=rounds,
+        volumes=st.sampled_from((None, "zonal")),
     )
-    def create(self, nodes: str, first: list[str], then: int) -> None:
-        self.world = World(nodes)
+    def create(self, nodes: str, first: list[str], then: int, volumes: str | None = None) -> None:
+        self.world = World(nodes, **(storage(storageClassName=volumes) if volumes else {}))
         self.mistakes: list[str] = []
         for name in first:
             self.edit(name, 0)

@@ -80,6 +80,10 @@ rules: {{- include "dwcp.rules" . | nindent 2 }}
   - apiGroups: [""]
     resources: [nodes]
     verbs: [list]
+  # To see whether a member's volume can follow it to another node.
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

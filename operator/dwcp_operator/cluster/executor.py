@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import hmac
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from functools import partial
 from typing import Final
 
@@ -25,7 +25,8 @@ from dwcp_operator.cluster.site import SiteAgent
 from dwcp_operator.errors import ActionError, RefusedError
 from dwcp_operator.plan import steps
 from dwcp_operator.plan.change import wanted_change
-from dwcp_operator.plan.desired_state import Rollout, roll_reason
+from dwcp_operator.plan.departures import DepartureReason
+from dwcp_operator.plan.desired_state import Rollout, RollReason, roll_reason
 from dwcp_operator.plan.placement import place
 from dwcp_operator.plan.steps import PlanStep
 from dwcp_operator.platform import Platform
@@ -118,8 +119,8 @@ class Executor:
                 if await platform.stop_member(member):
                     why = "spec.hibernate" if seen.hibernates else "it may have the only good copy"
                     await report(EventReason.MEMBER_STOPPED, f"{member} is stopped: {why}")
-            case steps.RollMember(member):
-                await self._restart(member, seen, target)
+            case steps.RollMember():
+                await self._restart(step, seen, target)
             case steps.ServeBackup():
                 await platform.serve_backup()
             case steps.DropBackup():
@@ -153,9 +154,15 @@ class Executor:
                 raise
             await start(target.stable)
 
-    async def _restart(self, member: str, seen: Situation, target: Rollout) -> None:
-        reason = roll_reason(target, seen.observed.member(member))
+    async def _restart(self, step: steps.RollMember, seen: Situation, target: Rollout) -> None:
+        member = step.member
+        destination = step.place if isinstance(step, steps.MoveMember) else None
+        reason = (
+            RollReason.MOVED if destination else roll_reason(target, seen.observed.member(member))
+        )
         if await self._platform.restart_member(member, target.template):
+            if destination:
+                await self._platform.note_move(member, destination)
             self._metrics.rolls.labels(str(reason)).inc()
             note = (
                 f"{member} is restarted: {reason}, revision {target.template.revision}; "
@@ -203,6 +210,9 @@ class Executor:
             case steps.AnnounceMembers(members):
                 await changes.send_order(members, is_learning=True)
             case steps.OrderMembers(members):
+                for name, reason in _leaving(seen).items():
+                    if reason is DepartureReason.CROWDED:
+                        await self._platform.note_move(name, None)
                 await changes.send_order(members)
                 note = f"the next members are {', '.join(members)}{_why(seen)}"
                 await report(EventReason.MEMBERS_ORDERED, note)
@@ -218,11 +228,14 @@ class Executor:
                 raise AssertionError(f"{step} is not an action")
 
 
+def _leaving(seen: Situation) -> Mapping[str, DepartureReason]:
+    wanted = wanted_change(seen.desired, seen.observed)
+    return wanted.leaving if wanted is not None else {}
+
+
 def _why(seen: Situation) -> str:
     """Describe which members leave and why."""
-    wanted = wanted_change(seen.desired, seen.observed)
-    going = wanted.leaving if wanted is not None else {}
-    return "".join(f"; {name} leaves: {why}" for name, why in going.items())
+    return "".join(f"; {name} leaves: {why}" for name, why in _leaving(seen).items())
 
 
 class MemberChanges:

@@ -151,6 +151,7 @@ class Observer:
             former=self._platform.state.orphans,
             retained=tuple(self._platform.state.retained),
             nodes=self._platform.state.nodes,
+            resting_zones=self._platform.resting_zones(),
         )
         trust = self._platform.state.cluster.spec.trust
         self.clock_ms = cluster_clock_ms(verified_reports(observed), len(members), trust)

@@ -177,7 +177,7 @@ class KubeApi:
 
     # --- reading ---------------------------------------------------------------------------
 
-    async def get(self, kind: Kind, namespace: str, name: str) -> Object | None:
+    async def get(self, kind: Kind, namespace: str | None, name: str) -> Object | None:
         """One object, or None when there is none."""
         return await self._unless_missing("get", kind.path(namespace, name))
 

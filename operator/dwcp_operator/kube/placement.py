@@ -2,110 +2,38 @@
 
 A new member's first Pod is pinned to the place that the planner chose. Refusals are kept only in
 memory: a new operator tries each place once more.
+
+A Pod that moves is pinned only to a zone. Its anti-affinity leads it to the emptiest node there,
+and it can return to its old node if no other has room.
 """
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Mapping
 from copy import deepcopy
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 
 import msgspec
 
 from dwcp.limits import Backoff
-from dwcp_operator.kube.api import CLAIM, POD, ApiError, Kind, KubeApi
+from dwcp_operator.kube.api import CLAIM, POD
 from dwcp_operator.kube.causes import age_s
+from dwcp_operator.kube.nodes import REQUIRED, KubeNode
 from dwcp_operator.kube.objects.names import Object
 from dwcp_operator.kube.objects.pod import ZONE_LABEL
 from dwcp_operator.kube.objects.site import is_local
 from dwcp_operator.kube.snapshot import KubeSnapshot
-from dwcp_operator.plan.observation import CauseReason, MemberObserved, Node, NodeState
+from dwcp_operator.kube.volumes import KubeVolume
+from dwcp_operator.plan.observation import CauseReason, MemberObserved, Node, NodeState, Reach
 from dwcp_operator.plan.placement import Place
-
-NODE: Final = Kind("v1", "Node")
-REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
-AGE_S_MIN: Final = 5.0
-NODES_PER_S: Final = 10
-"""A longer list is kept for longer, so that reading it costs the same in any Kubernetes cluster."""
-
-
-@dataclass(frozen=True, slots=True)
-class KubeNode:
-    """What placement needs to know of a Node."""
-
-    labels: Mapping[str, str]
-    taints: list[Object]
-    state: NodeState
-
-    def has(self, labels: Mapping[str, str]) -> bool:
-        """True if a node selector selects this node."""
-        return labels.items() <= self.labels.items()
-
-    def suits(self, spec: Object) -> bool:
-        """Whether a Pod with this spec is worth a try. The scheduler checks much more."""
-        required = spec.get("affinity", {}).get("nodeAffinity", {}).get(REQUIRED, {})
-        terms = required.get("nodeSelectorTerms") or [{}]
-        return (
-            self.state is NodeState.READY
-            and self.has(spec.get("nodeSelector", {}))
-            and any(all(map(self._meets, term.get("matchExpressions", ()))) for term in terms)
-            and all(_is_tolerated(taint, spec.get("tolerations", [])) for taint in self.taints)
-        )
-
-    def _meets(self, rule: Object) -> bool:
-        value = self.labels.get(rule.get("key", ""))
-        is_in, exists = value in rule.get("values", ()), value is not None
-        results = {"In": is_in, "NotIn": not is_in, "Exists": exists, "DoesNotExist": not exists}
-        return results.get(rule.get("operator", ""), True)
-
-
-def _is_tolerated(taint: Object, tolerations: list[Object]) -> bool:
-    return taint["effect"] == "PreferNoSchedule" or any(
-        all(one.get(field) in (None, "", taint[field]) for field in ("key", "effect"))
-        and (one.get("operator") == "Exists" or one.get("value", "") == taint.get("value", ""))
-        for one in tolerations
-    )
-
-
-class NodeCache:
-    """Reads the nodes when somebody asks for them and the last list is too old.
-
-    Nodes are not watched: kubelets update them all the time, and kopf would keep each one in
-    memory.
-    """
-
-    def __init__(self) -> None:
-        self._known: Mapping[str, KubeNode] = {}
-        self._due_s = 0.0
-        self._lock = asyncio.Lock()
-
-    async def read(self, api: KubeApi) -> Mapping[str, KubeNode]:
-        """The nodes by name. Empty without permission; after another error, the last list."""
-        async with self._lock:
-            if time.monotonic() >= self._due_s:
-                try:
-                    self._known = {n["metadata"]["name"]: _node(n) async for n in api.each(NODE)}
-                except ApiError as error:
-                    self._known = {} if error.is_refusal else self._known
-                self._due_s = time.monotonic() + max(AGE_S_MIN, len(self._known) / NODES_PER_S)
-            return self._known
-
-
-def _node(raw: Object) -> KubeNode:
-    spec, conditions = raw.get("spec", {}), raw.get("status", {}).get("conditions", ())
-    is_ready = any((c["type"], c["status"]) == ("Ready", "True") for c in conditions)
-    health = NodeState.READY if is_ready else NodeState.NOT_READY
-    state = NodeState.CORDONED if spec.get("unschedulable") else health
-    return KubeNode(raw["metadata"].get("labels", {}), spec.get("taints", []), state)
-
 
 PLACE: Final = "dwcp.dev/place"
 """Annotation: the place to which a Pod is pinned."""
 ROOM_WAIT_S: Final = 15
-"""Long enough for a node autoscaler to see the Pod. A node that it adds later leads to a move."""
+"""Long enough for the cluster autoscaler to see the Pod. A node that it adds later leads to a move.
+Karpenter ignores a Pod that avoids nodes by name, so it acts only on the next, unpinned Pod."""
 START_WAIT_S: Final = 300
 """The same for a Pod that has a node, but cannot start there."""
 RETRY: Final = Backoff(120_000, 3_600_000)
@@ -126,8 +54,16 @@ class Places:
         """Pinned Pods that do not exist yet, and when we first tried to create them."""
         self._retries: dict[Node, tuple[int, float]] = {}
         """For each suitable node: how often it had no room, and when to try it again."""
+        self._reaches: dict[str, Reach | None] = {}
+        self._destinations: dict[str, Place] = {}
+        """For the next Pod of a member that was stopped to move."""
 
-    def update(self, snapshot: KubeSnapshot, nodes: Mapping[str, KubeNode]) -> None:
+    def update(
+        self,
+        snapshot: KubeSnapshot,
+        nodes: Mapping[str, KubeNode],
+        volumes: Mapping[str, KubeVolume],
+    ) -> None:
         """Take in a new snapshot, which has its causes."""
         subject, now_s = snapshot.subject, time.monotonic()
         if self._generation is None and snapshot.status is not None:
@@ -147,6 +83,23 @@ class Places:
                 self._refused.add(name)
                 self._back_off(place, now_s)
         self.usable = tuple(node for node, (_, due_s) in self._retries.items() if due_s <= now_s)
+        self._reaches = {member: self._reach(volume) for member, volume in volumes.items()}
+
+    def _reach(self, volume: KubeVolume) -> Reach | None:
+        names = set(volume.nodes_among(self._nodes))
+        is_local_volume = volume.is_local(len(names))
+        if is_local_volume is None:
+            return None
+        if is_local_volume:
+            return Reach(volume.name, is_local=True)
+        zones = frozenset(self._zone(self._nodes[name].labels) for name in names)
+        staying = {name for name in names if not self._nodes[name].is_unneeded}
+        nodes = tuple(node for node in self.usable if node.name in staying)
+        return Reach(volume.name, is_local=False, zones=zones, nodes=nodes)
+
+    def send(self, member: str, place: Place) -> None:
+        """Pin the member's next Pod to this place. One member moves at a time."""
+        self._destinations = {member: place}
 
     def _back_off(self, place: Place, now_s: float) -> None:
         for node, (count, due_s) in self._retries.items():
@@ -190,9 +143,9 @@ class Places:
         name = pod["spec"].get("nodeName") or last.name
         state: NodeState | None
         if node := self._nodes.get(name or ""):
-            zone, state = self._zone(node.labels), node.state
-            if state is NodeState.READY and not node.suits(_template(snapshot)):
-                state = NodeState.EXCLUDED if any(n.name for n in self._retries) else state
+            zone = self._zone(node.labels)
+            has_allowed_nodes = any(allowed.name for allowed in self._retries)
+            state = node.state_for(_template(snapshot)) if has_allowed_nodes else node.state
         else:
             labels = {**pod["metadata"].get("labels", {}), **pod["spec"].get("nodeSelector", {})}
             earlier = last.zone if name and name == last.name else None
@@ -204,11 +157,23 @@ class Places:
             member = replace(member, running=False)
         if place and not name and member.name in snapshot.subject.joining:
             member = replace(member, cause=None)  # no room at the first try is no fault
-        return replace(member, node=name, zone=zone, node_state=state, was_refused=was_refused)
+        if place and member.is_unschedulable and member.name in (snapshot.subject.present or ()):
+            member = replace(member, running=False)  # a voter does not wait for a better place
+        return replace(
+            member,
+            node=name,
+            zone=zone,
+            node_state=state,
+            was_refused=was_refused,
+            reach=self._reaches.get(member.name),
+            is_on_dead_node=node is not None and node.is_down and "nodeName" in pod["spec"],
+        )
 
     def pinned(self, pod: Object, member: MemberObserved, place: Place | None) -> Object:
         """The Pod, restricted to the place. Without one, it stays in spec.placement's zones."""
-        pod, zone = deepcopy(pod), place.zone if place else member.zone
+        pod = deepcopy(pod)
+        place = self._destinations.pop(member.name, place)
+        zone = place.zone if place else member.zone
         spec = pod["spec"]
         if zone and zone in self._zones:
             spec["nodeSelector"] = {**spec.get("nodeSelector", {}), **self._zones[zone]}

@@ -39,6 +39,8 @@ from dwcp_operator.kube.member_state import (
     member_state,
     pod_url,
 )
+from dwcp_operator.kube.moves import Moves
+from dwcp_operator.kube.nodes import NodeCache
 from dwcp_operator.kube.objects import (
     backup,
     disruption,
@@ -52,9 +54,10 @@ from dwcp_operator.kube.objects.pod import CONTAINER, PodSettings, mounts_token,
 from dwcp_operator.kube.objects.resources import fits_without, with_advice
 from dwcp_operator.kube.objects.site import peer_address
 from dwcp_operator.kube.optional_objects import OptionalObjects, has_optional_objects
-from dwcp_operator.kube.placement import NodeCache, Places
+from dwcp_operator.kube.placement import Places
 from dwcp_operator.kube.pull_secret import PullSecret
 from dwcp_operator.kube.snapshot import KubeSnapshot, is_ours, is_recovered, read, storage_size
+from dwcp_operator.kube.volumes import VolumeCache
 from dwcp_operator.kube.writer import TakenError, Writer
 from dwcp_operator.plan.change import never_joined
 from dwcp_operator.plan.observation import MemberObserved, Volume
@@ -128,6 +131,7 @@ class KubePlatform:
         self._restarts: dict[str, int] = {}
         self._ages = Ages()
         self._nodes, self._places = nodes or NodeCache(), Places()
+        self._volumes = VolumeCache()
         self._new_claims: set[str] = set()
         self._refused_pods: set[str] = set()
         """The replicas whose Pods do not exist, because we could not create them."""
@@ -200,7 +204,10 @@ class KubePlatform:
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         snapshot = replace(snapshot, causes=causes)
-        self._places.update(snapshot, await self._nodes.read(api))
+        nodes = await self._nodes.read(api)
+        # An operator that may not list nodes may not read volumes either.
+        volumes = await self._volumes.read(api, snapshot) if nodes else {}
+        self._places.update(snapshot, nodes, volumes)
         self._remember(snapshot)
         self._new_claims.clear()
         self._refused_pods = {
@@ -288,6 +295,7 @@ class KubePlatform:
         self._named = {*subject.everyone, *snapshot.orphans}
         if seen.inconsistency is None:
             yield from self._unused_volumes(seen)
+        yield "record of moves", self._store_moves(self._moves())
         yield "restarts", self._report_restarts()
 
     def _unused_volumes(self, seen: Situation) -> Iterator[tuple[str, Awaitable[None]]]:
@@ -488,6 +496,31 @@ class KubePlatform:
         stop = self._writer.delete if self._subject.has_other_sites else self._writer.evict
         await stop(existing)
         return True
+
+    async def note_move(self, name: str, place: Place | None) -> None:
+        """Count the move, and pin the member's next Pod."""
+        if place is not None:
+            self._places.send(name, place)
+        moves = self._moves()
+        is_last = moves.add(self.member(name))
+        await self._store_moves(moves)
+        if is_last:
+            note = (
+                f"last attempt to spread the members near {name}: earlier moves found no room, or "
+                "an autoscaler undid them. See docs/how-to/kubernetes.md#node-autoscalers"
+            )
+            await self.report(EventReason.LAST_MOVE, note, kind="Warning")
+
+    def resting_zones(self) -> frozenset[str | None]:
+        """The zones where a move was undone, and the next one is not due."""
+        return self._moves().resting_zones()
+
+    def _moves(self) -> Moves:
+        return Moves(self._current, self.member)
+
+    async def _store_moves(self, moves: Moves) -> None:
+        if moves.config_map is not None and (patch := moves.patch()) is not None:
+            await self._patch(moves.config_map, patch)
 
     async def allow_drain(self, *, is_allowed: bool) -> bool:
         """Open or close a site's disruption budget. `upkeep` reports a failure."""

@@ -329,6 +329,13 @@ class LocalPlatform:
         del template
         return self._processes.stop(name)
 
+    async def note_move(self, name: str, place: object) -> None:
+        """Nothing moves on one machine."""
+
+    def resting_zones(self) -> frozenset[str | None]:
+        """One machine has no zones."""
+        return frozenset()
+
     async def stop_member(self, name: str) -> bool:
         """Stop a process. An unwanted replica keeps its key and ports until `upkeep`."""
         if self._processes.poll(name).process is not None:

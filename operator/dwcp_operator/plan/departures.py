@@ -6,7 +6,8 @@ quorum of the others: without one, a failed member cannot be distinguished from 
 unreachable. If all are healthy, members that have the wrong StorageClass are replaced
 one by one. If there are to be fewer members, those that do not vote leave first, then crowded ones.
 
-A member also leaves if its volume ties it to a drained node, or for a better spread (placement.py).
+A member also leaves if its volume ties it to a drained node, or keeps it from a better spread
+(placement.py). If the volume can follow it to another node, the member waits for one.
 
 A member stays if it fails while a new revision is rolled out, or has the wrong code of a state
 machine: its successor would fail too. The same holds for a member behind a cut link, and for
@@ -36,7 +37,7 @@ from dwcp_operator.plan.shared_causes import has_shared_cause
 LAG_MAX: Final = 100
 """A member has caught up if it is at most this many entries behind the agreed final index."""
 STRANDED_MS: Final = 90_000
-"""How long a member waits for its cordoned node, which may only be rebooting."""
+"""How long a member with a local volume waits for its drained node, which may only be rebooting."""
 
 
 class DepartureReason(StrEnum):
@@ -50,7 +51,7 @@ class DepartureReason(StrEnum):
     STORAGE_CLASS = "its volume is of another StorageClass"
     MISPLACED = "it is not at the address in spec.site"
     OLD_KEY = "a new key was requested"
-    STRANDED = "its node is cordoned, gone or no longer allowed, and it cannot run on another"
+    STRANDED = "its node is drained, gone or no longer allowed, and no other can use its volume"
     CROWDED = "the members can be spread better"
     FEWER = "the cluster is scaling down"
 
@@ -130,16 +131,15 @@ def _surplus(desired: Desired, members: list[MemberObserved], good: frozenset[st
 
 
 def is_stranded(desired: Desired, member: MemberObserved) -> bool:
-    """True if the member's node was taken away on purpose, and the scheduler finds no other.
-
-    This needs no knowledge of the volume, which may be tied to the node or to its zone.
-    """
-    is_pending = member.cause is not None and member.cause.reason is CauseReason.UNSCHEDULABLE
-    is_late = desired.replace_after_ms > 0 and member.failing_for_ms >= STRANDED_MS
+    """True if the member's node was taken away on purpose, and no other is to be expected."""
+    is_tied = member.reach is not None and member.reach.is_local
+    wait_ms = STRANDED_MS if is_tied else desired.replace_after_ms
+    is_late = desired.replace_after_ms > 0 and member.failing_for_ms >= wait_ms
     is_drained = member.node_state in (NodeState.CORDONED, NodeState.GONE)
+    is_unsuitable = member.node_state in (NodeState.EXCLUDED, NodeState.TAINTED)
     # Without a new template, the cause may be a taint that passes, as after a reboot.
-    is_excluded = member.node_state is NodeState.EXCLUDED and not desired.rolling.settled
-    return is_pending and is_late and (is_drained or is_excluded)
+    is_excluded = is_unsuitable and not desired.rolling.settled
+    return member.is_unschedulable and is_late and (is_drained or is_excluded)
 
 
 def _has_failed(desired: Desired, observed: Observed, member: MemberObserved) -> bool:

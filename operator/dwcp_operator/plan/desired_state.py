@@ -114,6 +114,7 @@ class RollReason(StrEnum):
     ROLLED_BACK = "RolledBack"
     VOLUME_GROWN = "VolumeGrown"
     HAND_OVER = "HandOverRequested"
+    MOVED = "BetterSpread"
     CHANGED = "SpecChanged"
 
 

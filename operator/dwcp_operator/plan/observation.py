@@ -32,8 +32,9 @@ class NodeState(StrEnum):
 
     READY = "ready"
     NOT_READY = "not ready"
-    CORDONED = "cordoned"
+    CORDONED = "cordoned or being drained"
     GONE = "gone"
+    TAINTED = "tainted"
     EXCLUDED = "not allowed by spec.podTemplate"
     """Only if another node is allowed. A template that allows none is probably a mistake."""
 
@@ -44,6 +45,20 @@ class Node:
 
     name: str | None
     zone: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """Where a volume can be used.
+
+    Unless it is local to one node, `zones` are those with a node that could attach it, and `nodes`
+    are those to which its member could move now.
+    """
+
+    volume: str
+    is_local: bool
+    zones: frozenset[str | None] = frozenset()
+    nodes: tuple[Node, ...] = ()
 
 
 class CauseReason(StrEnum):
@@ -284,6 +299,8 @@ class MemberObserved:
     - `volume_bytes`: the requested size, 0 if unknown. `growing`: not reached yet.
     - `storage_class`, `zone`, `node`, `node_state`: None if unknown. A member that does not run
       keeps its last node.
+    - `reach`: where its volume can be used; None if unknown.
+    - `is_on_dead_node`: its Pod, and so its volume, is held by a node that is not ready.
     - `was_refused`: it is new, and found no room in the place that the planner chose.
     - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
     - `cause`: why it does not run, if the platform knows.
@@ -314,6 +331,8 @@ class MemberObserved:
     zone: str | None = None
     node: str | None = None
     node_state: NodeState | None = None
+    reach: Reach | None = None
+    is_on_dead_node: bool = False
     was_refused: bool = False
     failing_for_ms: int = 0
     cause: Cause | None = None
@@ -331,6 +350,11 @@ class MemberObserved:
     def fault(self) -> Cause | None:
         """Why the member does not run, unless it may only need more time."""
         return None if self.cause is None or self.cause.may_pass else self.cause
+
+    @property
+    def is_unschedulable(self) -> bool:
+        """Whether the scheduler finds no node for the member."""
+        return self.cause is not None and self.cause.reason is CauseReason.UNSCHEDULABLE
 
     @property
     def has_lost_its_log(self) -> bool:
@@ -361,6 +385,7 @@ class Observed:
     `request` is None until the operator's first request since the quorum formed has a result.
     `nodes` are those that may have room for a new member.
     `dns_problem` says that the operator can resolve none of the members' names.
+    `resting_zones` are those where a move was undone, and the next one is not due.
     `lost_history` says how the members contradict what the operator has verified, and what to do.
     `protected` are the members that must not run then, because they may have the only good copy.
     """
@@ -376,6 +401,7 @@ class Observed:
     request: RequestResult | None = None
     nodes: tuple[Node, ...] = ()
     dns_problem: str | None = None
+    resting_zones: frozenset[str | None] = frozenset()
     lost_history: str | None = None
     protected: tuple[str, ...] = ()
 

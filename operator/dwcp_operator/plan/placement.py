@@ -1,18 +1,24 @@
-"""Decides where a new member runs, and which member leaves for the sake of the spread.
+"""Decides where a new member runs, and which member moves or leaves for the sake of the spread.
 
-One measure decides both: how crowded a node is, given where the other members are. A new member
-takes the least crowded node. A member moves, by being replaced, only to a node that is strictly
-less crowded than its own. Each move thus lowers a sum over all nodes and zones, and the moves end.
+One measure decides all three: how crowded a node is, given where the other members are. A new
+member takes the least crowded node. A member gives up its node only for one that is strictly less
+crowded. Each change thus lowers a sum over all nodes and zones, and the changes end. If somebody
+undoes them, the platform lets that zone rest (kube/moves.py).
+
+If the volume can follow, the member moves: it restarts on the other node (roll.py). Otherwise it is
+replaced, which copies all data. A zonal volume is given up only to even out the zones, and never
+for an emptier node: its own zone may soon have one again.
 
 Only the scheduler knows whether a node has room and a volume. If it refuses a place, the platform
-hides those nodes for a while (kube/placement.py). A move is then given up. Any other new
-member starts wherever it can, because a repair matters more than the spread.
+hides those nodes for a while (kube/placement.py). A replacement for the spread is then given up.
+Any other new member starts wherever it can, because a repair matters more than the spread.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from dwcp.wire.quorum import down_max
 from dwcp_operator.plan.observation import Desired, MemberObserved, Node, NodeState, Observed
@@ -26,13 +32,27 @@ class Place:
     avoided: tuple[str, ...]
 
 
-def crowding(desired: Desired, node: Node, others: Sequence[Node]) -> tuple[int, ...]:
+class Crowding(NamedTuple):
+    """How bad a node is for one more member. Earlier fields weigh more."""
+
+    is_outside_zones: bool
+    excess: int
+    in_zone: int
+    on_node: int
+
+    @property
+    def of_zone(self) -> tuple[bool, int]:
+        """The part that all nodes of a zone share."""
+        return self.is_outside_zones, self.in_zone
+
+
+def crowding(desired: Desired, node: Node, others: Sequence[Node]) -> Crowding:
     """How bad this node is for one more member. `others` has the node of each other member."""
     on_node = others.count(node) if node.name else 0
     in_zone = sum(other.zone == node.zone for other in others)
     # Nodes fail more often than zones, so even zones are not worth a node whose loss stops writes.
     excess = max(0, on_node + 1 - down_max(desired.count, desired.trust))
-    return desired.has_zones and node.zone is None, excess, in_zone, on_node
+    return Crowding(desired.has_zones and node.zone is None, excess, in_zone, on_node)
 
 
 def place(desired: Desired, observed: Observed, voters: tuple[str, ...], name: str) -> Place | None:
@@ -55,8 +75,23 @@ def place(desired: Desired, observed: Observed, voters: tuple[str, ...], name: s
     return None
 
 
+def moves(
+    desired: Desired, observed: Observed, members: Sequence[MemberObserved]
+) -> dict[str, Place]:
+    """The members that could take their volumes to a better node, each with that node's zone."""
+    if any(member.node_state is not NodeState.READY for member in members):
+        return {}  # a drain is about to move members, and needs the disruption budget
+    places = {}
+    for member in members:
+        if member.reach is None or member.zone in observed.resting_zones:
+            continue
+        if better := _better_nodes(desired, member, members, member.reach.nodes):
+            places[member.name] = Place(better[0].zone, ())
+    return places
+
+
 def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserved]) -> list[str]:
-    """Of the members that could have a better place, those with the worst one."""
+    """Of the members whose volumes keep them from a better place, those with the worst one."""
     nodes, learner = observed.nodes, next(iter(observed.joining), None)
     # A running member's node is only missing from a list that is out of date.
     if any(not m.node or m.node_state is NodeState.GONE for m in members):
@@ -66,16 +101,45 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
     if learner and learner.node:
         is_usable = learner.node_state not in (NodeState.NOT_READY, NodeState.CORDONED)
         nodes = (_node_of(learner),) if is_usable else ()
+    if not learner and moves(desired, observed, members):
+        return []
+    ranks = {}
+    for member in members:
+        if not learner and member.zone in observed.resting_zones:
+            continue
+        others = [_node_of(m) for m in members if m is not member]
+        better = _better_nodes(desired, member, members, nodes)
+        if better and all(_needs_new_volume(desired, member, node, others) for node in better):
+            ranks[member.name] = crowding(desired, _node_of(member), others)
+    return [name for name, rank in ranks.items() if rank == max(ranks.values())]
+
+
+def _better_nodes(
+    desired: Desired,
+    member: MemberObserved,
+    members: Sequence[MemberObserved],
+    nodes: Sequence[Node],
+) -> list[Node]:
+    """The least crowded of these nodes, if they are better than the member's own."""
     # This runs in every round, and in a large pool most nodes differ only in their name.
     used = {m.node for m in members}
     distinct = {(n.zone, n.name in used and n.name): n for n in nodes}.values()
-    ranks = {}
-    for member in members:
-        others = [_node_of(m) for m in members if m is not member]
-        rank = crowding(desired, _node_of(member), others)
-        if any(crowding(desired, node, others) < rank for node in distinct):
-            ranks[member.name] = rank
-    return [name for name, rank in ranks.items() if rank == max(ranks.values())]
+    others = [_node_of(m) for m in members if m is not member]
+    ranks = {node: crowding(desired, node, others) for node in distinct}
+    present = crowding(desired, _node_of(member), others)
+    best = min(ranks.values(), default=present)
+    return [node for node in ranks if ranks[node] == best] if best < present else []
+
+
+def _needs_new_volume(
+    desired: Desired, member: MemberObserved, node: Node, others: Sequence[Node]
+) -> bool:
+    """True if the member's volume cannot follow to this better node, and the node is worth that."""
+    present = crowding(desired, _node_of(member), others)
+    evens_zones = crowding(desired, node, others).of_zone < present.of_zone
+    if member.reach is None:
+        return evens_zones and desired.has_zones  # the user has asked for these zones
+    return member.reach.is_local or (evens_zones and node.zone not in member.reach.zones)
 
 
 def _node_of(member: MemberObserved) -> Node:

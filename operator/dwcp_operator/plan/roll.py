@@ -8,7 +8,8 @@ remember its old address for this long. If a member does not come back in time, 
 there.
 
 A leader that is asked to hand over is restarted under the same rules. The request names a view, so
-it ends with that view and is never carried out twice.
+it ends with that view and is never carried out twice. So is a member that moves to a better node
+(placement.py), but only while the cluster is healthy and calm.
 """
 
 from __future__ import annotations
@@ -24,11 +25,21 @@ from dwcp_operator.plan.agreement import (
     verified_reports,
 )
 from dwcp_operator.plan.backoff import restart_delay_ms
-from dwcp_operator.plan.departures import LAG_MAX
+from dwcp_operator.plan.departures import LAG_MAX, is_caught_up_voter
 from dwcp_operator.plan.inconsistency import find_inconsistency
 from dwcp_operator.plan.observation import Desired, MemberObserved, Observed, Volume
-from dwcp_operator.plan.steps import PlanStep, ReportRollFailed, RollMember, WaitFor, WaitReason
+from dwcp_operator.plan.placement import moves
+from dwcp_operator.plan.steps import (
+    MoveMember,
+    PlanStep,
+    ReportRollFailed,
+    RollMember,
+    WaitFor,
+    WaitReason,
+)
 
+CALM_MS: Final = 30_000
+"""How long all members must be ready before one moves. One drain often follows another."""
 TURN_MS: Final = 6000
 OPEN_MS: Final = 2000
 """A site stops a member only this early in its turn, so that the next site sees the effect."""
@@ -69,6 +80,26 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         if leader := tuple(m for m in voters if m.name == agreed.primary):
             rest = tuple(m for m in voters if m not in leader)
             yield _next(desired, observed, leader, agreed, _recently_ready(desired, rest))
+    else:
+        yield from _move(desired, observed, agreed)
+
+
+def _move(desired: Desired, observed: Observed, agreed: Agreement) -> Iterator[PlanStep]:
+    """Move one member for a better spread. The status shows no long wait: nobody asked for it."""
+    members = observed.own(desired.members)
+    calm_ms = max(CALM_MS, desired.rolling.steady_ms)
+    is_calm = all(member.steady_for_ms >= calm_ms for member in members)
+    is_healthy = all(is_caught_up_voter(observed.member(name), agreed) for name in desired.members)
+    if not (is_calm and is_healthy and desired.rolling.settled):
+        return
+    places = moves(desired, observed, members)
+    if not places or find_inconsistency(desired, observed):
+        return
+    match _next(desired, observed, observed.own(tuple(places)), agreed, ()):
+        case RollMember(name):
+            yield MoveMember(name, places[name])
+        case WaitFor(WaitReason.TURN) as wait:
+            yield wait
 
 
 def _next(

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import StrEnum
 
+from dwcp_operator.plan.placement import Place
+
 
 class WaitReason(StrEnum):
     """What is being waited for; the reason of the condition Progressing."""
@@ -102,6 +104,13 @@ class RollMember(MemberAction):
 
     A leader hands over first. If the disruption budget refuses this step, it is retried.
     """
+
+
+@dataclass(frozen=True, slots=True)
+class MoveMember(RollMember):
+    """Restart the member on a less crowded node, with its volume."""
+
+    place: Place
 
 
 class StopMember(MemberAction):

@@ -36,6 +36,7 @@ from dwcp_operator.resource.sites import HOW_TO
 from dwcp_operator.resource.store import NEARLY_FULL_PERCENT
 from dwcp_operator.status.impairments import SUMMARIES, Impairment, describe, find_impairments
 from dwcp_operator.status.phrases import activities, grouped, mode_reason, waiting
+from dwcp_operator.status.volumes import volume_advice
 
 Status = Literal["True", "False", "Unknown"]
 
@@ -473,6 +474,7 @@ _ACTION_REASONS: Final[dict[type[PlanStep], Reason]] = {
     steps.CreateVolume: Reason.STARTING_MEMBERS,
     steps.StartMember: Reason.STARTING_MEMBERS,
     steps.RollMember: Reason.ROLLING,
+    steps.MoveMember: Reason.ROLLING,
     steps.StopMember: Reason.HIBERNATING,
     steps.GrowVolume: Reason.GROWING_VOLUMES,
     steps.ChangeKey: Reason.CHANGING_KEYS,
@@ -593,7 +595,7 @@ def _is_rejoining(seen: Situation, member: MemberObserved) -> bool:
 def _unreachable(members: list[MemberObserved]) -> str:
     """Name the members that do not answer, with their nodes. Empty if all answer."""
     names = ", ".join(_with_node(member) for member in members if member.report is None)
-    return names and f"unreachable: {names}"
+    return names and "; ".join((f"unreachable: {names}", *volume_advice(members)))
 
 
 def _with_node(member: MemberObserved) -> str:

@@ -73,6 +73,7 @@ class EventReason(StrEnum):
     RECOVERED = "Recovered"
     QUORUM_AT_RISK = "QuorumAtRisk"
     QUORUM_SAFE = "QuorumSafe"
+    LAST_MOVE = "LastMove"
     SPREAD_LOST = "SpreadLost"
     BYZANTINE_FAULT = "ByzantineFault"
     INCONSISTENT = "Inconsistent"

@@ -21,6 +21,7 @@ _ACTIVITIES: Final[dict[type[PlanStep], str]] = {
     steps.ServeBackup: "serving the backup",
     steps.DropBackup: "no longer serving the backup",
     steps.RollMember: "restarting {0}",
+    steps.MoveMember: "moving {0} to a less crowded node",
     steps.StopMember: "stopping {0}",
     steps.GrowVolume: "growing the volume of {0}",
     steps.InviteMember: "inviting {0}",

@@ -122,7 +122,7 @@ def test_a_rebooted_node_keeps_its_member(sandbox: Sandbox, pool: Pool, make: Ma
     node = places["reboot-1"]
     sandbox.kubectl("drain", node)
     sandbox.stop_node(node)
-    wait_named(cluster, f"reboot-1 (node {node} is cordoned)")
+    wait_named(cluster, f"reboot-1 (node {node} is cordoned or being drained)")
     sandbox.start_node(node)
     sandbox.kubectl("uncordon", node)
     assert settled(cluster, 4) == places

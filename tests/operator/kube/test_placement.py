@@ -7,8 +7,9 @@ from typing import Any
 import aiohttp
 import pytest
 
+from dwcp_operator.kube.nodes import REQUIRED, KubeNode
 from dwcp_operator.kube.objects.pod import ZONE_LABEL
-from dwcp_operator.kube.placement import PLACE, REQUIRED, ROOM_WAIT_S, KubeNode
+from dwcp_operator.kube.placement import PLACE, ROOM_WAIT_S
 from dwcp_operator.plan.observation import NodeState
 from support.kube.apiserver import ApiServer, Object, now, serving
 from support.kube.genesis_setup import platform_of, published, reconciler

@@ -23,6 +23,7 @@ from dwcp_operator.plan.observation import (
     NodeState,
     Observed,
     ObservedMembership,
+    Reach,
     Rolling,
     Volume,
 )
@@ -41,6 +42,7 @@ def member(name: str, node: str) -> MemberObserved:
         node=node,
         zone=node[0],
         node_state=NodeState.READY,
+        reach=Reach("disk", is_local=True),
     )
 
 
@@ -162,6 +164,8 @@ def test_a_member_outside_the_named_zones_moves_into_one() -> None:
         ({"node_state": None}, False),
         ({"failing_for_ms": STRANDED_MS - 1}, False),
         ({"cause": None}, False),
+        ({"reach": None}, False),
+        ({"reach": Reach("disk", is_local=False)}, False),
     ],
     ids=str,
 )

@@ -148,7 +148,10 @@ def _as_attempt(pod: Object, subject: Subject) -> Object:
     """The Pod as a job that runs once, for a limited time."""
     deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
     pod["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
-    return _as_job(pod, subject)
+    job = _as_job(pod, subject)
+    # An evicted attempt starts from the beginning. The cluster autoscaler waits for it anyway.
+    job["metadata"]["annotations"].setdefault("karpenter.sh/do-not-disrupt", "true")
+    return job
 
 
 def with_field_names(error: str) -> str:

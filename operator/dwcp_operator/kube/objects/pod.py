@@ -29,6 +29,9 @@ CONTAINER: Final = "replica"
 ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 SPEC_HASH: Final = "dwcp.dev/spec-hash"
 """Annotation: names the template that this Pod was made from."""
+SAFE_TO_EVICT: Final = "cluster-autoscaler.kubernetes.io/safe-to-evict"
+"""Annotation: without it, the cluster autoscaler never removes a node with a Pod of a custom
+controller. The disruption budget still applies."""
 
 _DATA: Final = "/data"
 _TOKEN_DIRECTORY: Final = "/run/dwcp"  # noqa: S105 - a path
@@ -114,7 +117,9 @@ def pod(
     }
     body = manifest("v1", "Pod", metadata, spec=spec)
     _add_volumes(body, subject, member, with_token=with_token)
-    return with_overrides(body, template.pod_template)
+    body = with_overrides(body, template.pod_template)
+    body["metadata"]["annotations"].setdefault(SAFE_TO_EVICT, "true")
+    return body
 
 
 def mounts_token(pod: Mapping[str, Any]) -> bool:
@@ -221,8 +226,9 @@ def _voters(subject: Subject, member: str) -> Object:
 def _tolerations() -> list[Object]:
     """Tolerate an unreachable node.
 
-    The Pod's volume is on that node, so the Pod cannot run elsewhere. An eviction would only
-    restart it when the node comes back.
+    An eviction would not free the volume: the Pod stays until its node confirms that it has ended.
+    Only a person or the cloud can know that the node is off. They then delete the Node or set the
+    out-of-service taint, and Kubernetes removes the Pod.
     """
     keys = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
     return [{"key": key, "operator": "Exists", "effect": "NoExecute"} for key in keys]

@@ -20,7 +20,7 @@ from dwcp_operator.cluster.reconciler import Reconciler
 from dwcp_operator.kube.api import BACKUP, ApiError, KubeApi
 from dwcp_operator.kube.backup_reconciler import BackupReconciler
 from dwcp_operator.kube.events import Events
-from dwcp_operator.kube.placement import NodeCache
+from dwcp_operator.kube.nodes import NodeCache
 from dwcp_operator.kube.platform import KubePlatform, detected
 from dwcp_operator.kube.process.crd_check import warn_if_old
 from dwcp_operator.kube.process.elector import Elector, LeaseLostError

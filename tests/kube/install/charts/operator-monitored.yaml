@@ -93,6 +93,10 @@ rules:
   - apiGroups: [""]
     resources: [nodes]
     verbs: [list]
+  # To see whether a member's volume can follow it to another node.
+  - apiGroups: [""]
+    resources: [persistentvolumes]
+    verbs: [get]
 ---
 # Source: dwcp-operator/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -1,7 +1,8 @@
 """A model of Kubernetes behind the fake API server: scheduler, volumes, kubelets and evictions.
 
 The default class `local` ties a volume to a node and cannot grow. `zonal` ties it to a zone and can
-grow. No other class exists, no volume is larger than 100Gi, and no node has more than 64Gi.
+grow. `shared` works on any node.
+No other class exists, no volume is larger than 100Gi, and no node has more than 64Gi.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from support.kube.apiserver import ApiServer, Object, status
 
 ZONE = "topology.kubernetes.io/zone"
 HOST = "kubernetes.io/hostname"
+KARPENTER = "karpenter.sh/disrupted"
+OUT_OF_SERVICE = "node.kubernetes.io/out-of-service"
 CLAIMS = "persistentvolumeclaims"
-TIES = {"local": HOST, "zonal": ZONE}
+TIES = {"local": (HOST,), "zonal": (ZONE,), "shared": ()}
 Key = tuple[str, str, str]
 
 
@@ -99,6 +102,7 @@ class Kubernetes(ApiServer):
         super().__init__()
         self.clock = clock
         self.ties: dict[str, Object] = {}
+        self.full_nodes: set[str] = set()
         self.deleted_claims: list[str] = []
         """The UIDs of those that were deleted through the API."""
         self.documents[f"/api/v1/namespaces/shop/{CLAIMS}/backups"] = {"metadata": {}}
@@ -148,6 +152,12 @@ class Kubernetes(ApiServer):
         self.delete("pods", pod)
         return True
 
+    def pods_on(self, node: str) -> list[Object]:
+        return [pod for pod in self.all("pods").values() if pod["spec"].get("nodeName") == node]
+
+    def taint(self, node: str, key: str) -> None:
+        self.all("nodes")[node]["spec"]["taints"] = [{"key": key, "effect": "NoSchedule"}]
+
     # --- requests --------------------------------------------------------------------------------
 
     def _create(self, place: Key, body: Object) -> web.Response:
@@ -169,6 +179,7 @@ class Kubernetes(ApiServer):
 
     def _one(self, request: web.Request, place: Key, body: Object, sub: str | None) -> web.Response:
         before = self.objects.get(place, {})
+        assert "gracePeriodSeconds" not in body, "the old process may still use the volume"
         if place[0] == CLAIMS and before and "spec" in body:
             how = (before["spec"]["storageClassName"], before["status"]["phase"])
             if how != ("zonal", "Bound"):
@@ -190,7 +201,7 @@ class Kubernetes(ApiServer):
                 self._set_status(CLAIMS, claim, capacity={"storage": size_of(claim)})
         for name, pod in self.all("pods").items():
             node = pod["spec"].get("nodeName")
-            is_orphan = node and node not in self.names("nodes")
+            is_orphan = node and (node not in self.names("nodes") or self._is_out_of_service(node))
             if is_orphan or (is_deleted(pod) and (not node or self.is_up(node))):
                 del self.objects["pods", "shop", name]
             elif not node:
@@ -198,6 +209,10 @@ class Kubernetes(ApiServer):
                 self.set_condition("pods", pod, "PodScheduled", holds=not why, message=why)
             elif self.is_up(node) and pod["status"]["phase"] == "Pending":
                 self._start(pod)
+
+    def _is_out_of_service(self, node: str) -> bool:
+        taints = self.objects["nodes", "", node]["spec"].get("taints", ())
+        return any(taint["key"] == OUT_OF_SERVICE for taint in taints)
 
     def _schedule(self, pod: Object) -> str:
         """Give the Pod a node, and its claim a volume. Returns why that is not possible."""
@@ -218,11 +233,20 @@ class Kubernetes(ApiServer):
         taken = [other["spec"].get("nodeName") for other in self.all("pods").values()]
         best = min(nodes, key=lambda labels: taken.count(labels[HOST]))
         spec["nodeName"] = best[HOST]
-        if claim and not tie:
-            key = TIES[claim["spec"]["storageClassName"]]
-            self.ties[claim["metadata"]["uid"]] = {key: best[key]}
-            self._set_status(CLAIMS, claim, phase="Bound", capacity={"storage": size_of(claim)})
+        if claim and "volumeName" not in claim["spec"]:
+            self._bind(claim, best)
         return ""
+
+    def _bind(self, claim: Object, labels: Object) -> None:
+        uid = claim["metadata"]["uid"]
+        keys = TIES[claim["spec"]["storageClassName"]]
+        self.ties[uid] = {key: labels[key] for key in keys}
+        rules = [{"key": key, "operator": "In", "values": [labels[key]]} for key in keys]
+        affinity = {"required": {"nodeSelectorTerms": [{"matchExpressions": rules}]}}
+        spec = {"nodeAffinity": affinity} if rules else {}
+        self.documents[f"/api/v1/persistentvolumes/pvc-{uid}"] = {"spec": spec}
+        claim["spec"]["volumeName"] = f"pvc-{uid}"
+        self._set_status(CLAIMS, claim, phase="Bound", capacity={"storage": size_of(claim)})
 
     def _selected(self, spec: Object) -> list[Object]:
         affinity = spec.get("affinity", {}).get("nodeAffinity", {})
@@ -233,6 +257,7 @@ class Kubernetes(ApiServer):
             labels
             for name, node in self.all("nodes").items()
             if self.is_up(name) and not node["spec"].get("unschedulable")
+            if not node["spec"].get("taints") and name not in self.full_nodes
             if spec.get("nodeSelector", {}).items()
             <= (labels := node["metadata"]["labels"]).items()
             if any(all(_meets(rule, labels) for rule in rules) for rules in choices)

@@ -130,6 +130,26 @@ class World:
 
         return reconciler(DirectApi(self.kube), cast(Any, self.members), require)
 
+    def run_for(self, duration_s: float) -> None:
+        until_s = self.clock.now_s + duration_s
+        while self.clock.now_s < until_s:
+            self._pause_s = min(self._pause_s, 1 + int(until_s - self.clock.now_s) // 2)
+            self.run(1)
+
+    def drain(self, node: str, taint: str | None = None) -> None:
+        """Cordon or taint a node, and evict its Pods as the disruption budget allows."""
+        if taint:
+            self.kube.taint(node, taint)
+        else:
+            self.kube.all("nodes")[node]["spec"]["unschedulable"] = True
+        for _ in range(ROUNDS_MAX):
+            if not self.kube.pods_on(node):
+                return
+            for pod in self.kube.pods_on(node):
+                self.kube.evict(pod)
+            self.run(1)
+        raise AssertionError(f"{node} cannot be drained{self.describe()}")
+
     def restart_operator(self) -> None:
         self._loop.run_until_complete(self._operator.close())
         self._operator = self._new_operator()
@@ -179,6 +199,9 @@ class World:
 
     def _check_safety(self) -> None:
         assert not self.members.bugs, self.members.bugs
+        claims = filter(None, map(self.kube.claim_of, self.kube.all("pods").values()))
+        mounted = [claim["metadata"]["uid"] for claim in claims]
+        assert len(mounted) == len(set(mounted)), "two Pods use one volume"
         records = self.members.chain.records if self.members.chain else ()
         keys = {member.identity for record in records for member in record.members}
         for disk in filter(None, map(self.members.disks.get, self.kube.deleted_claims)):
@@ -239,9 +262,14 @@ class World:
                 continue
             for at in on:
                 evens_zones = within[zones[at]] > within[zone] + 1 and on[to] < max(limit, on[at])
-                evens_nodes = on[at] > on[to] + 1 and (zones[at] == zone or on[at] > limit)
+                may_leave_zone = on[at] > limit and not self._has_zonal_volumes(at)
+                evens_nodes = on[at] > on[to] + 1 and (zones[at] == zone or may_leave_zone)
                 if evens_zones or evens_nodes or zones[at] not in allowed:
                     yield f"badly spread: a member on {at} belongs on {to}"
+
+    def _has_zonal_volumes(self, node: str) -> bool:
+        claims = filter(None, map(self.kube.claim_of, self.kube.pods_on(node)))
+        return all(claim["spec"]["storageClassName"] == "zonal" for claim in claims)
 
     def is_beyond_repair(self) -> bool:
         """True if faults have destroyed a quorum, or a founder before it could sign."""

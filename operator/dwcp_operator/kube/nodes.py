@@ -1,0 +1,116 @@
+"""The nodes of the Kubernetes cluster: their state, and which Pods they accept."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from dwcp_operator.kube.api import ApiError, Kind, KubeApi
+from dwcp_operator.kube.objects.names import Object
+from dwcp_operator.plan.observation import NodeState
+
+NODE: Final = Kind("v1", "Node")
+REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
+DRAIN_TAINTS: Final = frozenset(
+    {"ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted", "karpenter.sh/disruption"}
+)
+"""Autoscalers set these instead of cordoning a node. The last one is from Karpenter before 1.0."""
+UNNEEDED_TAINT: Final = "DeletionCandidateOfClusterAutoscaler"
+AGE_S_MIN: Final = 5.0
+NODES_PER_S: Final = 10
+"""A longer list is kept for longer, so that reading it costs the same in any Kubernetes cluster."""
+
+
+@dataclass(frozen=True, slots=True)
+class KubeNode:
+    """What placement needs to know of a Node."""
+
+    labels: Mapping[str, str]
+    taints: list[Object]
+    state: NodeState
+    is_down: bool = False
+
+    @property
+    def is_unneeded(self) -> bool:
+        """True if the cluster autoscaler plans to remove this node."""
+        return any(taint["key"] == UNNEEDED_TAINT for taint in self.taints)
+
+    def has(self, labels: Mapping[str, str]) -> bool:
+        """True if a node selector selects this node."""
+        return labels.items() <= self.labels.items()
+
+    def suits(self, spec: Object) -> bool:
+        """Whether a Pod with this spec is worth a try. The scheduler checks much more."""
+        return self.state_for(spec) is NodeState.READY
+
+    def state_for(self, spec: Object) -> NodeState:
+        """The state of this node for a Pod with this spec."""
+        if self.state is not NodeState.READY:
+            return self.state
+        required = spec.get("affinity", {}).get("nodeAffinity", {}).get(REQUIRED, {})
+        terms = required.get("nodeSelectorTerms", [])
+        if not self.has(spec.get("nodeSelector", {})) or not self.matches(terms):
+            return NodeState.EXCLUDED
+        if not all(_is_tolerated(taint, spec.get("tolerations", [])) for taint in self.taints):
+            return NodeState.TAINTED
+        return NodeState.READY
+
+    def matches(self, terms: list[Object]) -> bool:
+        """True if the labels meet one of these node selector terms, or if there is none."""
+        choices = (term.get("matchExpressions", ()) for term in terms)
+        return not terms or any(all(map(self._meets, rules)) for rules in choices)
+
+    def _meets(self, rule: Object) -> bool:
+        value = self.labels.get(rule.get("key", ""))
+        is_in, exists = value in rule.get("values", ()), value is not None
+        results = {"In": is_in, "NotIn": not is_in, "Exists": exists, "DoesNotExist": not exists}
+        return results.get(rule.get("operator", ""), True)
+
+
+def _is_tolerated(taint: Object, tolerations: list[Object]) -> bool:
+    return taint["effect"] == "PreferNoSchedule" or any(
+        all(one.get(field) in (None, "", taint[field]) for field in ("key", "effect"))
+        and (one.get("operator") == "Exists" or one.get("value", "") == taint.get("value", ""))
+        for one in tolerations
+    )
+
+
+class NodeCache:
+    """Reads the nodes when somebody asks for them and the last list is too old.
+
+    Nodes are not watched: kubelets update them all the time, and kopf would keep each one in
+    memory.
+    """
+
+    def __init__(self) -> None:
+        self._known: Mapping[str, KubeNode] = {}
+        self._due_s = 0.0
+        self._lock = asyncio.Lock()
+
+    async def read(self, api: KubeApi) -> Mapping[str, KubeNode]:
+        """The nodes by name. Empty without permission; after another error, the last list."""
+        async with self._lock:
+            if time.monotonic() >= self._due_s:
+                try:
+                    self._known = {n["metadata"]["name"]: _node(n) async for n in api.each(NODE)}
+                except ApiError as error:
+                    self._known = {} if error.is_refusal else self._known
+                self._due_s = time.monotonic() + max(AGE_S_MIN, len(self._known) / NODES_PER_S)
+            return self._known
+
+
+def _node(raw: Object) -> KubeNode:
+    spec, conditions = raw.get("spec", {}), raw.get("status", {}).get("conditions", ())
+    is_ready = any((c["type"], c["status"]) == ("Ready", "True") for c in conditions)
+    health = NodeState.READY if is_ready else NodeState.NOT_READY
+    taints = spec.get("taints", [])
+    is_draining = (
+        spec.get("unschedulable")
+        or "deletionTimestamp" in raw["metadata"]
+        or any(taint["key"] in DRAIN_TAINTS for taint in taints)
+    )
+    state = NodeState.CORDONED if is_draining else health
+    return KubeNode(raw["metadata"].get("labels", {}), taints, state, is_down=not is_ready)

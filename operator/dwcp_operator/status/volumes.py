@@ -1,0 +1,35 @@
+"""What to do about a member whose volume is intact, but has no working node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from dwcp_operator.plan.observation import MemberObserved
+
+_OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
+
+
+def volume_advice(members: Sequence[MemberObserved]) -> Iterator[str]:
+    """The ways out for the members that do not answer, and could run on another node."""
+    held_volumes = []
+    dead_nodes = set()
+    for member in members:
+        reach = member.reach
+        if member.report is not None or reach is None or reach.is_local:
+            continue
+        is_zonal = member.zone and reach.zones <= {member.zone}
+        where = f" in zone {member.zone}" if is_zonal else ""
+        if member.is_on_dead_node and member.node:
+            held_volumes.append(f"{reach.volume} of {member.name}{where}")
+            dead_nodes.add(member.node)
+        elif member.is_unschedulable:
+            yield (
+                f"{member.name} keeps its volume and waits for a node{where}, "
+                "up to spec.replaceAfter"
+            )
+    if dead_nodes:
+        nodes = " ".join(sorted(dead_nodes))
+        yield (
+            f"another node could use the volume {' and '.join(held_volumes)}. Make sure that the "
+            f"old node is powered off, then run `kubectl taint node {nodes} {_OUT_OF_SERVICE}`"
+        )
