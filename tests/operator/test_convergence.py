@@ -28,7 +28,7 @@ from dwcp_operator.cluster import executor
 from dwcp_operator.kube import member_state
 from dwcp_operator.plan import departures
 from dwcp_operator.plan.observation import Desired, Observed
-from dwcp_operator.plan.placement import Place
+from dwcp_operator.plan.placement import Place, place
 from support.client_specs import with_all_rights
 from support.kube.apiserver import Object
 from support.kube.simulated.members import ORIGIN
@@ -264,8 +264,10 @@ def test_random_histories_converge(examples: int) -> None:
 @pytest.mark.planted
 def test_a_zone_that_follows_from_the_number_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def by_number(
-        _desired: Desired, observed: Observed, _voters: object, name: str
+        desired: Desired, observed: Observed, voters: tuple[str, ...], name: str
     ) -> Place | None:
+        if place(desired, observed, voters, name) is None:
+            return None
         names = sorted({node.zone or "" for node in observed.nodes})
         return Place(names[int(name.split("-")[1]) % len(names)], ()) if names else None
 

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from dwcp_operator.kube.moves import ATTEMPTS_MAX, LASTING_S, WAITS_S
+from dwcp_operator.kube.volumes import KubeVolume
 from support.kube.simulated.platform import CLAIMS, KARPENTER, OUT_OF_SERVICE, ZONE, is_true
 from support.kube.simulated.world import World
 
@@ -210,6 +211,14 @@ def test_random_changes_of_nodes_cost_only_local_volumes(volumes: str, seed: int
         started = events(world, "created the Pod")
         world.run_for(3600)
         assert events(world, "created the Pod") == started
+
+
+@slow
+@pytest.mark.planted
+def test_a_disk_that_counts_as_local_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(KubeVolume, "is_local", lambda *_: True)
+    with pytest.raises(AssertionError, match="replacements"):
+        test_random_changes_of_nodes_cost_only_local_volumes("zonal", 0)
 
 
 def _change_a_node(world: World, rng: Random, successor: str) -> None:

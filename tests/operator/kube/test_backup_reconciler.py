@@ -312,6 +312,7 @@ async def test_the_time_for_a_backup_grows_with_the_quota() -> None:
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]
         assert pod["spec"]["activeDeadlineSeconds"] == 600 + 4 * 8192
+        assert pod["metadata"]["annotations"]["karpenter.sh/do-not-disrupt"] == "true"
         pod["status"] = {"phase": "Running"}
         for minutes, left in ((550, {name}), (560, set())):
             began = datetime.now(UTC) - timedelta(minutes=minutes)

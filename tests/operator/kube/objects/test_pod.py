@@ -137,6 +137,13 @@ def test_fields_that_do_not_affect_pods_do_not_change_the_revision() -> None:
     assert subject(**others).cluster.template.revision == subject().cluster.template.revision
 
 
+def test_the_cluster_autoscaler_may_evict_a_member_unless_the_template_forbids_it() -> None:
+    key = "cluster-autoscaler.kubernetes.io/safe-to-evict"
+    assert pod_of()["metadata"]["annotations"][key] == "true"
+    template = {"metadata": {"annotations": {key: "false"}}}
+    assert pod_of(podTemplate=template)["metadata"]["annotations"][key] == "false"
+
+
 def test_a_pod_has_the_placement_of_the_template() -> None:
     template = {
         "nodeSelector": {"disk": "ssd"},
