@@ -44,7 +44,7 @@ def up(sandbox: Sandbox, nodes: int, volumes: int, archives: Sequence[Path]) -> 
         if _healthy(sandbox, nodes):
             say(f"{nodes} nodes are up")
         else:
-            _start(sandbox, record_for(sandbox, nodes, volumes), [*images])
+            _start(sandbox, record_for(sandbox, nodes, volumes), [*images], archives)
         for archive in archives:
             with step(f"load {archive.name}"):
                 sandbox.load_image(archive)
@@ -113,7 +113,9 @@ def _healthy(sandbox: Sandbox, nodes: int) -> bool:
         return False
 
 
-def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> None:
+def _start(
+    sandbox: Sandbox, wanted: record.Record, images: Sequence[Path], archives: Sequence[Path]
+) -> None:
     layout = sandbox.layout
     nodes = layout.nodes(wanted.nodes)
     record.write(layout, wanted)
@@ -123,6 +125,7 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
         pki.create(layout, nodes)
         storage.make_directories(nodes, wanted.volumes)
         cgroups.create(control_group(sandbox))
+    _unpack_once(sandbox, nodes, [*images, *archives])
     outage = _stop_watchers(sandbox, nodes)
     with ThreadPoolExecutor(max_workers=len(nodes)) as pool:
         runtimes = [pool.submit(_start_runtime, sandbox, n, images) for n in nodes]
@@ -150,6 +153,21 @@ def _start(sandbox: Sandbox, wanted: record.Record, images: Sequence[Path]) -> N
         wait_until(lambda: _dns_missing(sandbox), timeout_s=READY_TIMEOUT_S)
     with step("cluster DNS learns new names"):
         _wait_for_new_name(sandbox)
+
+
+def _unpack_once(sandbox: Sandbox, nodes: list[Node], archives: Sequence[Path]) -> None:
+    """Let new nodes share their images. Unpacking them on each node would take minutes."""
+    new_nodes = [n for n in nodes if not n.containerd_root.exists()]
+    if len(new_nodes) < 2:
+        return
+    first, *others = new_nodes
+    with step(f"images for {len(new_nodes)} new nodes"):
+        node.start_runtime(sandbox.layout, first, sandbox.processes)
+        for archive in archives:
+            node.load_image(first, archive)
+        node.power_off(sandbox.layout, first, sandbox.processes)
+        for other in others:
+            node.share_images(first, other)
 
 
 def _stop_watchers(sandbox: Sandbox, nodes: list[Node]) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -127,7 +128,8 @@ class Sandbox:
         if not archive.exists():
             raise SandboxError(f"there is no {archive}: `build-image` prints the path of one")
         running = [n for n in self.nodes if self.processes.alive(node.process_names(n)[0])]
-        with ThreadPoolExecutor() as pool:
+        # Each import keeps a core busy, and has a time limit.
+        with ThreadPoolExecutor(os.cpu_count()) as pool:
             list(pool.map(lambda n: node.load_image(n, archive), running))
 
     def stop_node(self, name: str) -> None:

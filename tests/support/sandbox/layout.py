@@ -107,6 +107,10 @@ class Node:
         return f"cni{self.number}"
 
     @property
+    def containerd_root(self) -> Path:
+        return self.root / "containerd"
+
+    @property
     def containerd_socket(self) -> Path:
         return self.root / "containerd.sock"
 

@@ -31,7 +31,7 @@ def containerd_config(layout: Layout, node: Node, cni_plugins: Path) -> str:
     cri = 'plugins."io.containerd.grpc.v1.cri"'
     return f"""\
 version = 2
-root = "{node.root / "containerd"}"
+root = "{node.containerd_root}"
 state = "{node.runtime_state}"
 disabled_plugins = [
   "io.containerd.internal.v1.opt", "io.containerd.snapshotter.v1.aufs",
@@ -168,6 +168,22 @@ def ctr(node: Node, *words: str | Path) -> str:
 def load_image(node: Node, archive: Path) -> None:
     """Import an OCI archive into containerd on `node`."""
     ctr(node, "images", "import", archive)
+
+
+def share_images(source: Node, target: Node) -> None:
+    """Give a new node the images of a stopped one that has never run a Pod.
+
+    Layers never change, so hard links are enough. Only containerd's databases are copied.
+    """
+    target.root.mkdir(parents=True, exist_ok=True)
+    draft = target.root / "containerd.draft"
+    mounts.remove_tree(draft)
+    run(["cp", "--archive", "--link", source.containerd_root, draft])
+    for database in list(draft.glob("*/*.db")):
+        content = database.read_bytes()
+        database.unlink()
+        database.write_bytes(content)
+    draft.rename(target.containerd_root)
 
 
 def image_names(node: Node) -> set[str]:
