@@ -59,7 +59,7 @@ export function health(seen: Overview, conditions: Condition[]): Omit<Banner, "n
   if (liars.length > 0) {
     return { tone: "bad", title: "A member has lied", message: `${votes}. ${more}` };
   }
-  const explainsVotes = having("down").length === 0 && ["LinkDown", "DiskStalled"].includes(impaired?.reason ?? "");
+  const explainsVotes = having("down").length === 0 && ["DNSFailure", "LinkDown", "DiskStalled"].includes(impaired?.reason ?? "");
   if (voting < seen.quorum || (impairment && (missing === 0 || explainsVotes))) {
     const message = isAvailable ? "Reads and writes go on." : "No test request has got through yet.";
     return { tone: "warn", title: impairment ?? "Not all members are reachable", message };
@@ -115,6 +115,11 @@ const ADVICE: Record<string, Omit<Banner, "message">> = {
     tone: "bad",
     title: "Repairs have stopped",
     next: "Don’t delete any volume: it may have the only good copy.",
+  },
+  "Impaired True DNSFailure": {
+    tone: "warn",
+    title: "DNS fails",
+    next: "Check the name servers. Until they answer, don’t restart members.",
   },
   "Impaired True DiskStalled": {
     tone: "warn",
