@@ -1,4 +1,4 @@
-"""The customer's cloud: three zones, two node pools, a registry, and the faults.
+"""The customer's cloud: three zones with disks, two node pools, a registry, and the faults.
 
 The applications, the operator and DNS run on a node of their own in the first zone, which never
 fails. Otherwise the rehearsal would measure how long Vault and Kubernetes take to fail over.
@@ -17,6 +17,7 @@ from typing import Final
 import dwcp_torture
 from support.gateway.vault import VAULT
 from support.kube import product
+from support.kube.pool import Pool
 from support.peers.packages import conda_with
 from support.sandbox import bring_up, wheels
 from support.sandbox.cluster import Sandbox
@@ -36,7 +37,6 @@ CONTROL_PLANE_WEIGHT: Final = 1.5
 POOL: Final = {"pool": "dwcp"}
 OLD_NODES: Final = ("node-2", "node-3", "node-4")
 NEW_NODES: Final = ("node-5", "node-6", "node-7")
-VOLUMES: Final = 8
 POD_USER: Final = "65532"
 IMAGE: Final = "localhost/dwcp:installed"
 NEXT_IMAGE: Final = "localhost/dwcp:next"
@@ -65,7 +65,7 @@ class Provider:
         sandbox = self.sandbox
         tag, archive = product.build(sandbox)
         product.down(sandbox)
-        bring_up.up(sandbox, 1 + len(OLD_NODES) + len(NEW_NODES), VOLUMES, [archive])
+        bring_up.up(sandbox, 1 + len(OLD_NODES) + len(NEW_NODES), volumes=0, archives=[archive])
         cgroups.set_weight(sandbox.layout.name, PODS_WEIGHT)
         cgroups.set_weight(bring_up.control_group(sandbox), CONTROL_PLANE_WEIGHT)
         for node in sandbox.nodes:
@@ -101,8 +101,10 @@ class Provider:
         self.sandbox.kubectl("label", "node", name, *map("=".join, POOL.items()))
 
     def remove_node(self, name: str) -> None:
-        self.sandbox.stop_node(name)
-        self.sandbox.kubectl("delete", "node", name)
+        """Remove a drained node, once its disks are detached."""
+        pool = Pool(self.sandbox)
+        pool.evict(name)
+        pool.remove(name)
 
     def _nodes(self) -> list[Node]:
         names = {one["metadata"]["name"] for one in self.sandbox.get("nodes")["items"]}

@@ -39,7 +39,20 @@ def upgrade(customer: Customer, hold_s: float) -> None:
     customer.roll_out("vault")
 
 
+def _members_and_claims(customer: Customer) -> set[str]:
+    members = {member["name"] for member in customer.status()["members"]}
+    claims = {claim["metadata"]["name"] for claim in customer.get("pvc")["items"]}
+    return members | claims
+
+
+def _assert_nobody_was_replaced(customer: Customer, before: set[str]) -> None:
+    changed = before ^ _members_and_claims(customer)
+    assert not changed, f"these members and claims came or went: {sorted(changed)}"
+
+
 def replace_nodes(customer: Customer, hold_s: float) -> None:
+    """The Pods move to the new node of their zone, and their disks follow."""
+    before = _members_and_claims(customer)
     for node in NEW_NODES:
         customer.provider.add_node(node)
     customer.kubectl("cordon", *OLD_NODES)
@@ -50,7 +63,7 @@ def replace_nodes(customer: Customer, hold_s: float) -> None:
     status = customer.status()
     places = Counter(member["node"] for member in status["members"])
     assert places == dict.fromkeys(NEW_NODES, 2), f"Ready with members on {places}"
-    customer.kubectl("delete", "pvc", *status["retainedVolumes"])
+    _assert_nobody_was_replaced(customer, before)
     customer.roll_out("vault")
 
 
@@ -76,12 +89,14 @@ def _annotate(customer: Customer, *annotations: str) -> None:
 
 def lose_zone(customer: Customer, hold_s: float) -> None:
     zone = _leaders_zone(customer)
+    before = _members_and_claims(customer)
     customer.recorder.add("note", "provider", f"{zone} fails")
     with customer.provider.without_zone(zone):
         time.sleep(hold_s)
         ready = customer.status()["ready"]
     customer.wait_ready()
     assert ready == "4/6", f"{ready} members were ready without {zone}"
+    _assert_nobody_was_replaced(customer, before)
 
 
 def slow_link(customer: Customer, hold_s: float) -> None:
