@@ -135,17 +135,15 @@ def make(sandbox: Sandbox, namespace: str) -> Make:
 
 @pytest.fixture(scope="module")
 def empty_pool(sandbox: Sandbox) -> Iterator[Pool]:
-    """Add the pool's nodes, and move all Pods off them. The nodes stay as long as the sandbox."""
-    if len(sandbox.nodes) < 1 + SIZE:
-        _, archive = product.build(sandbox)
-        bring_up.up(sandbox, 1 + SIZE, product.VOLUMES, [archive])
+    """Add the pool's nodes, and move all Pods off them. Later modules get one node again."""
+    _, archive = product.build(sandbox)
+    bring_up.up(sandbox, 1 + SIZE, product.VOLUMES, [archive])
     pool = Pool(sandbox)
-    dns = ("scale", "deployment/coredns", "--namespace=kube-system")
-    sandbox.kubectl(*dns, "--replicas=1")
+    sandbox.kubectl("scale", "deployment/coredns", "--namespace=kube-system", "--replicas=1")
     sandbox.kubectl("drain", *pool.names(), "--force", "--delete-emptydir-data", timeout_s=120)
     sandbox.kubectl("uncordon", *pool.names())
     yield pool
-    sandbox.kubectl(*dns, "--replicas=2")
+    pool.dissolve()
 
 
 @pytest.fixture

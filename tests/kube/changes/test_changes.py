@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
@@ -14,6 +14,7 @@ from support.kube.load import Load
 from support.kube.product import ROOT, Cluster
 from support.pod_templates import sidecar
 from support.sandbox.cluster import Sandbox
+from support.sandbox.components import disks
 from support.sandbox.shell import CommandError
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
@@ -223,6 +224,15 @@ def test_a_hibernated_cluster_wakes_with_its_data(cluster: Cluster, sandbox: San
     assert cluster.get("before") == "sleep"
 
 
+@pytest.fixture
+def no_expansion(sandbox: Sandbox) -> Iterator[None]:
+    patch = ("patch", "storageclass", disks.CLASS_NAME, "--patch")
+    sandbox.kubectl(*patch, '{"allowVolumeExpansion": false}')
+    yield
+    sandbox.kubectl(*patch, '{"allowVolumeExpansion": true}')
+
+
+@pytest.mark.usefixtures("no_expansion")
 def test_an_expansion_that_the_storage_class_refuses_is_reported_and_undone(
     cluster: Cluster,
 ) -> None:

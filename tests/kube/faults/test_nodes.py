@@ -1,4 +1,4 @@
-"""Permanent loss of a node and its volume."""
+"""Permanent loss of a node and its local volume."""
 
 from __future__ import annotations
 
@@ -6,45 +6,41 @@ import time
 
 import pytest
 
-from support.kube import product, reliability
+from support.kube import reliability
 from support.kube.load import Load
+from support.kube.pool import Pool
 from support.kube.product import SYSTEM, Cluster, Make
-from support.sandbox import bring_up
 from support.sandbox.cluster import Sandbox
+from support.sandbox.components import storage
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
 
 NODES = 4
 
 
-@pytest.fixture(scope="module")
-def wide(sandbox: Sandbox) -> Sandbox:
-    """One node per member. Added nodes stay until the sandbox is removed."""
-    _, archive = product.build(sandbox)
-    bring_up.up(sandbox, max(NODES, len(sandbox.nodes)), product.VOLUMES, [archive])
-    return sandbox
-
-
-def test_a_member_whose_node_is_gone_is_replaced(wide: Sandbox, make: Make, image: str) -> None:
-    cluster = make("spread", replaceAfter="30s")
+def test_a_member_whose_node_is_gone_is_replaced(
+    sandbox: Sandbox, pool: Pool, make: Make, image: str
+) -> None:
+    local = {"storageClassName": storage.CLASS_NAME}
+    cluster = make("spread", replaceAfter="30s", storage=local, podTemplate=pool.template())
     cluster.wait_all_ready(90)
     cluster.start_client(image)
     places = {name: str(pod["spec"]["nodeName"]) for name, pod in cluster.pods().items()}
     assert len(set(places.values())) == NODES, "spread over the nodes"
-    victim = next(name for name in places if places[name] not in busy(wide, cluster))
+    victim = next(name for name in places if places[name] not in busy(sandbox, cluster))
     expected = ["spread-4" if name == victim else name for name in sorted(places)]
     with Load(cluster) as load:
-        wide.stop_node(places[victim])
+        sandbox.stop_node(places[victim])
         began = time.monotonic()
-        wide.wait_until(lambda: lacking(cluster, expected), 180)
+        sandbox.wait_until(lambda: lacking(cluster, expected), 180)
         seconds = time.monotonic() - began
     assert load.result is not None
     assert load.result.lost == 0
     reliability.note(
         "node gone, member replaced after 30 s, under load", load.result, f"{seconds:.0f} s in all"
     )
-    wide.start_node(places[victim])
-    wide.wait_until(lambda: f"the end of {victim}" if victim in cluster.pods() else "", 60)
+    sandbox.start_node(places[victim])
+    sandbox.wait_until(lambda: f"the end of {victim}" if victim in cluster.pods() else "", 60)
     assert lacking(cluster, expected) == ""
 
 

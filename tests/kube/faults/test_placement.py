@@ -22,7 +22,6 @@ from support.speed import assert_fast
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.faults, pytest.mark.timeout(1200)]
 
-POOL = tuple(f"node-{number}" for number in range(2, 7))
 LOCAL = {"storageClassName": storage.CLASS_NAME}
 
 
@@ -66,7 +65,8 @@ def wait_named(cluster: Cluster, *words: str) -> None:
 def test_the_spread_survives_replacements_and_scaling(
     sandbox: Sandbox, pool: Pool, make: Make, image: str, size: int, width: int, kind: str
 ) -> None:
-    nodes, even = POOL[:width], [size // width] * width
+    nodes = pool.names()[:width]
+    even = [size // width] * width
     if kind == "zones":
         zones = [{"name": n.zone, "nodeSelector": {ZONE_LABEL: n.zone}} for n in sandbox.nodes[1:4]]
         cluster = make(kind, mode="Auto", replicas=size, storage=LOCAL, placement={"zones": zones})
@@ -100,7 +100,7 @@ def test_the_spread_survives_replacements_and_scaling(
 def test_a_lost_spread_is_restored_when_there_is_room(
     sandbox: Sandbox, pool: Pool, make: Make
 ) -> None:
-    cluster = make("room", storage=LOCAL, podTemplate=pool.template(POOL[:4]))
+    cluster = make("room", storage=LOCAL, podTemplate=pool.template(pool.names()[:4]))
     node = settled(cluster, 4)["room-1"]
     volumes = sandbox.get("pv", f"--selector={storage.LABEL}={node}")["items"]
     free = (one["metadata"]["name"] for one in volumes if "claimRef" not in one["spec"])
@@ -117,7 +117,7 @@ def test_a_lost_spread_is_restored_when_there_is_room(
 
 def test_a_rebooted_node_keeps_its_member(sandbox: Sandbox, pool: Pool, make: Make) -> None:
     """There is a spare node, so a replacement would succeed."""
-    cluster = make("reboot", storage=LOCAL, podTemplate=pool.template(POOL))
+    cluster = make("reboot", storage=LOCAL, podTemplate=pool.template())
     places = settled(cluster, 4)
     node = places["reboot-1"]
     sandbox.kubectl("drain", node)
@@ -142,7 +142,7 @@ def test_all_nodes_of_a_pool_are_drained_and_removed(
     sandbox: Sandbox, pool: Pool, make: Make, image: str
 ) -> None:
     """Only the disruption budget paces the drains. Removed machines return as the new nodes."""
-    cluster = make("pool", mode="Auto", storage=LOCAL, podTemplate=pool.template(POOL))
+    cluster = make("pool", mode="Auto", storage=LOCAL, podTemplate=pool.template())
     old, removed = settled(cluster, 4), None
     with under_load(cluster, image, "4 nodes with local volumes drained and removed in turn"):
         for node in old.values():

@@ -98,7 +98,8 @@ def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
     assert {c["observedGeneration"] for c in conditions.values()} == {generation}
     nodes = {pod["spec"]["nodeName"] for pod in cluster.pods().values()}
     is_spread = len(nodes) == len(raw["status"]["members"])
-    wanted = HEALTHY | ({} if is_spread else {"ZonesSpread": "False", "NodesSpread": "False"})
+    # Four members need four zones, and the sandbox has at most three.
+    wanted = HEALTHY | {"ZonesSpread": "False", "NodesSpread": str(is_spread)}
     assert {kind: c["status"] for kind, c in conditions.items()} == wanted
     assert "finalizers" not in raw["metadata"]
     assert not [a for a in raw["metadata"].get("annotations", {}) if "kopf" in a]

@@ -9,11 +9,13 @@ import json
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 from support.kube import product, reliability
 from support.kube.load import Load
 from support.kube.product import Cluster
+from support.sandbox import record
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components.node import MACHINE_LABEL, ZONE_LABEL
 from support.sandbox.shell import CommandError, wait_until
@@ -127,6 +129,15 @@ class Pool:
                 self.retire(node.name)
                 original = self._sandbox.rename_node(node.name, 0)
                 self._sandbox.start_node(original)
+
+    def dissolve(self) -> None:
+        """Remove all nodes of the pool, so that only HOME is left."""
+        self._sandbox.kubectl("cordon", *self.names())
+        for name in self.names():
+            self.evict(name)
+            self.remove(name)
+        layout = self._sandbox.layout
+        record.write(layout, replace(record.require(layout), nodes=1))
 
 
 @contextmanager
