@@ -15,7 +15,7 @@ import logging
 from typing import Final
 
 from dwcp_operator.kube.api import POD, KubeApi
-from dwcp_operator.kube.placement import NodeCache
+from dwcp_operator.kube.nodes import NodeCache
 
 RETRY_S: Final = 3600.0
 
