@@ -67,14 +67,13 @@ def test_the_spread_survives_replacements_and_scaling(
 ) -> None:
     nodes = pool.names()[:width]
     even = [size // width] * width
+    spec = {"mode": "Auto", "replicas": size, "storage": LOCAL, "podTemplate": pool.template(nodes)}
     if kind == "zones":
         zones = [{"name": n.zone, "nodeSelector": {ZONE_LABEL: n.zone}} for n in sandbox.nodes[1:4]]
-        cluster = make(kind, mode="Auto", replicas=size, storage=LOCAL, placement={"zones": zones})
+        cluster = make(kind, placement={"zones": zones}, **spec)
     else:
         sandbox.kubectl("label", "nodes", *nodes, f"{ZONE_LABEL}-")
-        cluster = make(
-            kind, mode="Auto", replicas=size, storage=LOCAL, podTemplate=pool.template(nodes)
-        )
+        cluster = make(kind, **spec)
     founders = settled(cluster, size)
     assert counts(founders) == even
     what = f"{size} members in {width} {kind}: all replaced, 9 and back, {kind} stopped in turn"

@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from support.kube import product
+from support.kube.pool import Pool
 from support.kube.product import RELEASE, ROOT, SYSTEM, Make
-from support.sandbox import bring_up
 from support.sandbox.cluster import Sandbox
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
@@ -25,11 +25,9 @@ TAKEOVER_S_MAX = 60
 
 
 @pytest.fixture(scope="module", autouse=True)
-def three_nodes(sandbox: Sandbox, image: str) -> Iterator[None]:
-    _, archive = product.build(sandbox)
-    bring_up.up(sandbox, max(3, len(sandbox.nodes)), product.VOLUMES, [archive])
+def one_operator_afterwards(sandbox: Sandbox, empty_pool: Pool, image: str) -> Iterator[None]:
     yield
-    sandbox.kubectl("uncordon", *NODES)
+    sandbox.kubectl("cordon", *empty_pool.names())  # these nodes are about to be removed
     product.install(sandbox, image)
 
 
