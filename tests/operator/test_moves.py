@@ -149,6 +149,18 @@ def test_a_pod_that_finds_no_room_goes_back_and_tries_later(volumes: str, zone: 
 
 
 @slow
+def test_moves_that_find_no_room_do_not_keep_the_zones_uneven() -> None:
+    with cluster("abc") as world:
+        world.kube.add_node("full", "a")
+        world.kube.full_nodes.add("full")
+        world.run_for(2 * sum(WAITS_S))
+        assert moves(world) == ATTEMPTS_MAX
+        world.kube.add_node("new", "d")
+        world.converge()
+        assert replacements(world) == 1
+
+
+@slow
 def test_a_move_waits_for_the_maintenance_window() -> None:
     window = {"days": ["Mon"], "start": "00:00"}
     with cluster("abc", upgrade={"window": window}) as world:

@@ -105,7 +105,9 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
         return []
     ranks = {}
     for member in members:
-        if not learner and member.zone in observed.resting_zones:
+        # No autoscaler can take a zonal volume back to its old zone, so that change needs no rest.
+        may_be_undone = member.reach is None or member.reach.is_local
+        if not learner and may_be_undone and member.zone in observed.resting_zones:
             continue
         others = [_node_of(m) for m in members if m is not member]
         better = _better_nodes(desired, member, members, nodes)
