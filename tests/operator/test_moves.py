@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from dwcp_operator.cluster import dns_check
 from dwcp_operator.kube.moves import ATTEMPTS_MAX, LASTING_S, WAITS_S
 from dwcp_operator.kube.volumes import KubeVolume
 from support.kube.simulated.platform import CLAIMS, KARPENTER, OUT_OF_SERVICE, ZONE, is_true
@@ -158,6 +159,31 @@ def test_moves_that_find_no_room_do_not_keep_the_zones_uneven() -> None:
         world.kube.add_node("new", "d")
         world.converge()
         assert replacements(world) == 1
+
+
+@slow
+@pytest.mark.parametrize("zone", ["a", "d"], ids=["move", "replacement"])
+def test_the_spread_waits_while_dns_fails(zone: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with cluster("abc") as world:
+        with monkeypatch.context() as resolver:
+            resolver.setattr(dns_check, "lookup_problem", lambda _host: "no answer")
+            resolver.setattr(dns_check, "look_up", lambda _host: None)
+            world.run_for(60)
+            assert "DNS" in world.messages
+            world.kube.add_node("new", zone)
+            world.run_for(300)
+            assert moves(world) + replacements(world) == 0
+        world.converge()
+
+
+@slow
+def test_a_member_without_a_node_stays_while_dns_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    with cluster("abcd", replaceAfter="120s") as world:
+        monkeypatch.setattr(dns_check, "lookup_problem", lambda _host: "no answer")
+        monkeypatch.setattr(dns_check, "look_up", lambda _host: None)
+        retire(world, "node1")
+        world.run_for(400)
+        assert replacements(world) == 0
 
 
 @slow

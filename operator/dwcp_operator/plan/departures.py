@@ -104,7 +104,7 @@ def leaving(
             reasons[member.name] = DepartureReason.FAILING
         elif may_time_out and desired.is_misplaced(member) and member.name not in agreed.good:
             reasons[member.name] = DepartureReason.MISPLACED  # its old address may be gone
-        elif may_time_out and is_stranded(desired, member):
+        elif may_time_out and is_stranded(desired, member) and _may_have_successor(observed):
             reasons[member.name] = DepartureReason.STRANDED
     staying = [member for member in members if member.name not in reasons]
     reasons |= dict.fromkeys(_surplus(desired, staying, agreed.good), DepartureReason.FEWER)
@@ -144,14 +144,17 @@ def is_stranded(desired: Desired, member: MemberObserved) -> bool:
 
 def _has_failed(desired: Desired, observed: Observed, member: MemberObserved) -> bool:
     """True for a member that has failed for long, if a successor might do better."""
-    if has_shared_cause(desired, observed, member):
+    if has_shared_cause(desired, observed, member) or not _may_have_successor(observed):
         return False
-    if observed.dns_problem is not None and not observed.joining:
-        return False  # the member is broken, but a successor could not join now
     lacks_code = member.cause is not None and member.cause.reason is CauseReason.MACHINE
     if lacks_code or not is_overdue(desired, member):
         return False
     return desired.rolling.settled or not member.running
+
+
+def _may_have_successor(observed: Observed) -> bool:
+    """Without DNS, a new member cannot join. A change that has begun is not abandoned for that."""
+    return observed.dns_problem is None or bool(observed.joining)
 
 
 def is_overdue(desired: Desired, member: MemberObserved) -> bool:

@@ -81,6 +81,8 @@ def moves(
     """The members that could take their volumes to a better node, each with that node's zone."""
     if any(member.node_state is not NodeState.READY for member in members):
         return {}  # a drain is about to move members, and needs the disruption budget
+    if observed.dns_problem is not None:
+        return {}  # a restarted member would not find the others
     places = {}
     for member in members:
         if member.reach is None or member.zone in observed.resting_zones:
@@ -101,7 +103,7 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
     if learner and learner.node:
         is_usable = learner.node_state not in (NodeState.NOT_READY, NodeState.CORDONED)
         nodes = (_node_of(learner),) if is_usable else ()
-    if not learner and moves(desired, observed, members):
+    if not learner and (observed.dns_problem or moves(desired, observed, members)):
         return []
     ranks = {}
     for member in members:
