@@ -31,7 +31,7 @@ from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
 from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.backup_schedule import Schedule, ScheduleError, due_in_s
-from dwcp_operator.kube.causes import fault_of
+from dwcp_operator.kube.causes import fault_of, why_not_gone
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
@@ -162,9 +162,12 @@ class BackupReconciler:
 
     async def _finish_attempt(self, raw: Object, pod: Object) -> None:
         """Record an attempt's result, then remove its Pod and its permit."""
-        if is_terminating(pod):
-            return
         before = _status_of(raw)
+        if is_terminating(pod):  # it may still write, so the next attempt waits
+            if problem := why_not_gone(pod):
+                await self._write_status(raw, before, need=("PodStuck", problem))
+            await self._delete_permit(pod)
+            return
         ended = container_exit(pod, build.CONTAINER)
         late = None if ended else _stuck(pod)
         if not ended and not has_ended(pod) and late is None:
@@ -193,10 +196,13 @@ class BackupReconciler:
             why = build.with_field_names(why)
             after = before.model_copy(update={"failures": before.failures + 1})
             await self._write_status(raw, _tried(after), "False", "Failed", why)
+        await self._delete_permit(pod)
+        await self._writer.delete(pod)
+
+    async def _delete_permit(self, pod: Object) -> None:
         permit = await self._writer.api.get(SECRET, self._namespace, pod["metadata"]["name"])
         if permit is not None and controller_of(permit) == self._uid:  # anybody can name a Pod
             await self._writer.delete(permit)
-        await self._writer.delete(pod)
 
     async def _start_when_due(self, raw: Object, wanted: DWCPBackup) -> float:
         before = _status_of(raw)

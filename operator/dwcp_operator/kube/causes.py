@@ -25,11 +25,14 @@ from dwcp_operator.kube.objects.pod import CONTAINER
 from dwcp_operator.kube.snapshot import KubeSnapshot
 from dwcp_operator.plan.backoff import EXIT_MACHINE, EXIT_STUCK, machine_cause, stuck_cause
 from dwcp_operator.plan.observation import Cause, CauseReason
+from dwcp_operator.status.volumes import dead_node_advice
 
 EVENT: Final = Kind("v1", "Event")
 PENDING_S_MIN: Final = 5
 PROVISIONING_S_MAX: Final = 120
 JOB_PATIENCE_S: Final = 300
+ENDING_S_MAX: Final = 60
+"""How long a deleted Pod may outlast its grace period on a working node."""
 SHORT_RUN_S: Final = 600
 """A kubelet, too, forgets earlier crashes of a container that has run for this long."""
 DETAIL_LENGTH_MAX: Final = 400
@@ -113,6 +116,19 @@ def _of_warning(warning: Object, *, is_early: bool) -> Cause | None:
 
 def _wait(reason: CauseReason, text: str, *, is_early: bool) -> Cause:
     return Cause(reason, text, may_pass=is_early and not _MISSING_OBJECT.search(text))
+
+
+def why_not_gone(pod: Object) -> str | None:
+    """What to do about a Pod that was deleted long ago. None for any other Pod."""
+    metadata = pod["metadata"]
+    due = metadata.get("deletionTimestamp")
+    if due is None or time.time() - datetime.fromisoformat(due).timestamp() < ENDING_S_MAX:
+        return None
+    problem = f"the Pod {metadata['name']} was deleted, but still exists"
+    node = pod.get("spec", {}).get("nodeName")
+    if node is None or metadata.get("finalizers"):
+        return f"{problem}: check its finalizers"
+    return f"{problem}: its node {node} may be down. {dead_node_advice([node])}"
 
 
 def is_being_provisioned(claim: Object) -> bool:

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import CONFIG_MAP, POD
-from dwcp_operator.kube.causes import fault_of
+from dwcp_operator.kube.causes import fault_of, why_not_gone
 from dwcp_operator.kube.member_state import (
     container_status,
     has_ended,
@@ -32,7 +32,8 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
     """Create the readers and, once all serve, the restore Pod. Raises ActionError, ApiError."""
     subject = snapshot.subject
     old = replace(subject, adopted_id=subject.recovered_from)
-    if any((POD.kind, member) in snapshot.taken for member in snapshot.sources):
+    if old_pods := sorted(name for name in snapshot.sources if (POD.kind, name) in snapshot.taken):
+        await _check_not_stuck(writer, subject.namespace, old_pods)
         return  # an old member may still write to its volume
     records = records_in(await writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map))
     last = snapshot.sources if records is None else {m.name for m in records[-1].members}
@@ -53,6 +54,14 @@ async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -
         if source := subject.first_backup:
             records_map = await _records_map_of(writer, subject.namespace, source.genesis_hash)
         await writer.create_pod(backup.restore_pod(subject, settings, urls, records_map))
+
+
+async def _check_not_stuck(writer: Writer, namespace: str, names: list[str]) -> None:
+    """Raise ActionError if one of these Pods will not end without the user's help."""
+    for name in names:
+        pod = await writer.api.get(POD, namespace, name)
+        if pod is not None and (problem := why_not_gone(pod)):
+            raise ActionError(problem)
 
 
 async def _records_map_of(writer: Writer, namespace: str, genesis_hash: str) -> str | None:
@@ -97,6 +106,8 @@ async def _url(writer: Writer, claim: str, pod: Object) -> str:
     url = pod_url(pod, SERVE_PORT)
     if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
         return f"{url}/backup#{claim}"  # so that errors name the volume
+    if problem := why_not_gone(pod):
+        raise ActionError(problem)
     cause = await fault_of(writer.api, pod)
     why = termination_message(pod, backup.CONTAINER) or (cause and cause.text)
     if why or has_ended(pod):

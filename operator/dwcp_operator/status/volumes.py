@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from dwcp_operator.plan.observation import MemberObserved
 
@@ -28,8 +28,11 @@ def volume_advice(members: Sequence[MemberObserved]) -> Iterator[str]:
                 "up to spec.replaceAfter"
             )
     if dead_nodes:
-        nodes = " ".join(sorted(dead_nodes))
-        yield (
-            f"another node could use the volume {' and '.join(held_volumes)}. Make sure that the "
-            f"old node is powered off, then run `kubectl taint node {nodes} {_OUT_OF_SERVICE}`"
-        )
+        volumes = " and ".join(held_volumes)
+        yield f"another node could use the volume {volumes}. {dead_node_advice(dead_nodes)}"
+
+
+def dead_node_advice(nodes: Iterable[str]) -> str:
+    """How to make Kubernetes remove the Pods of these nodes, and detach their disks."""
+    command = f"kubectl taint node {' '.join(sorted(nodes))} {_OUT_OF_SERVICE}"
+    return f"Make sure that the old node is powered off, then run `{command}`"

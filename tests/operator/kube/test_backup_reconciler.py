@@ -564,3 +564,28 @@ async def test_a_gap_stays_in_the_status_and_only_a_new_one_raises_the_alert() -
             archived |= change
             _, _, found_s = await attempt("Succeeded", archived)
             assert found_s > 9, change
+
+
+async def test_a_pod_on_a_dead_node_stalls_the_backups_and_names_the_way_out() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("dwcpbackups", backup(schedule=RARELY))
+        work = loop(api)
+        await work.round()
+        (name,) = server.names("pods")
+        pod = server.objects["pods", "shop", name]
+        pod["spec"]["nodeName"] = "dead"
+        await work.round()
+        for deleted_at, is_stalled in ((now(), "False"), ("2000-01-01T00:00:00Z", "True")):
+            pod["metadata"]["deletionTimestamp"] = deleted_at
+            await work.round()
+            assert status(server)["conditions"][2]["status"] == is_stalled
+        assert "kubectl taint node dead" in status(server)["conditions"][2]["message"]
+        assert server.names("pods") == {name}
+        assert name not in server.names("secrets"), "each eviction would leave a permit behind"
+
+        del server.objects["pods", "shop", name]
+        await work.round()
+        await work.round()
+        assert server.names("pods")
+        assert status(server)["conditions"][2]["status"] == "False"

@@ -341,6 +341,22 @@ async def test_a_recovery_waits_for_velero_and_for_volumes_that_may_be_newer(
     assert served(shop)[:4] == [*map(url_of, LAST[1:]), "--accept-unproven"]
 
 
+@pytest.mark.slow
+async def test_a_recovery_names_the_dead_node_of_an_old_member(shop: Namespace) -> None:
+    await shop.begin()
+    shop.restore()
+    old_pod = deepcopy(shop.get("pods", "demo-0"))
+    old_pod["metadata"]["deletionTimestamp"] = "2000-01-01T00:00:00Z"
+    old_pod["spec"]["nodeName"] = "dead"
+    shop.server.put("pods", old_pod)
+    shop.create()
+    await shop.run(1)
+    shop.answer("To recover")
+    await shop.run(8)
+    assert "kubectl taint node dead" in condition(shop.server, "Degraded")["message"]
+    assert not [name for name in shop.server.names("pods") if name.endswith("read")]
+
+
 def start_readers(shop: Namespace, *killed: str) -> None:
     """The readers of the members `killed` run out of memory, and the others serve."""
     for member in LAST:
