@@ -321,6 +321,10 @@ class BackupReconciler:
                     f"{subject.name} has no volume of {source.member}: set "
                     "spec.fromVolume.member to one of its members"
                 )
+            if (pod := await api.get(POD, self._namespace, source.member)) is not None:
+                advice = f"set spec.hibernate of {subject.name}, and wait until its Pods have ended"
+                in_use = f"{source.member} still uses its volume: {advice}"
+                raise RefusedError(why_not_gone(pod) or in_use)
 
     async def _write_status(
         self,

@@ -361,6 +361,10 @@ async def test_a_backup_from_a_volume_mounts_only_that_members_claim_read_only()
         await loop(api).round()
         assert "has no volume of demo-2" in status(server)["conditions"][0]["message"]
         server.put("persistentvolumeclaims", storage.claim(subject(), "demo-2", "ReadWriteOnce"))
+        server.put("pods", {"metadata": {"name": "demo-2", "namespace": "shop"}})
+        await loop(api).round()
+        assert "demo-2 still uses its volume" in status(server)["conditions"][0]["message"]
+        del server.objects["pods", "shop", "demo-2"]
         await loop(api).round()
         (name,) = server.names("pods")
         pod = server.objects["pods", "shop", name]["spec"]
