@@ -31,7 +31,7 @@ from dwcp_operator.errors import RefusedError, StoreError, UnreadableError
 from dwcp_operator.kube.admission import PodPolicy
 from dwcp_operator.kube.api import BACKUP, CLAIM, CLUSTER, POD, SECRET, ApiError
 from dwcp_operator.kube.backup_schedule import Schedule, ScheduleError, due_in_s
-from dwcp_operator.kube.causes import fault_of, why_not_gone
+from dwcp_operator.kube.causes import cause_of, why_not_gone
 from dwcp_operator.kube.credentials import as_secret
 from dwcp_operator.kube.member_state import container_exit, has_ended, is_terminating
 from dwcp_operator.kube.objects import backup as build
@@ -171,12 +171,7 @@ class BackupReconciler:
         ended = container_exit(pod, build.CONTAINER)
         late = None if ended else _stuck(pod)
         if not ended and not has_ended(pod) and late is None:
-            if (cause := await fault_of(self._writer.api, pod)) is not None:
-                await self._write_status(raw, before, "False", cause.reason, cause.text)
-            elif not before.conditions or before.conditions[0].reason in {*CauseReason}:
-                await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")
-            else:
-                await self._write_status(raw, before)
+            await self._show_progress(raw, pod)
             return
         if ended.get("reason") == "OOMKilled":
             late = "its Pod ran out of memory: raise the memory limit"
@@ -203,6 +198,27 @@ class BackupReconciler:
         permit = await self._writer.api.get(SECRET, self._namespace, pod["metadata"]["name"])
         if permit is not None and controller_of(permit) == self._uid:  # anybody can name a Pod
             await self._writer.delete(permit)
+
+    async def _show_progress(self, raw: Object, pod: Object) -> None:
+        """Say what an attempt waits for. Only a fault replaces the last attempt's result."""
+        before = _status_of(raw)
+        cause = await cause_of(self._writer.api, pod)
+        reason = before.conditions[0].reason if before.conditions else "Waiting"
+        has_result = reason not in {"Waiting", "Running", *CauseReason}
+        if has_result and (cause is None or cause.may_pass):
+            await self._write_status(raw, before)
+        elif cause is None:
+            await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")
+        else:
+            text = cause.text
+            has_two_claims = raw["spec"].get("fromVolume") and raw["spec"].get("claim")
+            if has_two_claims and cause.reason is CauseReason.UNSCHEDULABLE:
+                text += (
+                    ". If spec.claim is in another zone than the member, delete this DWCPBackup "
+                    "and create it with a new claim"
+                )
+            state = "Unknown" if cause.may_pass else "False"
+            await self._write_status(raw, before, state, cause.reason, text)
 
     async def _start_when_due(self, raw: Object, wanted: DWCPBackup) -> float:
         before = _status_of(raw)

@@ -69,7 +69,7 @@ async def read_causes(api: KubeApi, snapshot: KubeSnapshot, *, gateways: bool) -
 
 
 async def fault_of(api: KubeApi, pod: Object) -> Cause | None:
-    """Why the Pod of a backup or a recovery is not ready, unless it may only need more time."""
+    """Why the Pod of a recovery is not ready, unless it may only need more time."""
     cause = await cause_of(api, pod)
     return None if cause is None or cause.may_pass else cause
 

@@ -593,3 +593,23 @@ async def test_a_pod_on_a_dead_node_stalls_the_backups_and_names_the_way_out() -
         await work.round()
         assert server.names("pods")
         assert status(server)["conditions"][2]["status"] == "False"
+
+
+async def test_a_pod_whose_two_volumes_fit_no_node_is_not_called_running() -> None:
+    async with serving() as (server, api):
+        begun(server)
+        server.put("persistentvolumeclaims", storage.claim(subject(), "demo-2", "ReadWriteOnce"))
+        server.put("dwcpbackups", backup(fromVolume={"member": "demo-2"}))
+        work = loop(api)
+        await work.round()
+        await work.round()
+        (name,) = server.names("pods")
+        refusal = {"type": "PodScheduled", "status": "False", "message": "affinity conflict"}
+        server.objects["pods", "shop", name]["status"] = {
+            "phase": "Pending",
+            "conditions": [refusal],
+        }
+        await work.round()
+        complete = status(server)["conditions"][0]
+        assert complete["status"] == "Unknown"
+        assert "spec.claim is in another zone" in complete["message"]
