@@ -216,4 +216,4 @@ def condition_of(resource: Object, kind: str) -> Object:
 
 
 def _detail(message: str) -> str:
-    return _BACK_OFF.sub("", message).rstrip(". ")[:DETAIL_LENGTH_MAX]
+    return _BACK_OFF.sub("", message).rstrip("., ")[:DETAIL_LENGTH_MAX]
