@@ -40,7 +40,7 @@ from dwcp_operator.kube.platform import KubeSettings
 from dwcp_operator.kube.retained import check_format, controller_of
 from dwcp_operator.kube.snapshot import is_ours, subject_of
 from dwcp_operator.kube.writer import TakenError, Writer
-from dwcp_operator.plan.observation import CauseReason
+from dwcp_operator.plan.observation import Cause, CauseReason
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.backups import (
     ArchiveStatus,
@@ -59,6 +59,8 @@ PERMIT_MS: Final = 900_000
 RENEW_S: Final = 300.0
 FAILURES_STALLED: Final = 3
 _TYPES: Final = ("Complete", "Ready", "Stalled")
+_REASONS_WITHOUT_RESULT: Final = frozenset({"Waiting", "Running", *CauseReason})
+_STARTED: Final = "an attempt has started"
 
 
 class BackupReconciler:
@@ -200,25 +202,18 @@ class BackupReconciler:
             await self._writer.delete(permit)
 
     async def _show_progress(self, raw: Object, pod: Object) -> None:
-        """Say what an attempt waits for. Only a fault replaces the last attempt's result."""
+        """Report an unfinished attempt. Only a fault replaces the result of the previous one."""
         before = _status_of(raw)
         cause = await cause_of(self._writer.api, pod)
-        reason = before.conditions[0].reason if before.conditions else "Waiting"
-        has_result = reason not in {"Waiting", "Running", *CauseReason}
-        if has_result and (cause is None or cause.may_pass):
-            await self._write_status(raw, before)
-        elif cause is None:
-            await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")
+        if cause is not None and not cause.may_pass:
+            await self._write_status(raw, before, "False", cause.reason, _with_advice(raw, cause))
+        elif not before.conditions or before.conditions[0].reason in _REASONS_WITHOUT_RESULT:
+            message = (
+                _STARTED if cause is None else f"{_STARTED}, and waits: {_with_advice(raw, cause)}"
+            )
+            await self._write_status(raw, before, "Unknown", "Running", message)
         else:
-            text = cause.text
-            has_two_claims = raw["spec"].get("fromVolume") and raw["spec"].get("claim")
-            if has_two_claims and cause.reason is CauseReason.UNSCHEDULABLE:
-                text += (
-                    ". If spec.claim is in another zone than the member, delete this DWCPBackup "
-                    "and create it with a new claim"
-                )
-            state = "Unknown" if cause.may_pass else "False"
-            await self._write_status(raw, before, state, cause.reason, text)
+            await self._write_status(raw, before)
 
     async def _start_when_due(self, raw: Object, wanted: DWCPBackup) -> float:
         before = _status_of(raw)
@@ -244,7 +239,7 @@ class BackupReconciler:
             await self._write_status(raw, before, "False", "Waiting", problem)
             return IDLE_S / 6
         if any(condition.reason == "InvalidSchedule" for condition in before.conditions):
-            await self._write_status(raw, before, "Unknown", "Running", "its Pod is running")
+            await self._write_status(raw, before, "Unknown", "Running", _STARTED)
         return POLL_S
 
     async def _lost_secret(self, spec: BackupSpec) -> str | None:
@@ -495,3 +490,14 @@ def _permit(attempt: build.BackupJob, admin: Ed25519Signer, status: Object) -> O
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
     signed = unsigned.signed(genesis, admin, version or 0)
     return build.permit(attempt, msgspec.msgpack.encode(signed))
+
+
+def _with_advice(raw: Object, cause: Cause) -> str:
+    """Why an attempt's Pod does not run. No node can attach two disks of different zones."""
+    has_two_claims = raw["spec"].get("fromVolume") and raw["spec"].get("claim")
+    if has_two_claims and cause.reason is CauseReason.UNSCHEDULABLE:
+        return (
+            f"{cause.text}. If spec.claim is in another zone than the member, delete this "
+            "DWCPBackup and create it with a new claim"
+        )
+    return cause.text

@@ -238,6 +238,25 @@ async def test_a_backup_reports_a_missing_cluster_or_key_and_starts_no_pod() -> 
         assert not server.names("pods")
 
 
+async def test_a_first_attempt_says_what_it_waits_for_now() -> None:
+    async with serving() as (server, api):
+        server.put("dwcpbackups", backup())
+        work = loop(api)
+        await work.round()
+        begun(server)
+        await work.round()
+        await work.round()
+        assert status(server)["conditions"][0]["reason"] == "Running", "the cluster exists now"
+        (name,) = server.names("pods")
+        no_room = {"type": "PodScheduled", "status": "False", "message": "Insufficient cpu"}
+        pod = server.objects["pods", "shop", name]
+        pod["status"] = {"phase": "Pending", "conditions": [no_room]}
+        await work.round()
+        complete = status(server)["conditions"][0]
+        assert complete["status"] == "Unknown", "an autoscaler may still add a node"
+        assert "Insufficient cpu" in complete["message"]
+
+
 async def test_a_wrong_schedule_starts_nothing_until_it_is_corrected() -> None:
     metrics = OperatorMetrics()
     async with serving() as (server, api):

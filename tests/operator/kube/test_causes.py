@@ -139,7 +139,7 @@ async def test_a_wait_is_a_fault_only_if_it_lasts(event: str, reason: str) -> No
         assert server.objects[claim_key]["metadata"]["uid"] == claim["metadata"]["uid"]
         ours = [body for body in server.objects.values() if "note" in body]
         assert {body["type"] for body in ours} == {"Normal"}
-        assert await fault_of(api, pod) is None, "a backup or a recovery waits too"
+        assert await fault_of(api, pod) is None, "a recovery waits too"
 
         server.objects["dwcpclusters", "shop", "demo"]["metadata"]["generation"] -= 1
         pod["metadata"]["creationTimestamp"] = now(-301)
