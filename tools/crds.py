@@ -45,11 +45,12 @@ PRINTER_COLUMNS: Final = (
 WIDE: Final = frozenset({"Mode reason"})
 """Columns that `kubectl get` shows with `-o wide` only."""
 
+_READY_REASON: Final = '.status.conditions[?(@.type=="Ready")].reason'
 BACKUP_COLUMNS: Final = (
     ("Cluster", "string", ".spec.cluster", "The cluster"),
     ("Schedule", "string", ".spec.schedule", "When backups are taken"),
     ("Ready", "string", _CONDITION % "Ready", "Whether the backups work"),
-    ("Status", "string", ".status.conditions[0].reason", "The result of the last attempt"),
+    ("Status", "string", _READY_REASON, "The result of the last attempt, or why none can start"),
     ("Revision", "integer", ".status.last.revision", "Revision of the newest backup"),
     ("Last", "date", ".status.last.time", "Time since the newest backup"),
     ("Tested", "date", ".status.tested.time", "Time since the last trial restore"),

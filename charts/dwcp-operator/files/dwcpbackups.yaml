@@ -403,8 +403,8 @@ spec:
       description: Whether the backups work
     - name: Status
       type: string
-      jsonPath: .status.conditions[0].reason
-      description: The result of the last attempt
+      jsonPath: .status.conditions[?(@.type=="Ready")].reason
+      description: The result of the last attempt, or why none can start
     - name: Revision
       type: integer
       jsonPath: .status.last.revision
