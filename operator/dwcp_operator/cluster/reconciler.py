@@ -61,6 +61,7 @@ from dwcp_operator.status.cluster_status import (
 )
 from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.conditions import (
+    STARTING,
     WORKING,
     Reason,
     Situation,
@@ -555,7 +556,8 @@ class Reconciler:
         concerns = (*self._admin_key.concerns(admin_key), *refused, *lost, *expiring)
         for concern in (*concerns, *state.concerns):
             status = _with_trouble(before, status, concern.message, concern.reason)
-            if status.summary.startswith(WORKING) or concern.reason is Reason.SITE_EVICTED:
+            shows_no_problem = status.summary.startswith((*WORKING, STARTING))
+            if shows_no_problem or concern.reason is Reason.SITE_EVICTED:
                 status = status.model_copy(update={"summary": concern.summary})
         return self._readiness.added(
             before,

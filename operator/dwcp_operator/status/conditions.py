@@ -113,6 +113,7 @@ class Reason(StrEnum):
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
 PLANNED: Final = (*_STARTING, Reason.ROLLING)
 """The reasons with which Degraded is False although members are missing."""
+STARTING: Final = "Starting"
 WORKING: Final = ("Healthy", "At a limit", *SUMMARIES.values())
 """The summaries that any problem of the cluster itself replaces."""
 REJOIN_MS_MAX: Final = 10_000
@@ -298,12 +299,12 @@ def summary(seen: Situation) -> str:
         return "Paused"
     if not seen.begun:
         waits = any(isinstance(s, WaitFor) and s.reason is WaitReason.SITES for s in seen.steps)
-        doing = "Waiting for sites" if waits else "Starting"
+        doing = "Waiting for sites" if waits else STARTING
         return f"Cannot start: {cause[0]}" if (cause := _causes(seen)) else doing
     if seen.hibernates:
         return "Hibernating" if down < seen.n else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
-        return "Starting"
+        return STARTING
     if not seen.has_quorum:
         return f"No quorum: {CauseReason.MACHINE if _machine_refusal(seen) else _votes(seen)}"
     if (request := seen.observed.request) is None or (request.problem and request.was_sent):

@@ -13,7 +13,7 @@ from dwcp_operator.kube.causes import cause_of, fault_of
 from support.client_specs import with_all_rights
 from support.kube.apiserver import Object, now, serving
 from support.kube.genesis_setup import platform_of, published, reconciler
-from support.kube.rounds import condition, rounds
+from support.kube.rounds import condition, rounds, status_of
 from support.kube.subjects import UID, resource
 
 OLD = {"name": "p", "namespace": "shop", "uid": "p", "creationTimestamp": now(-60)}
@@ -178,3 +178,17 @@ async def test_a_refused_pod_is_remembered_until_it_exists() -> None:
         server.invalid = lambda _: ""
         await rounds(loop, 2)
         assert not platform.member("demo-0").cannot_be_created
+
+
+async def test_a_restore_that_keeps_failing_shows_in_the_summary() -> None:
+    bucket = {"url": "s3://typo", "secretName": "keys"}
+    backup = {"bucket": bucket, "file": "demo.dwcpbackup", "genesisHash": "ab" * 32}
+    async with serving() as (server, api), aiohttp.ClientSession() as http:
+        server.put("dwcpclusters", resource(bootstrap={"backup": backup}))
+        loop = reconciler(api, http)
+        await rounds(loop, 4)
+        assert status_of(server)["summary"] == "Starting"
+        crashing = container(state={"waiting": {"reason": "CrashLoopBackOff"}}, lastState=FAILED)
+        server.objects["pods", "shop", "demo-restore"]["status"] = crashing
+        await rounds(loop, 2)
+        assert status_of(server)["summary"] == "Restore: CrashLoop"
