@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp_operator.kube import placement
+from dwcp_operator.kube.nodes import NodeCache
 from dwcp_operator.kube.process.standby import RETRY_S, StandbyPlacement
 from support.kube.simulated.platform import Clock, DirectApi, Kubernetes
 
@@ -33,13 +33,13 @@ async def test_the_standby_moves_only_if_that_may_help(
 ) -> None:
     """The Pod must run in the zone a. Other nodes are named after their zones."""
     clock = Clock()
-    monkeypatch.setattr(placement, "time", clock)
+    monkeypatch.setattr("dwcp_operator.kube.nodes.time", clock)
     kube = Kubernetes(clock)
     kube.add_node("home", "a")
     metadata = {"name": "standby", "namespace": "shop", "uid": "1", "labels": {}}
     spec = {"nodeName": "home", "nodeSelector": {"topology.kubernetes.io/zone": "a"}}
     kube.put("pods", {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
-    standby = StandbyPlacement(DirectApi(kube), placement.NodeCache(), "shop", IDENTITY)
+    standby = StandbyPlacement(DirectApi(kube), NodeCache(), "shop", IDENTITY)
     for name in old_nodes:
         kube.add_node(name, name)
     await standby.check(holder, 0)
