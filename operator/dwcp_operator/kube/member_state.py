@@ -119,7 +119,11 @@ def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = Non
 
 
 def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bool:
-    cause, wanted = snapshot.causes.get(name), snapshot.subject.cluster.spec.storage
+    cause = snapshot.causes.get(name)
+    wanted = snapshot.subject.cluster.spec.storage
+    is_unbound = cause is not None and cause.reason is CauseReason.UNBOUND
+    if is_unbound and wanted.storage_class_name is None:
+        return True  # the edit may have removed a wrong class, and there is no volume to lose
     return (
         wanted.storage_class_name not in (None, claim["spec"].get("storageClassName"))
         or _storage(claim["spec"]["resources"]["requests"]) != size_bytes(wanted.size)
