@@ -28,7 +28,7 @@ ENDED_PHASES: Final = frozenset({"Failed", "Succeeded"})
 STARTING_MS: Final = 20_000
 """How long a new process may need until it answers."""
 FORGET_S: Final = 3600.0
-_ABOUT_THE_CLAIM: Final = (CauseReason.UNBOUND, CauseReason.UNSCHEDULABLE, CauseReason.MOUNT)
+_ABOUT_THE_CLAIM: Final = (CauseReason.UNBOUND, CauseReason.MOUNT)
 
 _Age = Callable[[str, str | None], int]
 """`Ages.age_ms` for one member."""
@@ -127,13 +127,13 @@ def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bo
     return (
         wanted.storage_class_name not in (None, claim["spec"].get("storageClassName"))
         or _storage(claim["spec"]["resources"]["requests"]) != size_bytes(wanted.size)
-        or (cause is not None and _may_be_to_blame(claim, cause))
+        or (cause is not None and _may_be_to_blame(cause))
     )
 
 
-def _may_be_to_blame(claim: Mapping[str, Any], cause: Cause) -> bool:
-    if cause.reason is CauseReason.UNSCHEDULABLE and claim["spec"].get("volumeName"):
-        return True  # its empty volume may tie the Pod to the wrong place
+def _may_be_to_blame(cause: Cause) -> bool:
+    if cause.reason is CauseReason.UNSCHEDULABLE:
+        return True  # an empty volume, or the zones of the old spec, may tie it to the wrong place
     return cause.reason in _ABOUT_THE_CLAIM and not cause.may_pass
 
 

@@ -132,7 +132,9 @@ async def test_a_wait_is_a_fault_only_if_it_lasts(event: str, reason: str) -> No
         if event != "none":
             server.put("events", warning(about["metadata"]["uid"], event, "not yet"))
         metadata = server.objects["dwcpclusters", "shop", "demo"]["metadata"]
-        metadata["generation"] += 1  # an edit discards the blank claims that do not work
+        generation = metadata["generation"]
+        if reason != "Unschedulable":  # an edit may give it other zones, so it would start again
+            metadata["generation"] += 1  # an edit discards the blank claims that do not work
         await rounds(loop, 2)
         assert condition(server, "Degraded")["status"] == "False"
         assert event == "none" or condition(server, "Progressing")["reason"] == reason
@@ -141,7 +143,7 @@ async def test_a_wait_is_a_fault_only_if_it_lasts(event: str, reason: str) -> No
         assert {body["type"] for body in ours} == {"Normal"}
         assert await fault_of(api, pod) is None, "a recovery waits too"
 
-        server.objects["dwcpclusters", "shop", "demo"]["metadata"]["generation"] -= 1
+        server.objects["dwcpclusters", "shop", "demo"]["metadata"]["generation"] = generation
         pod["metadata"]["creationTimestamp"] = now(-301)
         await rounds(loop, 1)
         assert condition(server, "Degraded")["reason"] == reason
