@@ -623,7 +623,7 @@ class SessionCore:
                 self._session, self._sequence, self._acked = session, 0, 0
                 self._settled.clear()
                 self._open_attempts = 0
-            case (EnvelopeFailure(code, message),):
+            case (EnvelopeFailure(code=code, message=message),):
                 self._open_failed(Declined(code, f"no session could be opened: {message}"), now_ms)
             case _:
                 self._fail_waiting(Broken(f"opening a session was answered by {results!r:.200}"))
@@ -645,7 +645,7 @@ class SessionCore:
     ) -> None:
         count = sum([len(group.operations) for group in item.groups])
         match results:
-            case (EnvelopeFailure(code, message),):
+            case (EnvelopeFailure(code=code, message=message),):
                 self._envelope_failed(item, code, message, now_ms)
             case tuple() if len(results) == count:
                 receipt, chain = b"", self.checker.records

@@ -26,6 +26,7 @@ from dwcp.wire.documents.strategies import (
     StrategiesResponse,
     StrategiesSetRequest,
 )
+from dwcp.wire.reasons import sentence
 from dwcp.wire.reports import (
     DiskReport,
     DiskReported,
@@ -602,10 +603,19 @@ class CommandResult(Struct, frozen=True, array_like=True, tag="command"):
 
 
 class Failure(Struct, frozen=True, array_like=True, tag="failure"):
-    """The operation was refused and changed nothing. `code` is a gRPC status `Code`, as in etcd."""
+    """The operation was refused and changed nothing.
+
+    `code` is a gRPC status `Code`, as in etcd. `reason` is a `Reason`, and `values` has details.
+    """
 
     code: Annotated[int, Meta(ge=1, le=16)]
-    message: str
+    reason: str
+    values: tuple[int | str, ...] = ()
+
+    @property
+    def message(self) -> str:
+        """The reason and its values as a sentence, whose wording may change."""
+        return sentence(self.reason, self.values)
 
 
 class Deferred(Struct, frozen=True, array_like=True, tag="deferred"):
@@ -629,7 +639,13 @@ class EnvelopeFailure(Struct, frozen=True, array_like=True, tag="envelope_failur
     """The only result if an envelope was not executed, or if its results were deleted."""
 
     code: Annotated[int, Meta(ge=1, le=16)]
-    message: str
+    reason: str
+    values: tuple[int | str, ...] = ()
+
+    @property
+    def message(self) -> str:
+        """The reason and its values as a sentence, whose wording may change."""
+        return sentence(self.reason, self.values)
 
 
 Result = (

@@ -49,7 +49,7 @@ CLIENTS_MAX: Final = 256
 CLIENTS_BYTES_MAX: Final = 96 * 1024
 """The encoded clients with their rights. Each SEAL repeats the order, and many share a frame."""
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 2
+STATE_FORMAT: Final = 3
 """Marks clusters and backups. Data of any other format is refused (docs/design/versions.md)."""
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""

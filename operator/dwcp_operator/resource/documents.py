@@ -14,6 +14,7 @@ from dwcp.wire.documents.strategies import (
     StrategyRule,
     rule_problem,
 )
+from dwcp.wire.reasons import sentence
 from dwcp_operator.resource.fields import Label, Model, refuse
 
 STRATEGIES_MAX: Final = 64
@@ -81,7 +82,9 @@ class ConflictStrategy(Model):
     def _is_coherent(self) -> Self:
         if self.document is not None and self.prefix is not None:
             refuse("name either one document or a prefix of names")
-        refuse(rule_problem(self.rule()))
+        rule = self.rule()
+        if (reason := rule_problem(rule)) is not None:
+            refuse(sentence(reason, (rule.strategy,)))
         return self
 
     def rule(self) -> StrategyRule:

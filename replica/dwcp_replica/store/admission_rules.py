@@ -17,6 +17,7 @@ import msgspec
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
 from dwcp.wire.operations import Failure, LeaseKeepAliveRequest
+from dwcp.wire.reasons import Reason
 from dwcp_replica.consensus.log.request_pool import PENDING_MAX, PENDING_PER_CLIENT_MAX
 from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store
@@ -27,10 +28,7 @@ SUBMIT_AGAIN_S: Final = 1.0
 """A repeated envelope goes to the engine again only after this long: it may have left its pool."""
 _NOT_A_CLIENT: Final = Refusal(
     RefusalReason.UNKNOWN_CLIENT,
-    Failure(
-        Code.PERMISSION_DENIED,
-        "this is the key of a member, not of a client: use a declared identity",
-    ),
+    Failure(Code.PERMISSION_DENIED, Reason.KEY_OF_MEMBER),
 )
 
 
@@ -60,8 +58,8 @@ class AdmissionRules:
         try:
             body = decode_body(envelope.body)
         except msgspec.DecodeError as error:
-            message = f"the body is not valid MessagePack for an EnvelopeBody: {error}"
-            return Refusal(RefusalReason.MALFORMED, Failure(Code.INVALID_ARGUMENT, message))
+            failure = Failure(Code.INVALID_ARGUMENT, Reason.BODY_NOT_DECODED, (str(error),))
+            return Refusal(RefusalReason.MALFORMED, failure)
         refusal = self._store.check(envelope, body)
         if refusal is not None:
             is_new = refusal.reason is RefusalReason.UNKNOWN_CLIENT and is_client

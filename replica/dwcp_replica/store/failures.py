@@ -1,4 +1,4 @@
-"""Error results. They have the wording of etcd where etcd has the same error."""
+"""Error results. Their sentences are in dwcp.wire.reasons."""
 
 from __future__ import annotations
 
@@ -7,109 +7,67 @@ from typing import Final
 from dwcp.limits import Limit
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import MAX_KEY_BYTES, Failure
+from dwcp.wire.reasons import Reason
 
-KEY_NOT_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
-KEY_NOT_FOUND: Final = Failure(Code.INVALID_ARGUMENT, "etcdserver: key not found")
-VALUE_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, "etcdserver: value is provided")
-LEASE_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, "etcdserver: lease is provided")
-TOO_MANY_OPERATIONS: Final = Failure(
-    Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request"
-)
-DUPLICATE_KEY: Final = Failure(
-    Code.INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request"
-)
-PERMISSION_DENIED: Final = Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied")
-LEASE_NOT_FOUND: Final = Failure(Code.NOT_FOUND, "etcdserver: requested lease not found")
-NO_SPACE: Final = Failure(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-HISTORY_SHARE_USED: Final = Failure(
-    Code.RESOURCE_EXHAUSTED,
-    "this site has used its share of the history that the policy keeps: try again later, or "
-    "shorten keepHistory or raise the quotas in the policy",
-)
-LEASE_EXISTS: Final = Failure(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
-COMPACTED: Final = Failure(
-    Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted"
-)
-FUTURE_REVISION: Final = Failure(
-    Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision"
-)
-TTL_TOO_LARGE: Final = Failure(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
-CORRUPT: Final = Failure(Code.DATA_LOSS, "etcdserver: corrupt cluster")
-OVER_BUDGET: Final = Failure(
-    Code.RESOURCE_EXHAUSTED,
-    "the operation reads or writes too many keys or bytes, and changed nothing: use a limit or a "
-    "narrower range, or split the transaction",
-)
-INTERNAL: Final = Failure(
-    Code.INTERNAL, "internal error: the operation failed because of a bug, and changed nothing"
-)
-KEY_TOO_LONG: Final = Failure(
-    Code.INVALID_ARGUMENT, f"a key has at most {MAX_KEY_BYTES} bytes: use a shorter one"
-)
-ACCOUNTS_TOO_LARGE: Final = Failure(
-    Code.RESOURCE_EXHAUSTED, "users and roles would take more than 1 MiB"
-)
-ACCOUNTS_CHANGED: Final = Failure(Code.ABORTED, "users or roles were changed at the same time")
-NO_MACHINE: Final = Failure(
-    Code.UNIMPLEMENTED,
-    "this cluster runs no state machine of its own, only the key store: set spec.machine",
-)
-ANSWER_TOO_LARGE: Final = Failure(
-    Code.RESOURCE_EXHAUSTED,
-    "the answer is larger than the limit: use limit, keys_only or a narrower range, leave out "
-    "prev_kv, or split the transaction",
-)
-COMMAND_ANSWER_TOO_LARGE: Final = Failure(
-    Code.RESOURCE_EXHAUSTED,
-    "the command's answer is larger than the limit, so it was undone: ask the machine for less",
-)
+KEY_NOT_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, Reason.KEY_NOT_PROVIDED)
+KEY_NOT_FOUND: Final = Failure(Code.INVALID_ARGUMENT, Reason.KEY_NOT_FOUND)
+VALUE_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, Reason.VALUE_PROVIDED)
+LEASE_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, Reason.LEASE_PROVIDED)
+TOO_MANY_OPERATIONS: Final = Failure(Code.INVALID_ARGUMENT, Reason.TOO_MANY_OPERATIONS)
+DUPLICATE_KEY: Final = Failure(Code.INVALID_ARGUMENT, Reason.DUPLICATE_KEY)
+PERMISSION_DENIED: Final = Failure(Code.PERMISSION_DENIED, Reason.PERMISSION_DENIED)
+LEASE_NOT_FOUND: Final = Failure(Code.NOT_FOUND, Reason.LEASE_NOT_FOUND)
+NO_SPACE: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.NO_SPACE)
+HISTORY_SHARE_USED: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.HISTORY_SHARE_USED)
+LEASE_EXISTS: Final = Failure(Code.FAILED_PRECONDITION, Reason.LEASE_EXISTS)
+COMPACTED: Final = Failure(Code.OUT_OF_RANGE, Reason.COMPACTED)
+FUTURE_REVISION: Final = Failure(Code.OUT_OF_RANGE, Reason.FUTURE_REVISION)
+TTL_TOO_LARGE: Final = Failure(Code.OUT_OF_RANGE, Reason.TTL_TOO_LARGE)
+CORRUPT: Final = Failure(Code.DATA_LOSS, Reason.CORRUPT)
+OVER_BUDGET: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.OVER_BUDGET)
+INTERNAL: Final = Failure(Code.INTERNAL, Reason.INTERNAL)
+KEY_TOO_LONG: Final = Failure(Code.INVALID_ARGUMENT, Reason.KEY_TOO_LONG, (MAX_KEY_BYTES,))
+ACCOUNTS_TOO_LARGE: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.ACCOUNTS_TOO_LARGE)
+ACCOUNTS_CHANGED: Final = Failure(Code.ABORTED, Reason.ACCOUNTS_CHANGED)
+NO_MACHINE: Final = Failure(Code.UNIMPLEMENTED, Reason.NO_MACHINE)
+ANSWER_TOO_LARGE: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.ANSWER_TOO_LARGE)
+COMMAND_ANSWER_TOO_LARGE: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.COMMAND_ANSWER_TOO_LARGE)
 
 
 def append_only(prefix: str) -> Failure:
     """The failure if an operation would change a key with an append-only prefix."""
-    return Failure(
-        Code.FAILED_PRECONDITION,
-        f'the prefix "{prefix}" is append-only, so its keys cannot be changed, deleted or given a '
-        "lease: use a new key without a lease, or another prefix",
-    )
+    return Failure(Code.FAILED_PRECONDITION, Reason.APPEND_ONLY, (prefix,))
 
 
 def prefix_full(prefix: str, quota_bytes: int) -> Failure:
     """The failure if a write does not fit the quota of its prefix."""
-    return Failure(
-        Code.RESOURCE_EXHAUSTED,
-        f'the prefix "{prefix}" would exceed its quota of {quota_bytes} bytes: delete keys there, '
-        "or raise the quota in the policy",
-    )
+    return Failure(Code.RESOURCE_EXHAUSTED, Reason.PREFIX_FULL, (prefix, quota_bytes))
 
 
 def too_many_site_leases(share: int) -> Failure:
     """The failure if a site has used its share of leases."""
-    return Failure(
-        Code.RESOURCE_EXHAUSTED,
-        f"this site has used its share of {share} leases: revoke some, or share one among keys",
-    )
+    return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_SITE_LEASES, (share,))
 
 
 def too_many_leases(owned: int) -> Failure:
     """The failure if the shared leases and this client's reserve are used up."""
-    return Failure(
-        Code.RESOURCE_EXHAUSTED,
-        f"the limit of leases is reached, and this client has {owned} of them: revoke some, or "
-        "share one among keys",
-    )
+    return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_LEASES, (owned,))
 
 
-TOO_MANY_SESSIONS: Final = Failure(
-    Code.RESOURCE_EXHAUSTED,
-    "too many sessions were used in the last minute: try again, and keep clients open for longer",
-)
+TOO_MANY_SESSIONS: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_SESSIONS)
 
-
-def limit_of(failure: Failure) -> Limit | None:
-    """The limit behind a failure, if any."""
-    if failure.code != Code.RESOURCE_EXHAUSTED and failure != KEY_TOO_LONG:
-        return None
-    if failure in (NO_SPACE, HISTORY_SHARE_USED) or failure.message.startswith("the prefix"):
-        return "store-quota"
-    return "leases" if "leases" in failure.message else "too-large"
+LIMITS: Final[dict[str, Limit]] = {
+    Reason.NO_SPACE: "store-quota",
+    Reason.HISTORY_SHARE_USED: "store-quota",
+    Reason.PREFIX_FULL: "store-quota",
+    Reason.TOO_MANY_LEASES: "leases",
+    Reason.TOO_MANY_SITE_LEASES: "leases",
+    Reason.OVER_BUDGET: "too-large",
+    Reason.KEY_TOO_LONG: "too-large",
+    Reason.ACCOUNTS_TOO_LARGE: "too-large",
+    Reason.ANSWER_TOO_LARGE: "too-large",
+    Reason.COMMAND_ANSWER_TOO_LARGE: "too-large",
+    Reason.TOO_MANY_ARCHIVES: "too-large",
+    Reason.TOO_MANY_DOCUMENTS: "too-large",
+}
+"""The limit that an operation has reached, by the reason of its failure."""

@@ -23,6 +23,7 @@ from typing import Final
 from dwcp import machine as public
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import CommandResult, Failure
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import MachineSetting
 from dwcp_replica.store import failures
 from dwcp_replica.store.failed_steps import MachineError
@@ -256,7 +257,8 @@ class MachineRunner:
             if isinstance(error, public.CommandRefusedError):
                 code = Code(error.code)  # clients could not decode an unknown one
                 assert code != Code.OK, "a refusal cannot have the code OK"
-                return Failure(code, str(error)[:REFUSAL_CHARACTERS_MAX]), []
+                words = str(error)[:REFUSAL_CHARACTERS_MAX]
+                return Failure(code, Reason.COMMAND_REFUSED, (words,)), []
             raise
         if len(answer) > self._answer_bytes_max:
             self.records.undo()  # a client may repeat whatever was refused

@@ -15,6 +15,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.documents.frontiers import FrontierVote
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.operations import Failure, MemberOperation, Operation, Result
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import DiskReport, FailureReport, LeaseVote, NetworkReport
 from dwcp.wire.signing import Signer
@@ -33,13 +34,14 @@ def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) 
 def check_member(envelope: Envelope, body: EnvelopeBody, record: EpochRecord) -> Refusal | None:
     """Check an envelope whose signer is not a client. Returns None if it may be executed."""
     if record.member_with(envelope.client) is None:
-        message = "this key is not one of the cluster's clients: use a declared identity"
-        return Refusal(RefusalReason.UNKNOWN_CLIENT, Failure(Code.PERMISSION_DENIED, message))
+        return Refusal(
+            RefusalReason.UNKNOWN_CLIENT, Failure(Code.PERMISSION_DENIED, Reason.UNKNOWN_CLIENT)
+        )
     numbers = (body.session, body.sequence, body.acked)
     alone = len(body.operations) == 1 and isinstance(body.operations[0], MemberOperation)
     # A member's key has no client permissions. A lying member must not use it to write keys.
     if not alone or any(numbers) or msgspec.msgpack.encode(body) != envelope.body:
-        return malformed("a member sends nothing but a report of its network or a vote, alone")
+        return malformed(Reason.ONLY_FOR_CLIENTS)
     return None
 
 

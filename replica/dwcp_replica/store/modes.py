@@ -24,6 +24,7 @@ from msgspec import Struct
 
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord, ModePolicy, protocol_of
 from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, NetworkReported
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
@@ -198,10 +199,7 @@ class ModeTable:
             return failure
         # A leader could hold a report back until the network has changed.
         if abs(report.stamp_ms - now_ms) > INHERITED_MS + BEHIND_MS:
-            return Failure(
-                Code.FAILED_PRECONDITION,
-                "the report's time is too far from the agreed time: send a new one",
-            )
+            return Failure(Code.FAILED_PRECONDITION, Reason.WRONG_REPORT_TIME)
         members = {member.identity for member in self._record.members}
         kept = {h.member: h for h in self.state.reports if h.member in members}
         kept[member] = TimedReport(member, now_ms, report)
@@ -215,7 +213,7 @@ class ModeTable:
     def hand_over(self, request: HandOverRequest, now_ms: int) -> HandOverResponse | Failure:
         """Store a request for another leader, unless the last one was a moment ago."""
         if self._record.member_with(request.member) is None:
-            return Failure(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+            return Failure(Code.FAILED_PRECONDITION, Reason.BAD_LEADER_TRANSFEREE)
         # Each hand-over pauses writes. Without a gap, one client could pause them forever.
         timeout_ms = self._record.settings.request_timeout_ms
         gap_ms = max(HAND_OVER_GAP_MS_MIN, HAND_OVER_GAP_TIMEOUTS * timeout_ms)
@@ -223,8 +221,8 @@ class ModeTable:
         if last is not None and (left_ms := last.at_ms + gap_ms - now_ms) > 0:
             return Failure(
                 Code.FAILED_PRECONDITION,
-                f"the leader can be moved only once in {gap_ms // 1000} s: "
-                f"try again in {(left_ms + 999) // 1000} s",
+                Reason.HAND_OVER_TOO_SOON,
+                (gap_ms // 1000, (left_ms + 999) // 1000),
             )
         wanted = WantedLeader(request.member, now_ms)
         self.state = msgspec.structs.replace(self.state, wanted_leader=wanted)

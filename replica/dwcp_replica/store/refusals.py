@@ -1,4 +1,4 @@
-"""Refusals of invalid envelopes. Each message says what is wrong and what to do instead."""
+"""Refusals of invalid envelopes. Their sentences are in dwcp.wire.reasons."""
 
 from __future__ import annotations
 
@@ -16,13 +16,10 @@ from dwcp.wire.operations import (
     Failure,
     OpenSession,
 )
+from dwcp.wire.reasons import Reason
 
-STALE_VOTE: Final = Failure(
-    Code.FAILED_PRECONDITION, "a later vote of this member was already counted: send a new one"
-)
-STALE_REPORT: Final = Failure(
-    Code.FAILED_PRECONDITION, "a later report of this member was already counted: send a new one"
-)
+STALE_VOTE: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_VOTE)
+STALE_REPORT: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_REPORT)
 
 
 class RefusalReason(StrEnum):
@@ -49,26 +46,19 @@ class Refusal(Struct, frozen=True):
     final: bool = True
 
 
-def malformed(what: str = "the body is not a canonically encoded EnvelopeBody") -> Refusal:
+def malformed(reason: Reason = Reason.BODY_NOT_CANONICAL) -> Refusal:
     """The refusal of an envelope that is not valid."""
-    return Refusal(
-        RefusalReason.MALFORMED, Failure(Code.INVALID_ARGUMENT, f"{what}: nothing was executed")
-    )
+    return Refusal(RefusalReason.MALFORMED, Failure(Code.INVALID_ARGUMENT, reason))
 
 
-def too_large(what: str) -> Refusal:
+def too_large(reason: Reason, *values: int) -> Refusal:
     """The refusal of an envelope that is too large."""
-    return Refusal(RefusalReason.TOO_LARGE, Failure(Code.INVALID_ARGUMENT, what))
+    return Refusal(RefusalReason.TOO_LARGE, Failure(Code.INVALID_ARGUMENT, reason, values))
 
 
 def answer_dropped(index: int, revision: int) -> EnvelopeFailure:
     """The result for a repeated request whose answer was deleted."""
-    return EnvelopeFailure(
-        ANSWER_DROPPED,
-        f"the operations were executed at index {index}, and the revision after them was "
-        f"{revision}, but the answer is no longer kept: read what you need, and "
-        "acknowledge answers as they arrive",
-    )
+    return EnvelopeFailure(ANSWER_DROPPED, Reason.ANSWER_DROPPED, (index, revision))
 
 
 def check_shape(body: EnvelopeBody) -> Refusal | None:
@@ -78,16 +68,16 @@ def check_shape(body: EnvelopeBody) -> Refusal | None:
     if body.session == 0:
         if opens and len(body.operations) == 1 and body.sequence == body.acked == 0:
             return None
-        return malformed("session 0 is for one OpenSession, alone, at sequence 0 and acked 0")
+        return malformed(Reason.SESSION_NOT_PROVIDED)
     if opens:
-        return malformed("OpenSession must be the only operation in an envelope with session 0")
+        return malformed(Reason.OPEN_IN_SESSION)
     if body.sequence < 1:
-        return malformed("sequence numbers start at 1")
+        return malformed(Reason.SEQUENCE_NOT_PROVIDED)
     if body.acked >= body.sequence:
-        return malformed("acked must be below the envelope's own sequence number")
+        return malformed(Reason.ACKED_TOO_HIGH)
     # Otherwise a client could vote on leases, frontiers or the mode like a member.
     if not kinds.isdisjoint(MEMBER_KINDS):
-        return malformed("only members report and vote, alone and in no session")
+        return malformed(Reason.ONLY_FOR_MEMBERS)
     if CloseSession in kinds and CloseSession in map(type, body.operations[:-1]):
-        return malformed("CloseSession must be the last operation of its envelope")
+        return malformed(Reason.CLOSE_NOT_LAST)
     return None

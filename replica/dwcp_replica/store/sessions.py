@@ -51,6 +51,7 @@ from msgspec import Struct, field, structs
 from dwcp.wire.codes import SESSION_EVICTED, Code
 from dwcp.wire.envelope import REPLICA_WINDOW, EnvelopeBody, decode_results
 from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession, writes
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import SITE_CLIENTS_MAX, sites_of
 from dwcp_replica.store.failures import TOO_MANY_SESSIONS
@@ -278,12 +279,11 @@ class Sessions:
 
     def _judge_gone(self, body: EnvelopeBody) -> Refusal:
         final = body.session < self.next_number
-        gone = f"session {body.session} is not open for this client"
         if final and body.time_ms >= self.known_from_ms:
-            message = f"{gone}, and the request was never executed: send it in a new session"
-            return Refusal(RefusalReason.SESSION_EVICTED, Failure(SESSION_EVICTED, message), final)
-        message = f"{gone}, so it is not known whether the request was executed earlier"
-        return Refusal(RefusalReason.SESSION_GONE, Failure(Code.NOT_FOUND, message), final)
+            failure = Failure(SESSION_EVICTED, Reason.SESSION_EVICTED, (body.session,))
+            return Refusal(RefusalReason.SESSION_EVICTED, failure, final)
+        failure = Failure(Code.NOT_FOUND, Reason.SESSION_GONE, (body.session,))
+        return Refusal(RefusalReason.SESSION_GONE, failure, final)
 
     # --- changes ---------------------------------------------------------------------------
 
@@ -464,36 +464,26 @@ def _add(counts: Counter[bytes], session: Session, change: int) -> None:
 
 
 def _wrong_time(time_ms: int, stamp_ms: int) -> Refusal:
-    message = (
-        f"the request names the time {time_ms} ms, but the cluster's agreed time is {stamp_ms} ms: "
-        "connect again to learn the time, then open a session with a new nonce"
-    )
-    failure = Failure(Code.FAILED_PRECONDITION, message)
+    failure = Failure(Code.FAILED_PRECONDITION, Reason.WRONG_TIME, (time_ms, stamp_ms))
     return Refusal(RefusalReason.CLOCK, failure, final=time_ms < stamp_ms)
 
 
 def _reused(body: EnvelopeBody) -> Refusal:
-    message = (
-        f"sequence {body.sequence} of session {body.session} was used for another request; "
-        "nothing was executed now: give every request a sequence number of its own"
+    failure = Failure(
+        Code.FAILED_PRECONDITION, Reason.SEQUENCE_REUSED, (body.sequence, body.session)
     )
-    return Refusal(RefusalReason.SEQUENCE_REUSED, Failure(Code.FAILED_PRECONDITION, message))
+    return Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 
 
 def _collected(body: EnvelopeBody) -> Refusal:
-    message = (
-        f"sequence {body.sequence} of session {body.session} is already answered and "
-        "collected; nothing was executed now: go on with the next sequence number"
+    failure = Failure(
+        Code.FAILED_PRECONDITION, Reason.SEQUENCE_COLLECTED, (body.sequence, body.session)
     )
-    return Refusal(RefusalReason.SEQUENCE_COLLECTED, Failure(Code.FAILED_PRECONDITION, message))
+    return Refusal(RefusalReason.SEQUENCE_COLLECTED, failure)
 
 
 def _ahead(body: EnvelopeBody, window: int) -> Refusal:
-    message = (
-        f"sequence {body.sequence} of session {body.session} is more than {window} above the "
-        "acknowledged ones, so the request was not executed: wait for the answers to earlier "
-        "requests, acknowledge them, and sign this request again"
+    failure = Failure(
+        Code.FAILED_PRECONDITION, Reason.SEQUENCE_AHEAD, (body.sequence, body.session, window)
     )
-    return Refusal(
-        RefusalReason.SEQUENCE_AHEAD, Failure(Code.FAILED_PRECONDITION, message), final=False
-    )
+    return Refusal(RefusalReason.SEQUENCE_AHEAD, failure, final=False)

@@ -51,6 +51,7 @@ from dwcp.wire.operations import (
     reads_only,
 )
 from dwcp.wire.query import Read
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store import failures
@@ -314,7 +315,7 @@ class Store:
         The caller checks the signature.
         """
         if self._too_new and self._too_new & set(map(type, body.operations)):
-            return malformed("update all members before you use this operation")
+            return malformed(Reason.OPERATION_TOO_NEW)
         if not self._keys.access.knows(envelope.client):
             return check_member(envelope, body, self.record)
         return self._check_size(envelope, body) or check_shape(body)
@@ -413,12 +414,10 @@ class Store:
 
     def _check_size(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
         if len(envelope.body) > self._limits.envelope_bytes:
-            return too_large("etcdserver: request is too large")
+            return too_large(Reason.REQUEST_TOO_LARGE)
         if len(body.operations) > self._limits.envelope_operations:
             most = self._limits.envelope_operations
-            return too_large(
-                f"{len(body.operations)} operations in one envelope, {most} at most: split it"
-            )
+            return too_large(Reason.ENVELOPE_TOO_LONG, len(body.operations), most)
         return None
 
     def _answer(self, envelope: Envelope) -> Outcome:
@@ -624,7 +623,7 @@ class Store:
                 result = _DEFERRED
             else:
                 has_stopped = result is failures.INTERNAL
-                if limit := failures.limit_of(result):
+                if limit := failures.LIMITS.get(result.reason):
                     self.on_limit(limit, client)
             results.append(result)
             if type(operation) is not RangeRequest:  # it ignores all reads, but this is faster
@@ -658,14 +657,14 @@ class Store:
             self._machine_setting, payload, moment, self._keys, self._signature
         )
         if isinstance(answer, Failure):
-            return answer, len(answer.message.encode())
+            return answer, len(encode(answer.values))
         self._keys.meter.charge(WRITE_UNITS, written_bytes=len(answer.payload))
         return answer, len(answer.payload)
 
     def _refuse(
         self, client: bytes, body: EnvelopeBody, request: bytes, failure: Failure
     ) -> Outcome:
-        results = encode((EnvelopeFailure(failure.code, failure.message),))
+        results = encode((EnvelopeFailure(failure.code, failure.reason, failure.values),))
         remembered = self._refused[client]
         outcome = remembered[request] = self._outcome(client, body, request, results)
         if len(remembered) > REFUSED_REMEMBERED_MAX:

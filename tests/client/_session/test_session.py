@@ -28,6 +28,7 @@ from dwcp.wire.operations import (
     RangeResponse,
     SessionOpened,
 )
+from dwcp.wire.reasons import Reason, sentence
 from support.client.members import OK, results
 from support.client.sessions import PUT, answer, body_of, opened, opening, put
 from support.client.world import World
@@ -377,10 +378,10 @@ def test_only_reads_are_sent_again_when_an_answer_is_no_longer_kept() -> None:
     )
     ((_, envelope),) = world.poll()
     assert not world.core.cancel(abandoned)
-    dropped = EnvelopeFailure(ANSWER_DROPPED, "executed at index 7")
+    dropped = EnvelopeFailure(ANSWER_DROPPED, Reason.ANSWER_DROPPED, (7, 3))
     answer(world, envelope, dropped, members=(0, 1))
     ((_, again),) = world.poll()
-    assert world.outcomes == {write: Unknown("executed at index 7")}
+    assert world.outcomes == {write: Unknown(dropped.message)}
     assert body_of(again).operations == (RangeRequest(b"key"),)
     assert body_of(again).sequence == body_of(envelope).sequence + 1
     answer(world, again, RangeResponse(), members=(0, 1))
@@ -422,14 +423,15 @@ def test_opening_a_session_is_retried_before_its_failure_is_reported() -> None:
         answer(
             world,
             envelope,
-            EnvelopeFailure(Code.FAILED_PRECONDITION, "your clock is wrong"),
+            EnvelopeFailure(Code.FAILED_PRECONDITION, Reason.WRONG_TIME, (1, 2)),
             members=(0, 1),
         )
         world.poll()
         assert (ticket in world.outcomes) is (attempt == 2)
         world.now_ms += 200
     assert world.outcomes[ticket] == Declined(
-        Code.FAILED_PRECONDITION, "no session could be opened: your clock is wrong"
+        Code.FAILED_PRECONDITION,
+        f"no session could be opened: {sentence(Reason.WRONG_TIME, (1, 2))}",
     )
     assert len(requests) == 3
 

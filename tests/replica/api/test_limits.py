@@ -173,7 +173,7 @@ async def test_a_document_that_members_would_not_sync_is_not_opened(
     ],
 )
 def test_a_failure_names_its_limit(failure: Failure, limit: str | None) -> None:
-    assert failures.limit_of(failure) == limit
+    assert failures.LIMITS.get(failure.reason) == limit
 
 
 @pytest.mark.slow

@@ -16,6 +16,7 @@ from dwcp.machine import CommandRefusedError, Machine, Moment
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Command, CommandResult, Failure, PutRequest, PutResponse
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import MachineSetting, Settings, settings_change_problem
 from dwcp.wire.rights import ClientRights
 from dwcp_replica.node.results_file import ResultsFile
@@ -129,7 +130,9 @@ def test_the_state_is_migrated_once_although_commands_fail_or_are_refused() -> N
     log.store.enter(with_machine(GENESIS, BANK_2))
     assert log.run(Command(b"no number")) == (failures.INTERNAL,)
     assert log.store.machine.latest()[0] == BANK_1
-    assert log.run(Command(b"-6")) == (Failure(Code.INVALID_ARGUMENT, "overdrawn"),)
+    assert log.run(Command(b"-6")) == (
+        Failure(Code.INVALID_ARGUMENT, Reason.COMMAND_REFUSED, ("overdrawn",)),
+    )
     assert log.store.machine.latest()[0] == BANK_2
     assert log.run(Command(b"1")) == (CommandResult(b"600", ANY),)
 

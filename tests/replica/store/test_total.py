@@ -41,7 +41,7 @@ from support.store.failing import Log, fail_to_put, of_member
 from support.store.machines import TALLY
 
 EVERYTHING = RangeRequest(b"\0", b"\0")
-WHOLE = EnvelopeFailure(Code.INTERNAL, failures.INTERNAL.message)
+WHOLE = EnvelopeFailure(Code.INTERNAL, failures.INTERNAL.reason)
 
 
 @pytest.fixture

@@ -31,10 +31,11 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
+from dwcp.wire.reasons import Reason
 
-COMPACTED = Failure(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
-FUTURE = Failure(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision")
-LEASE_NOT_FOUND = Failure(Code.NOT_FOUND, "etcdserver: requested lease not found")
+COMPACTED = Failure(Code.OUT_OF_RANGE, Reason.COMPACTED)
+FUTURE = Failure(Code.OUT_OF_RANGE, Reason.FUTURE_REVISION)
+LEASE_NOT_FOUND = Failure(Code.NOT_FOUND, Reason.LEASE_NOT_FOUND)
 
 Snapshot = dict[bytes, KeyValue]
 
@@ -114,7 +115,7 @@ class Twin:
     def put(self, request: PutRequest, now: Snapshot, changes: list[Change]) -> Any:
         old = now.get(request.key)
         if old is None and (request.ignore_value or request.ignore_lease):
-            return Failure(Code.INVALID_ARGUMENT, "etcdserver: key not found")
+            return Failure(Code.INVALID_ARGUMENT, Reason.KEY_NOT_FOUND)
         if request.lease and request.lease not in self.leases:
             return LEASE_NOT_FOUND
         revision = self.revision + 1
@@ -196,7 +197,7 @@ class Twin:
         match operation:
             case LeaseGrantRequest(ttl, id_):
                 if id_ in self.leases:
-                    return Failure(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
+                    return Failure(Code.FAILED_PRECONDITION, Reason.LEASE_EXISTS)
                 ttl = max(2, ttl)
                 self.leases[id_] = (ttl, self.now_ms + ttl * 1000)
                 return LeaseGrantResponse(id_, ttl)

@@ -11,6 +11,7 @@ from typing import Annotated, Final, Literal
 from msgspec import Meta, Struct
 
 from dwcp.wire.documents.operations import Key
+from dwcp.wire.reasons import Reason
 
 RULES_MAX: Final = 256
 AUTHORS_MAX: Final = 64
@@ -84,17 +85,17 @@ class StrategiesResponse(Struct, frozen=True, array_like=True, tag="strategies")
     settings: DocumentSettings = DocumentSettings()
 
 
-def rule_problem(rule: StrategyRule) -> str | None:
-    """Check a rule. Returns None if it is valid, otherwise a sentence that says what is wrong."""
+def rule_problem(rule: StrategyRule) -> Reason | None:
+    """Check a rule. Returns None if it is valid, or else a reason whose value is the strategy."""
     if rule.strategy == "Custom":
         if bool(rule.resolver) == bool(rule.expression):
-            return "Custom needs either a resolver (an entry point's name) or a CEL expression"
+            return Reason.RULE_NEEDS_RESOLVER
     elif rule.resolver or rule.expression:
-        return f"{rule.strategy} takes no resolver and no expression: use Custom"
+        return Reason.RULE_TAKES_NO_RESOLVER
     if rule.priorities and rule.strategy != "Priority":
-        return f"{rule.strategy} takes no priorities: use Priority"
+        return Reason.RULE_TAKES_NO_PRIORITIES
     if rule.strategy == "Priority" and not rule.priorities:
-        return "Priority needs priorities: list the clients, each with its priority"
+        return Reason.RULE_NEEDS_PRIORITIES
     if not rule.document and rule.match == "Name":
-        return "a rule without a document is a prefix: it is for all of them"
+        return Reason.RULE_NEEDS_DOCUMENT
     return None

@@ -15,6 +15,7 @@ from dwcp.wire import audit
 from dwcp.wire.audit import Archive, Part, PartTree, Span, TrailPosition
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
+from dwcp.wire.reasons import Reason
 from dwcp_replica.store.kv.access import AccessTable, Caller
 from dwcp_replica.store.layout import ARCHIVE, PREPARED, after, decoder, encode
 from dwcp_replica.store.meter import WRITE_UNITS, WorkMeter
@@ -26,14 +27,10 @@ HELD_ARCHIVES_MAX: Final = 4
 """For each client, or with sites for each site."""
 
 TOO_MANY: Final = Failure(
-    Code.RESOURCE_EXHAUSTED,
-    f"a client or site can have {HELD_ARCHIVES_MAX} archives, and a cluster {ARCHIVES_MAX}: find "
-    "one that you no longer need with `dwcp archive list`, and run `dwcp archive forget ID`",
+    Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_ARCHIVES, (HELD_ARCHIVES_MAX, ARCHIVES_MAX)
 )
-UNKNOWN: Final = Failure(Code.NOT_FOUND, "there is no such archive: see `dwcp archive list`")
-OVERTAKEN: Final = Failure(
-    Code.FAILED_PRECONDITION, "another process is adding to this archive: run only one at a time"
-)
+UNKNOWN: Final = Failure(Code.NOT_FOUND, Reason.ARCHIVE_NOT_FOUND)
+OVERTAKEN: Final = Failure(Code.FAILED_PRECONDITION, Reason.ARCHIVE_OVERTAKEN)
 _decode = decoder(Archive)
 
 
@@ -172,7 +169,4 @@ class ArchiveTable:
 
 
 def _not_owner(archive: Archive) -> Failure:
-    return Failure(
-        Code.PERMISSION_DENIED,
-        f"this archive belongs to the client {archive.owner}: use that client, or another archive",
-    )
+    return Failure(Code.PERMISSION_DENIED, Reason.NOT_ARCHIVE_OWNER, (archive.owner,))

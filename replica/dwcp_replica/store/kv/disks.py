@@ -17,6 +17,7 @@ from msgspec import Struct
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import DiskReport, DiskReported
 from dwcp_replica.store.kv.head import KeyHead
@@ -28,7 +29,7 @@ TURN_MS_MIN: Final = 30_000
 COPIED_BYTES_PER_MS: Final = 20_000
 """A turn is long enough to copy the whole quota at this rate."""
 NO_REPORT: Final = DiskReport(0)
-_STALE: Final = Failure(Code.FAILED_PRECONDITION, "the member has sent a newer report of its disk")
+_STALE: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_DISK_REPORT)
 
 
 class Disks(Struct, frozen=True, array_like=True):

@@ -24,6 +24,7 @@ from dwcp.wire.documents.names import (
 )
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH
 from dwcp_replica.store.layout import FRONTIER, VOTES, after, decoder, encode
@@ -93,8 +94,7 @@ class FrontierTable:
         if self.agreed(document) is None:
             registry = self.registry()
             if (count := registry.counts.get(owner, 0)) >= count_max:
-                text = f"the quota allows {count_max} documents: delete some, or raise the quota"
-                return Failure(Code.RESOURCE_EXHAUSTED, text)
+                return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_DOCUMENTS, (count_max,))
             registry.incarnation += 1
             registry.counts[owner] = count + 1
             self._records.set(FRONTIER, encode(registry))
@@ -144,9 +144,7 @@ class FrontierTable:
             return failure
         # Votes are compared as they are, so each frontier must have only one form.
         if list(vote.frontier.heads) != sorted(set(vote.frontier.heads)):
-            return Failure(
-                Code.INVALID_ARGUMENT, "the heads of a frontier must be in ascending order"
-            )
+            return Failure(Code.INVALID_ARGUMENT, Reason.HEADS_NOT_SORTED)
         self._forget_former_members(record)
         data = self._records.get(VOTES + member)
         before = () if data is None else _decode_votes(data).votes

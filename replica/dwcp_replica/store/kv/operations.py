@@ -21,6 +21,7 @@ from dwcp.wire.codes import Code
 from dwcp.wire.documents import frontiers, names, strategies
 from dwcp.wire.documents.operations import decode_operation
 from dwcp.wire.operations import Failure, Result
+from dwcp.wire.reasons import Reason
 from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import browse, txn
@@ -97,7 +98,7 @@ def _alarm(store: Tables, request: wire.AlarmRequest, *_: object) -> Result:
     if request.action == "GET":
         return wire.AlarmResponse(tuple(one for one in active if request.alarm in ("NONE", one)))
     if request.alarm == "NONE":
-        return Failure(Code.INVALID_ARGUMENT, "the alarm type is missing: use NOSPACE or CORRUPT")
+        return Failure(Code.INVALID_ARGUMENT, Reason.ALARM_NOT_PROVIDED)
     if request.action == "ACTIVATE":
         head.raise_alarm(request.alarm)
         return wire.AlarmResponse((request.alarm,))

@@ -15,6 +15,7 @@ from dwcp.wire.documents.strategies import (
     rule_problem,
 )
 from dwcp.wire.operations import Failure
+from dwcp.wire.reasons import Reason
 from dwcp_replica.store.layout import STRATEGIES, decoder, encode
 from dwcp_replica.store.undo import UndoRecords
 
@@ -43,17 +44,14 @@ class StrategyTable:
         rules = request.settings.rules
         for rule in rules:
             if (problem := rule_problem(rule)) is not None:
-                return Failure(Code.INVALID_ARGUMENT, problem)
+                return Failure(Code.INVALID_ARGUMENT, problem, (rule.strategy,))
         places = {(rule.document, rule.match, rule.path) for rule in rules}
         if len(places) < len(rules):
-            return Failure(
-                Code.INVALID_ARGUMENT, "two rules apply to the same documents and path: keep one"
-            )
+            return Failure(Code.INVALID_ARGUMENT, Reason.DUPLICATE_RULE)
         data = encode(request.settings)
         if len(data) > RULES_BYTES_MAX:
             return Failure(
-                Code.INVALID_ARGUMENT,
-                f"{len(data)} bytes of rules, at most {RULES_BYTES_MAX}: use fewer",
+                Code.INVALID_ARGUMENT, Reason.RULES_TOO_LARGE, (len(data), RULES_BYTES_MAX)
             )
         if request.settings == DocumentSettings():
             self._records.remove(STRATEGIES)

@@ -44,6 +44,7 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
+from dwcp.wire.reasons import Reason
 from dwcp.wire.reports import HandOverRequest
 from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp_replica.store.failures import PERMISSION_DENIED
@@ -143,7 +144,7 @@ def test_rights_change_with_the_epoch_also_for_an_open_session() -> None:
     assert results_of(before) == (op.PutResponse(),)
     store.enter(with_client(store.record, "bob", rights=NO_RIGHTS))
     after = driver.one(envelope(bob, 2, put, signer=BOB))
-    assert results_of(after) == (Failure(Code.PERMISSION_DENIED, "etcdserver: permission denied"),)
+    assert results_of(after) == (Failure(Code.PERMISSION_DENIED, Reason.PERMISSION_DENIED),)
     assert after.revision == before.revision
     store.enter(with_client(store.record, "bob", rights=ALL_RIGHTS))
     assert results_of(driver.one(envelope(bob, 3, put, signer=BOB))) == (op.PutResponse(),)
