@@ -46,7 +46,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp_replica.documents.compaction import IDLE_WORTH_BYTES
 from support.client.documents import Cluster, cluster
 from support.crdt.people import GENESIS, Members, signers
-from support.replica.wait import until
+from support.wait import until
 
 T = TypeVar("T")
 PAGE: Final = ROOT / "docs" / "reference" / "document-performance.md"
@@ -244,7 +244,7 @@ async def install(here: Cluster, session: Session) -> None:
     await until(
         lambda: all((session.name, frontier) in m.store.key_store.frontiers.all() for m in members),
         what="the members agree",
-        seconds=WAIT_S,
+        timeout_s=WAIT_S,
     )
 
 
@@ -265,7 +265,7 @@ async def send(here: Cluster, name: str, steps: list[list[Any]]) -> None:
                 for one in (store.find(name) for store in stores)
             ),
             what="the members compact",
-            seconds=WAIT_S,
+            timeout_s=WAIT_S,
         )
 
 

@@ -31,6 +31,7 @@ from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_sim.liars.goals import GOALS
 from dwcp_sim.page import rewritten
 from support.replica.harness import Http, Operator, Place, Processes
+from support.wait import until
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PAGE: Final = ROOT / "docs" / "reference" / "liars.md"
@@ -82,7 +83,7 @@ async def measure(folder: Path, protocol: Protocol, strategy: str, seconds: floa
         cluster.start_all()
         async with Http() as http:
             for place in places:
-                await http.eventually(partial(http.is_up, place), what=place.name, seconds=90)
+                await until(partial(http.is_up, place), what=place.name, timeout_s=90)
             operator = Operator(http, [cluster.client])
             operator.protocol = protocol
             operator.modes = ModePolicy(first="Internet" if protocol == "pbft" else "Datacenter")

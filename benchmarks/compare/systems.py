@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
 import subprocess
 import sys
 import time
 import urllib.request
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
@@ -24,6 +23,7 @@ from support.peers.build import ensure
 from support.replica.authority import Authority
 from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
+from support.wait import until
 
 READY_S: Final = 120.0
 
@@ -116,7 +116,7 @@ class Dwcp(Cluster):
         pids = [self._processes.start(place).pid for place in self._processes.places]
         places = self._processes.places
         for place in places:  # on a busy machine, this takes longer than the tests' harness waits
-            await eventually(f"{place.url}/healthz", lambda _text: True)
+            await wait_for_page(f"{place.url}/healthz", lambda _text: True)
         async with Http() as http:
             operator = Operator(http, [self._processes.client])
             operator.protocol, operator.trust = self.protocol, self._trust
@@ -142,7 +142,7 @@ class Dwcp(Cluster):
             replicas = replace(replicas, authority=self._place / "ca.crt")
         pid = self._start(self._place / "gateway.log", [*command, "--listen", self.gateway])
         scheme = "https" if tls else "http"
-        await eventually(f"{scheme}://{self.gateway}/health", lambda text: '"true"' in text)
+        await wait_for_page(f"{scheme}://{self.gateway}/health", lambda text: '"true"' in text)
         about, pids = f"`dwcp gateway` and {replicas.about}", [*replicas.pids, pid]
         return replace(
             replicas, name="DWCP gateway", about=about, pids=pids, addresses=[self.gateway]
@@ -208,7 +208,7 @@ class Etcd(Cluster):
             command = etcd_command(self._place / name, peers, clients[n], http_urls[n], files)
             pids.append(self._start(logs[n], command))
         for url in http_urls:
-            await eventually(f"{url}/health", lambda text: '"health":"true"' in text)
+            await wait_for_page(f"{url}/health", lambda text: '"health":"true"' in text)
         for log in logs:
             check_no_advice(log)
         leader_http_url = min(http_urls, key=_follows)
@@ -323,7 +323,7 @@ class Comet(Cluster):
                     ],
                 )
             )
-        await eventually(
+        await wait_for_page(
             f"http://{self.rpc[0]}/status",
             lambda text: int(json.loads(text)["result"]["sync_info"]["latest_block_height"]) >= 1,
         )
@@ -370,15 +370,14 @@ def _configure(path: Path, peers: str) -> None:
     path.write_text(text)
 
 
-async def eventually(url: str, holds: object) -> None:
+async def wait_for_page(url: str, holds: Callable[[str], bool]) -> None:
     """Wait until a page has the expected content."""
-    assert callable(holds)
-    async with asyncio.timeout(READY_S):
-        while True:
-            try:
-                with urllib.request.urlopen(url, timeout=2, context=client_context()) as answer:
-                    if holds(answer.read().decode()):
-                        return
-            except OSError:
-                pass
-            await asyncio.sleep(0.1)
+
+    def is_expected() -> bool:
+        try:
+            with urllib.request.urlopen(url, timeout=2, context=client_context()) as answer:
+                return holds(answer.read().decode())
+        except OSError:
+            return False
+
+    await until(is_expected, what=url, timeout_s=READY_S, interval_s=0.1)

@@ -25,7 +25,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.rights import NO_RIGHTS, ClientRights
 from support.client.loopback import Loopback
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.fixture

@@ -34,8 +34,8 @@ from dwcp.wire.operations import (
 from support.client.inside import queue_of, session_core_of
 from support.client.loopback import Loopback, altered
 from support.client.members import Members, results, signer
-from support.replica.wait import until
 from support.speed import assert_fast
+from support.wait import until
 
 QUICK_RETRIES = Limits(retry_ms=200)
 
@@ -409,9 +409,7 @@ def test_a_binary_key_file_is_reported_as_not_a_key(tmp_path: Path) -> None:
 
 async def test_a_connected_client_opens_a_session_a_year_later() -> None:
     async with Loopback(0) as loopback, client_of(loopback) as client:
-        async with asyncio.timeout(20):
-            while not all(client.connected.values()):  # noqa: ASYNC110 - no event tells this
-                await asyncio.sleep(0.01)
+        await until(lambda: all(client.connected.values()), what="all connections")
         loopback.stamp_ms = 365 * 86_400_000
         for node in loopback.nodes:
             node.replies.note_time(loopback.stamp_ms)

@@ -20,7 +20,7 @@ from dwcp.wire.epoch_chain import CertifiedRecord, successor
 from support.client.inside import losing_replies, synchronizer_of
 from support.client.processes import MAIN
 from support.client.rotation import NAME, Rotation, rotating_cluster
-from support.replica.wait import until
+from support.wait import until
 
 FORKING = """
 import os, sys, dwcp

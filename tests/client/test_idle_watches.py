@@ -19,8 +19,8 @@ from dwcp_replica.store.kv.watch_events import PulledEvents
 from support.client.loopback import Loopback
 from support.client.watching import PATIENCE_S, Watching, compacted, take
 from support.gateway.harness import running
-from support.replica.wait import until
 from support.store.driver import ALICE, Driver, envelope
+from support.wait import until
 
 
 async def write_and_compact(client: Client) -> None:

@@ -14,7 +14,7 @@ from dwcp.wire.watch import WatchEvent, hashed_events
 from support.client.inside import make_nearest, sockets_of
 from support.client.loopback import Loopback, altered
 from support.client.watching import take
-from support.replica.wait import until
+from support.wait import until
 
 VALUE = os.urandom(400_000)
 KEYS = ("k/" + "long" * 20, "k/x", "k/y")

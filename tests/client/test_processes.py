@@ -16,7 +16,7 @@ from dwcp.wire.operations import LeaseGrantRequest, PutRequest
 from support.client.inside import session_core_of
 from support.client.processes import dwcp, process_cluster
 from support.replica.harness import Place, Processes
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes]
 

@@ -32,7 +32,7 @@ from support.client.watching import take
 from support.gateway.harness import serving
 from support.replica.harness import Tasks
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = pytest.mark.slow
 VALUE = os.urandom(400_000)

@@ -23,7 +23,7 @@ import dwcp
 from dwcp import SyncClient, sync
 from dwcp._blocking import LoopThread, Twin
 from support.client.loopback import Loopback
-from support.replica.wait import until
+from support.wait import until
 from tools.python_reference import CLASSES, members_of
 
 TWINS = {cls: twin for cls, twin in Twin._by_class.items() if cls.__module__.startswith("dwcp")}

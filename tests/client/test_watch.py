@@ -23,7 +23,7 @@ from support.client.inside import unread_responses
 from support.client.loopback import Loopback
 from support.client.watching import PATIENCE_S, compacted, shown, take
 from support.client_changes import read_write
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_a_watch_delivers_events_by_revision_from_its_start_revision(client: Client) -> None:

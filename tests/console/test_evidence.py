@@ -11,6 +11,7 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp_console.evidence import statements
 from dwcp_replica.diagnostics.evidence import ask_convictions, fetch_proofs
 from support.replica.harness import Tasks
+from support.wait import until
 
 
 @pytest.mark.slow
@@ -19,7 +20,7 @@ async def test_the_members_proofs_convict_only_the_liar(tmp_path: Path) -> None:
     async with Tasks(tmp_path, liars={0: "equivocate"}) as cluster:
         await cluster.bootstrap()
         chain = RecordChain(cluster.genesis.record, Ed25519Verifier())
-        await cluster.http.eventually(lambda: fetch_proofs(chain), what="a proof")
+        await until(lambda: fetch_proofs(chain), what="a proof")
         ((proof, record, liar),) = await ask_convictions(chain, 30)
     assert liar == chain.genesis.members[0]
     for one in statements(chain.genesis, record, proof):

@@ -18,10 +18,11 @@ from support.cli.sites import NAMES, agree, free_address, local_sites
 from support.client_specs import with_all_rights
 from support.collector import collecting
 from support.gateway.json_api import b64
-from support.pages import DOCS, Page, steps, stop, until
+from support.pages import COMMAND_S_MAX, DOCS, Page, steps, stop
 from support.peers.s3 import s3_server
 from support.replica.authority import Authority
 from support.replica.ports import free_port
+from support.wait import until_sync
 
 pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(900)]
 
@@ -251,7 +252,11 @@ def test_the_migrate_guide_works(here: Path, peer: Peer) -> None:
         page.sh(f"etcdctl --endpoints https://{etcd} --cacert ca.crt put a 1")
         assert "Both sides are equal" in page.run("dwcp migrate --from")
         serving = page.serve("dwcp migrate proxy", ready="etcd leads")
-        until(lambda: "follows" in page.inline("dwcp migrate status"), "DWCP has all keys")
+        until_sync(
+            lambda: "follows" in page.inline("dwcp migrate status"),
+            what="DWCP has all keys",
+            timeout_s=COMMAND_S_MAX,
+        )
         page.run("dwcp migrate reads", "dwcp migrate status", "dwcp migrate compare")
         assert "DWCP leads" in page.run("dwcp migrate cut-over")
         page.sh(f"etcdctl --endpoints {proxy} put b 2")

@@ -21,7 +21,7 @@ from support.client import lock_trial
 from support.client.processes import failed_member, process_cluster
 from support.pages import BLOCK, DOCS
 from support.replica.harness import Processes
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 on_the_cluster = pytest.mark.asyncio(loop_scope="module")
@@ -75,7 +75,7 @@ async def example(
 
 async def more(lines: list[str], count: int) -> None:
     total = len(lines) + count
-    await until(lambda: len(lines) >= total, what=f"{total} lines", seconds=100)
+    await until(lambda: len(lines) >= total, what=f"{total} lines", timeout_s=100)
 
 
 @pytest.mark.lint
@@ -113,7 +113,7 @@ async def test_one_of_three_workers_runs_the_job(cluster: Cluster, client: dwcp.
             await more(lines, 2)
             first = lines[-1].split()[0]
             workers[first].kill()
-            await until(lambda: lines[-1].split()[0] != first, what="a successor", seconds=100)
+            await until(lambda: lines[-1].split()[0] != first, what="a successor", timeout_s=100)
         # Replay the history, to see who was the leader at each run.
         runs = {int(run): name for name, _, _, run in map(str.split, lines)}
         assert len(runs) == len(lines)
@@ -152,10 +152,10 @@ async def test_a_service_reloads_its_configuration_while_accounts_are_contended(
         async with failed_member(cluster[0]):
             both = [dwcp.Put("config/greeting", "Hi"), dwcp.Put("config/audience", "team")]
             await client.txn(then=both)
-            await until(lambda: len(greetings) == 2, what="a reload", seconds=100)
+            await until(lambda: len(greetings) == 2, what="a reload", timeout_s=100)
             assert [await program.wait() for program in programs] == [0, 0, 0]
         await client.delete("config/greeting")
-        await until(lambda: len(greetings) == 3, what="another reload", seconds=100)
+        await until(lambda: len(greetings) == 3, what="another reload", timeout_s=100)
     assert greetings == ["Hello, world!", "Hi, team!", "Hello, team!"]
     assert [int(kv.value) for kv in await client.get(prefix="accounts/")] == [520, 1480]
     assert len(transfers) == 90

@@ -18,6 +18,7 @@ from dwcp.machine import CommandRefusedError, Moment
 from dwcp.wire.operations import Command, CommandResult, PutRequest
 from dwcp.wire.records import MachineSetting, Settings
 from support.replica.harness import Http, Operator, Processes
+from support.wait import until
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 LEDGER = MachineSetting("ledger:Ledger", 1)
@@ -119,13 +120,13 @@ def test_a_member_recovers_from_a_crash_during_state_transfer(tmp_path: Path, le
                 await fill(client, 30)
                 for turn in range(6):
                     processes.start(victim, *options, PYTHONPATH=path)
-                    await http.eventually(lambda: http.is_up(victim), what="it listens")
+                    await until(lambda: http.is_up(victim), what="it listens")
                     await asyncio.sleep(0.05 * turn)
                     processes.kill(victim)
                 processes.start(victim, *options, PYTHONPATH=path)
                 await http.all_ready([victim])
                 await fill(client, 20)
-                await http.eventually(lambda: equal(http, processes), what="one state")
+                await until(lambda: equal(http, processes), what="one state")
 
     async def fill(client: Client, count: int) -> None:
         for number in range(count):

@@ -15,9 +15,9 @@ from support.client.processes import process_cluster
 from support.gateway.apiserver import OBJECTS, WATCHES, Api, Times, serving
 from support.gateway.process import gateway_process
 from support.replica.harness import Processes
-from support.replica.wait import until
 from support.sandbox.binaries import ensure
 from support.sandbox.layout import default_cache
+from support.wait import until
 
 pytestmark = [pytest.mark.kube]
 
@@ -28,7 +28,7 @@ async def use(api: Api, processes: Processes, count: int) -> None:
     """Create, watch, lose a replica, delete."""
     times = Times()
     making = asyncio.create_task(api.change("ADDED", count, times))
-    await until(lambda: len(times.answered_s) > 50, what="some are there", seconds=60)
+    await until(lambda: len(times.answered_s) > 50, what="some are there", timeout_s=60)
     processes.kill(processes.places[0])
     await making
     assert await api.names() == sorted(times.sent_s)

@@ -15,7 +15,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
 from support.client.inside import open_calls
 from support.gateway.harness import Running, running
-from support.replica.wait import until
+from support.wait import until
 
 PUT = pb.PutRequest(key=b"k", value=b"v")
 EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")

@@ -41,7 +41,7 @@ from dwcp_runtime import listener
 from support.gateway.guarded import cluster
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
-from support.replica.wait import until
+from support.wait import until
 
 WATCH, AUTHENTICATE = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Auth/Authenticate"
 STALL_S_MAX = 0.5

@@ -10,7 +10,6 @@ import socket
 import struct
 import subprocess
 import sys
-import time
 import urllib.request
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,6 +25,7 @@ from support.peers.packages import conda_with, java_with, node_with, python_with
 from support.replica.harness import Http, Operator, Processes
 from support.replica.ports import free_port
 from support.sandbox.shell import tail, wait_until
+from support.wait import until_sync
 
 pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -61,10 +61,7 @@ class Endpoint:
                 stdout=out,
                 stderr=out,
             )
-        deadline = time.monotonic() + RUN_S
-        while not self._healthy():
-            assert time.monotonic() < deadline, tail(self._log)
-            time.sleep(0.1)
+        until_sync(self._healthy, what=lambda: tail(self._log), timeout_s=RUN_S)
 
     def _healthy(self) -> bool:
         try:

@@ -22,7 +22,7 @@ from support.client.inside import watches_of
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import running
 from support.gateway.raw_http2 import raw_client
-from support.replica.wait import until
+from support.wait import until
 
 
 def counted(metrics: GatewayMetrics) -> float | None:

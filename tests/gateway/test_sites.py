@@ -18,8 +18,8 @@ from dwcp_gateway.auth.account_store import AccountStore, open_accounts
 from dwcp_gateway.limits import GatewayLimits
 from support.gateway.harness import Running, running, serving
 from support.gateway.json_api import b64
-from support.replica.wait import until
 from support.store.sites import client, with_sites
+from support.wait import until
 
 
 def grow(cluster: Running, **rights: Any) -> None:

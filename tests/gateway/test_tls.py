@@ -31,7 +31,7 @@ from support.gateway.harness import running
 from support.peers.packages import debian_with
 from support.replica.authority import Authority
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 PUT = "/etcdserverpb.KV/Put"
 

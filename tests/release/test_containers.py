@@ -21,6 +21,7 @@ from support.sandbox.containers import Containers
 from support.sandbox.host import packages
 from support.sandbox.images import Images
 from support.sandbox.shell import CommandError, run
+from support.wait import until_sync
 
 pytestmark = [pytest.mark.e2e, pytest.mark.programs, pytest.mark.timeout(2400)]
 
@@ -40,7 +41,7 @@ def containers(tmp_path: Path) -> Iterator[Containers]:
         yield created
 
 
-def eventually(containers: Containers, name: str, *command: str) -> str:
+def output_once_ready(containers: Containers, name: str, *command: str) -> str:
     printed: list[str] = []
 
     def succeeds() -> bool:
@@ -50,20 +51,20 @@ def eventually(containers: Containers, name: str, *command: str) -> str:
             print(str(error).splitlines()[-1])
         return bool(printed)
 
-    pages.until(succeeds, f"{name}: {command}")
+    until_sync(succeeds, what=f"{name}: {command}", timeout_s=pages.COMMAND_S_MAX)
     return printed[0]
 
 
 def request(containers: Containers, name: str, path: str, body: str = "") -> str:
     """Call a container's gateway from outside."""
     url = f"http://{containers.addresses[name]}:2379/{path}"
-    return eventually(containers, "host", sys.executable, "-c", REQUEST, url, body)
+    return output_once_ready(containers, "host", sys.executable, "-c", REQUEST, url, body)
 
 
 def follow_the_page(containers: Containers, start: str) -> None:
     for command, shown in pages.steps(pages.DOCS / "how-to/docker.md"):
         if command.startswith(start):
-            printed = eventually(containers, *shlex.split(command.removeprefix(start)))
+            printed = output_once_ready(containers, *shlex.split(command.removeprefix(start)))
             assert shown in (None, printed)
 
 

@@ -15,6 +15,7 @@ from dwcp.wire.records import ModePolicy, Protocol, Settings
 from support.cli.full_load import FullLoad, busy_processors
 from support.replica.harness import Http, Operator, Processes, Tasks
 from support.speed import assert_fast
+from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -61,7 +62,7 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
                 change = (await http.status(follower))["lastLeaderChange"]
                 return change is not None and change["view"] > before["view"]
 
-            await http.eventually(has_changed, what="the change is in the status")
+            await until(has_changed, what="the change is in the status")
             status = await http.status(follower)
             reason = status["lastLeaderChange"]["reason"]
             assert reason in ("disconnected", "joined")
@@ -85,10 +86,10 @@ async def test_a_slow_start_does_not_prolong_the_next_fail_over(tmp_path: Path) 
         async def is_delayed() -> bool:
             return await http.metric(slow, "dwcp_process_delay_seconds") > STALL_S
 
-        await http.eventually(is_running, what="the member runs")
+        await until(is_running, what="the member runs")
         assert not await is_delayed()
         time.sleep(4 * STALL_S)  # noqa: ASYNC251 - the stall of its start
-        await http.eventually(is_delayed, what="the stall is measured")
+        await until(is_delayed, what="the stall is measured")
         for place in others:
             cluster.start(place)
         await http.all_ready(cluster.places)

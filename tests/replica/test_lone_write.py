@@ -25,7 +25,7 @@ from dwcp_replica.limits import NodeLimits
 from dwcp_sim.page import between, rewritten
 from support.replica.counts import Counts
 from support.replica.harness import RawClient, Tasks, decode_answer
-from support.replica.wait import until
+from support.wait import until
 
 PAGE: Final = Path(__file__).resolve().parents[2] / "benchmarks" / "README.md"
 WRITES: Final = 20

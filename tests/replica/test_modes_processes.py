@@ -13,6 +13,7 @@ import pytest
 from dwcp.client import Client
 from dwcp.wire.records import ModePolicy, Settings
 from support.replica.harness import Http, Operator, Place, Processes, proxied
+from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
@@ -45,7 +46,7 @@ async def settled(http: Http, places: list[Place], mode: str) -> dict[str, Any]:
         return all(s["mode"] == s["modes"]["decided"] == mode for s in latest)
 
     try:
-        await http.eventually(all_run_it, what=f"{mode} everywhere", seconds=SETTLES_S)
+        await until(all_run_it, what=f"{mode} everywhere", timeout_s=SETTLES_S)
     except AssertionError as error:
         shown = [(s["epoch"], s["mode"], s["modes"]) for s in latest]
         raise AssertionError(f"{error}: {json.dumps(shown)}") from None
@@ -96,7 +97,7 @@ async def test_the_mode_follows_the_network_and_loses_nothing(tmp_path: Path) ->
                     status = await settled(http, places, mode)
                     seen.append(status["modes"])
                     before = load.acknowledged
-                    await http.eventually(
+                    await until(
                         lambda before=before: _grows(load, before), what=f"writes in {mode}"
                     )
                 running.cancel()

@@ -17,7 +17,7 @@ from dwcp_runtime.addresses import join_address, source_of, split_address
 from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.listener import Listener
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 SOCKET_CALL = {"x86_64": 41, "aarch64": 198}.get(platform.machine())
 Loop = Callable[[], asyncio.AbstractEventLoop] | None

@@ -17,7 +17,7 @@ from dwcp_runtime.frame_socket import READ_AHEAD_BYTES_MAX, FrameSocket, dial, s
 from dwcp_runtime.http_server import HttpServer, exempt, runner_of
 from dwcp_torture.links import CUT, Links
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 SIZE_MAX = 1_000_000
 both_ways = pytest.mark.parametrize("way", [1, -1], ids=["to the server", "to the client"])

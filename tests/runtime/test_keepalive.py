@@ -17,7 +17,7 @@ from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_runtime.event_loop import EventLoop
 from support.gateway.harness import running
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = pytest.mark.linux
 

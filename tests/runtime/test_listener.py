@@ -25,7 +25,7 @@ from dwcp_runtime.event_loop import EventLoop
 from dwcp_runtime.http_server import HttpServer, doubt, runner_of, trust
 from dwcp_runtime.listener import Accepted, Listener
 from support.replica.authority import Authority
-from support.replica.wait import until
+from support.wait import until
 
 FLOODER, OTHER = "127.0.0.2", "127.0.0.1"
 Run = Callable[[Coroutine[Any, Any, None]], None]

@@ -12,11 +12,12 @@ import subprocess
 import sys
 import tempfile
 import textwrap
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
+
+from support.wait import until_sync
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
 BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
@@ -63,13 +64,6 @@ def _compare(command: str, printed: str, shown: str) -> None:
     pattern = pattern.replace(r"\ ", r"\s+")
     same = re.fullmatch(pattern, printed.strip(), re.DOTALL)
     assert same, f"{command}\nprints\n{printed}\nand the page shows\n{shown}"
-
-
-def until(holds: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + COMMAND_S_MAX
-    while not holds():
-        assert time.monotonic() < deadline, f"not within {COMMAND_S_MAX} s: {what}"
-        time.sleep(0.1)
 
 
 class Page(ExitStack):
@@ -145,7 +139,11 @@ class Page(ExitStack):
             )
         self.callback(stop, process)
         printed = Path(name).read_text
-        until(lambda: ready in printed() or process.poll() is not None, f"{ready} in {name}")
+        until_sync(
+            lambda: ready in printed() or process.poll() is not None,
+            what=f"{ready} in {name}",
+            timeout_s=COMMAND_S_MAX,
+        )
         assert process.poll() is None, f"{command}\n{printed()}"
         _compare(command, printed(), f"...{self._adapted(shown).strip()}...")
         return process

@@ -33,8 +33,8 @@ from support.gateway.harness import running
 from support.gateway.json_api import b64
 from support.replica.harness import Tasks
 from support.replica.membership import catch_up, reach, swap
-from support.replica.wait import until
 from support.sizes import growth, objects_in
+from support.wait import until
 
 HALF = 6
 

@@ -30,7 +30,7 @@ from opentelemetry import trace
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.trace import TracerProvider, export
 from dwcp import Client
-from support.replica.wait import until
+from support.wait import until
 
 provider = TracerProvider()
 provider.add_span_processor(export.BatchSpanProcessor(OTLPSpanExporter()))

@@ -12,8 +12,8 @@ import pytest
 from dwcp.client import Client
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S, Steady
-from support.replica.wait import until
 from support.speed import assert_fast
+from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(120)]
 
@@ -43,7 +43,7 @@ async def under_load(cluster: Local) -> None:
             assert_fast(taken_s, 5.0, "seconds for the whole command")
             assert f"{mode}: set by spec.mode" in output
             assert (await asyncio.to_thread(cluster.status))["mode"] == mode
-        await until(lambda: load.operations > 100, what="writes", seconds=30)
+        await until(lambda: load.operations > 100, what="writes", timeout_s=30)
         await load.end()
         assert not load.errors
         assert await load.lost_and_repeated() == (0, 0)
@@ -79,7 +79,7 @@ async def one_hung(cluster: Local) -> None:
             began_s, epoch = time.monotonic(), client.record.epoch
             await asyncio.to_thread(cluster.ok, "mode", mode)
             count = load.operations + 50
-            await until(lambda count=count: load.operations > count, what="writes", seconds=30)
+            await until(lambda count=count: load.operations > count, what="writes", timeout_s=30)
             pause_s = load.pause_s(began_s, time.monotonic())
             print(f"to {mode}: {pause_s:.2f} s without an answer")
             assert client.record.epoch > epoch

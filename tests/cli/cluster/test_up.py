@@ -36,6 +36,7 @@ from dwcp_operator.resource.cluster import ClusterStatus
 from support.cli.local import MANIFEST, QUICKSTART, Local, left_running
 from support.replica.ports import free_port
 from support.speed import assert_fast
+from support.wait import until_sync
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
 
@@ -249,11 +250,12 @@ def test_up_in_the_foreground_stops_its_members_on_a_signal(
             start_new_session=True,
         )
     try:
-        deadline = time.monotonic() + 60
-        while "Available. Try" not in out.read_text():
+
+        def is_available() -> bool:
             assert process.poll() is None, out.read_text()
-            assert time.monotonic() < deadline, out.read_text()
-            time.sleep(0.1)
+            return "Available. Try" in out.read_text()
+
+        until_sync(is_available, what=out.read_text, timeout_s=60)
         pids = [pid for pid in cluster.pids().values() if pid is not None]
         assert len(pids) == 4
         process.send_signal(number)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from itertools import product
@@ -20,6 +20,7 @@ from dwcp_torture.links import CUT, Links
 from dwcp_torture.processes import Processes
 from dwcp_torture.supervisor import make_room_for_proxies, with_faults
 from support.cli.local import MANIFEST, Local
+from support.wait import until_sync
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
 
@@ -46,13 +47,6 @@ class Sessions:
     def body(self, person: str, *more: str) -> str:
         view = json.loads(self.doc(person, "get", *more))
         return str(view.get("body", ""))
-
-    def eventually(self, what: str, holds: Callable[[], bool], limit_s: float = 20) -> float:
-        began = time.monotonic()
-        while not holds():
-            assert time.monotonic() - began < limit_s, f"not within {limit_s} s: {what}"
-            time.sleep(0.05)
-        return time.monotonic() - began
 
 
 @contextmanager
@@ -96,7 +90,7 @@ def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
     near = [word for name in left for word in ("--via", name)]
     far = [word for name in right for word in ("--via", name)]
     assert sessions.doc("ann", "edit", "--append", "body=Together.", *near).strip() == "safe"
-    sessions.eventually("the others have it", lambda: sessions.body("bob", *far) == "Together.")
+    until_sync(lambda: sessions.body("bob", *far) == "Together.", what="the others have it")
 
     apart = [*product(left, right), *product(right, left)]
     links.slow_down(apart, CUT)
@@ -111,11 +105,13 @@ def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
 
     links.mend(apart)
     last = (f"a{turn - 1}", f"b{turn - 1}")
-    took_s = sessions.eventually(
-        "both see all", lambda: all(word in sessions.body("ann", *near) for word in last)
+    began_s = time.monotonic()
+    until_sync(
+        lambda: all(word in sessions.body("ann", *near) for word in last), what="both see all"
     )
+    took_s = time.monotonic() - began_s
     print(f"equal {took_s:.1f} s after the links were mended")
-    sessions.eventually("equal", lambda: sessions.body("ann") == sessions.body("bob"))
+    until_sync(lambda: sessions.body("ann") == sessions.body("bob"), what="equal")
     body = sessions.body("ann")
     assert body.startswith("Together.")
     for number in range(turn):
@@ -134,7 +130,7 @@ def test_an_offline_edit_causes_a_conflict_that_a_user_settles(
     status = sessions.doc("ann", "edit", "--set", 'title="two"', "--offline")
     assert status.strip() == "local"
     sessions.doc("bob", "edit", "--set", 'title="three"')
-    sessions.eventually("the strategy", lambda: '"Manual"' in sessions.doc("ann", "conflicts"))
+    until_sync(lambda: '"Manual"' in sessions.doc("ann", "conflicts"), what="the strategy")
     conflict = json.loads(sessions.doc("ann", "conflicts"))
     assert conflict["path"] == "title"
     assert {one["value"] for one in conflict["values"]} == {"two", "three"}

@@ -16,7 +16,7 @@ import pytest
 
 from dwcp import Client
 from support.client.loopback import Loopback
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 

@@ -26,7 +26,8 @@ from dwcp_operator.kube.objects.secrets import CLIENT_KEY, GENESIS, encoded
 from dwcp_operator.resource import cluster as resource
 from support.backups.history import History
 from support.cli import fake_kubectl
-from support.pages import until
+from support.pages import COMMAND_S_MAX
+from support.wait import until_sync
 
 pytestmark = pytest.mark.slow
 
@@ -259,5 +260,5 @@ def test_no_signal_leaves_the_proxy_behind(kubernetes: Kubernetes, number: int) 
         process.send_signal(number)
     _, (words, pid) = kubernetes.asked("kubectl")
     folder = Path(words[1].partition("=")[2]).parent
-    until(lambda: not folder.exists(), "the end of the proxy")
+    until_sync(lambda: not folder.exists(), what="the end of the proxy", timeout_s=COMMAND_S_MAX)
     assert not psutil.pid_exists(pid)

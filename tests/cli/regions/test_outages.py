@@ -26,6 +26,7 @@ from support.cli.continents import ONE_WAY_MS, sites_on
 from support.cli.internet import Host, Internet, internet
 from support.cli.sites import NAMES, agree, local_sites, policy_of
 from support.speed import assert_fast
+from support.wait import until
 
 pytestmark = [
     pytest.mark.linux,
@@ -59,9 +60,13 @@ async def wait_for_contact(network: Internet, since_s: float) -> None:
         peers = status_of(host).peers
         return all(peer.connected and (peer.last_contact_ms or 0) < passed_ms for peer in peers)
 
-    while not all(map(has_contact, network.hosts)):
-        assert time.monotonic() - since_s < WAIT_S_MAX, "the members do not reconnect"
-        await asyncio.sleep(0.1)
+    left_s = since_s + WAIT_S_MAX - time.monotonic()
+    await until(
+        lambda: all(map(has_contact, network.hosts)),
+        what="the members reconnect",
+        timeout_s=left_s,
+        interval_s=0.1,
+    )
 
 
 async def keep_writing(client: Client, is_wanted: asyncio.Event) -> None:

@@ -18,7 +18,7 @@ import dwcp
 from dwcp import Client, SyncClient
 from support.client import processes
 from support.client.loopback import Loopback
-from support.replica.wait import until
+from support.wait import until
 
 PROGRAMS = Path(processes.__file__).with_name("life_cycle.py")
 

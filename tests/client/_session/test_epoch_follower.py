@@ -21,7 +21,7 @@ from dwcp.wire.records import Member
 from support.client.members import Members
 from support.client.watching import Watching
 from support.crdt.sites import with_sites
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_members_that_never_answer_delay_no_record() -> None:
@@ -105,12 +105,12 @@ async def test_a_false_epoch_causes_few_requests_and_does_not_delay_a_real_one(
     running = asyncio.create_task(follower.run())
     try:
         lie()
-        await until(lambda: asked[3] >= 100, what="100 rounds", seconds=10)
+        await until(lambda: asked[3] >= 100, what="100 rounds", timeout_s=10)
         assert [asked[member] for member in range(3)] == [asked[3].bit_length()] * 3
         shown.append(world.next_record(members))
         rounds = asked[3]
         follower.heard_of(1, 0)
-        await until(lambda: checker.epoch == 1, what="the record", seconds=10)
+        await until(lambda: checker.epoch == 1, what="the record", timeout_s=10)
         assert rounds_at_record[0] <= rounds + 1
     finally:
         running.cancel()

@@ -13,6 +13,7 @@ from dwcp.driver import driver_of
 from support.client.inside import session_core_of
 from support.client.processes import process_cluster
 from support.replica.harness import Http
+from support.wait import until
 
 PROGRAMS = 5000
 AT_ONCE = 50
@@ -54,4 +55,4 @@ async def test_5000_killed_clients_lock_nobody_out(
             name = "dwcp_client_connections"
             return [await http.metric(place, name) for place in processes.places] == [1] * 4
 
-        await http.eventually(is_clean, what="only the idle client is connected")
+        await until(is_clean, what="only the idle client is connected")

@@ -26,7 +26,7 @@ from support.client.inside import unread_responses, watches_of
 from support.client.loopback import Loopback
 from support.client.watching import Watching, shown, take
 from support.client_changes import read_write
-from support.replica.wait import until
+from support.wait import until
 
 
 def count_pages(loopback: Loopback) -> Counter[int]:

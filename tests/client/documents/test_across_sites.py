@@ -21,7 +21,7 @@ from support.client.inside import offline_synchronizer, session_core_of
 from support.client.members import Members
 from support.crdt.sites import SITES, edits, key, unchecked, with_sites
 from support.replica.harness import Tasks
-from support.replica.wait import until
+from support.wait import until
 
 GENESIS = with_sites(Members().genesis)
 PARIS, OHIO, PERTH = 0, 1, 3
@@ -95,7 +95,7 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path)
             await until(
                 lambda: all(store.find("all/notes").compactions for store in stores),
                 what="a compaction",
-                seconds=30,
+                timeout_s=30,
             )
             await shows(ben.doc("all/notes"), "hello", 30)
             assert ben.doc("all/notes").view() == {"body": "x" * 3 * 16 * 2000 + "hello"}

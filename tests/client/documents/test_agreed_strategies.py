@@ -17,7 +17,7 @@ from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.strategies import DocumentSettings, StrategyRule
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from support.client.documents import Cluster, cluster
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 

@@ -21,7 +21,7 @@ from dwcp_replica.documents import compaction
 from dwcp_replica.limits import NodeLimits
 from support.client.documents import Cluster, cluster, shows, typed
 from support.client.inside import synchronizer_of
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 
@@ -42,7 +42,7 @@ async def collected(here: Cluster, members: tuple[int, ...] = (0, 1, 2, 3)) -> N
                 s.find("notes").graph.is_minimal and not list(s.find("notes").operations())
             ),
             what="collected",
-            seconds=30,
+            timeout_s=30,
         )
 
 
@@ -59,7 +59,7 @@ async def test_members_agree_on_a_frontier_and_new_clients_download_the_image(
             assert await frontier_of(ann, "notes") is None
             monkeypatch.setattr(compaction, "IDLE_WORTH_BYTES", 10_000)
             monkeypatch.setattr(compaction, "IDLE_S", 0.5)
-            await until(lambda: mine.document.compactions, what="idle", seconds=30)
+            await until(lambda: mine.document.compactions, what="idle", timeout_s=30)
             await ann.set_document_settings(DocumentSettings((), 1))
             await collected(here)
             images = {
@@ -235,7 +235,7 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
                 await until(
                     lambda s=store: s.find("notes").operations_bytes < 150_000,
                     what="it",
-                    seconds=30,
+                    timeout_s=30,
                 )
             files = (member._file.path, tmp_path / "ann/documents.db")
             sizes.append((member.quotas.used_bytes, *(path.stat().st_size for path in files)))
@@ -307,7 +307,7 @@ async def test_sessions_are_forgotten_only_after_their_confirmed_edits_have_arri
             await collected_once(here, 3)
         assert len(liar.member.store.find("notes").graph.coverage.sessions) == 6
         here.join()
-        await until(lambda: mine.get("runs", "pn-counter") == 6, what="the edit", seconds=30)
+        await until(lambda: mine.get("runs", "pn-counter") == 6, what="the edit", timeout_s=30)
 
         monkeypatch.setattr(synchronizer, "_unix_ms", lambda: 0)  # far below the floor
         runs = 6
@@ -326,5 +326,5 @@ async def collected_once(here: Cluster, count: int = 4) -> None:
         await until(
             lambda s=store: s.find("notes").image and not s.find("notes").operations_bytes,
             what="an image",
-            seconds=30,
+            timeout_s=30,
         )

@@ -25,7 +25,7 @@ from support.backups.history import rows
 from support.client.documents import cluster, shows, typed
 from support.client.inside import synchronizer_of
 from support.replica.backups import from_backup
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(90)]
 
@@ -95,7 +95,7 @@ async def test_no_copy_brings_a_deleted_document_back(tmp_path: Path) -> None:
             await until(
                 lambda m=one.member: m.store.find("notes").view() == {"body": "new"},
                 what="new",
-                seconds=30,
+                timeout_s=30,
             )
             assert await one.submit("notes", old) == []
         await here.restart()

@@ -20,7 +20,7 @@ from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.clients.admin import NEVER_MS
 from support.client.documents import cluster, shows, typed
 from support.client.inside import is_sending_to_log, synchronizer_of
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 
@@ -176,7 +176,7 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
             )
         documents = synchronizer_of(mine)
         assert documents is not None
-        await until(lambda: not is_sending_to_log(documents), what="the log answers", seconds=15)
+        await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
         assert (documents.by_log, documents.by_gossip) == (1, 0)
         place = here.tasks.places[0]
         mode = 'dwcp_sync_mode{mode="Datacenter"}'
@@ -224,7 +224,7 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         await until(lambda: mine.heads == other.heads, what="equal")
         documents = synchronizer_of(mine)
         assert documents is not None
-        await until(lambda: not is_sending_to_log(documents), what="the log answers", seconds=15)
+        await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
         assert documents.by_log == 1
         member, place = here.documents()[0], here.tasks.places[0]
         await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
@@ -240,7 +240,7 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         async def compared() -> bool:  # with another member, within a few seconds
             return await metric(place, "dwcp_sync_count_total") >= 1
 
-        await here.tasks.http.eventually(compared, what="a sync was counted")
+        await until(compared, what="a sync was counted")
         count = await metric(place, "dwcp_sync_count_total")
         assert abs(await metric(place, "dwcp_last_sync_time") - before) < 30
         average_s = await metric(place, "dwcp_avg_sync_latency")  # first: the sum only grows
@@ -278,7 +278,7 @@ async def test_a_protocol_switch_during_editing_loses_no_edit(
             status = await here.tasks.http.status(here.tasks.places[0])
             return (status["epoch"], status["protocol"]) == (1, then)
 
-        await here.tasks.http.eventually(switched, what=f"epoch 1 runs {then}")
+        await until(switched, what=f"epoch 1 runs {then}")
         await until(lambda: mine.heads == other.heads, what="both equal")
         assert len(mine.document.graph) == 120
         expected = sum(len(f"a{n} ") + len(f"b{n} ") for n in range(60))

@@ -16,7 +16,7 @@ from dwcp.crdt.coverage import Coverage, author_of
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp.wire.documents.operations import STAMP_MAX
 from support.client.documents import Cluster, cluster, shows, typed
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
 

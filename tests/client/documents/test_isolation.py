@@ -17,7 +17,7 @@ from dwcp.wire.operations import DocumentRequest, DocumentResponse
 from dwcp.wire.records import Protocol
 from dwcp_replica.limits import NodeLimits
 from support.client.documents import cluster, shows, typed
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
 
@@ -131,7 +131,5 @@ async def test_a_merge_that_fails_is_counted_and_harms_no_other_edit(
             await other.safe()
             assert other.view() == {"body": "before after"}
         for place in here.tasks.places:
-            await here.tasks.http.eventually(
-                lambda p=place: here.tasks.http.metric(p, FAILURES), what="it is counted"
-            )
+            await until(lambda p=place: here.tasks.http.metric(p, FAILURES), what="it is counted")
     assert "document-operation-failed" in caplog.messages

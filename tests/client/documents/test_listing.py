@@ -9,7 +9,7 @@ import pytest
 from dwcp import errors
 from dwcp.wire.rights import ClientRights
 from support.client.documents import cluster, typed
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.mark.processes

@@ -9,7 +9,7 @@ import pytest
 from dwcp.client import Client
 from support.client.documents import cluster, shows, typed
 from support.replica.membership import catch_up, swap
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(60), pytest.mark.slow]
 

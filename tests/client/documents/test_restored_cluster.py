@@ -16,7 +16,7 @@ from dwcp_operator.backups.sources import Sources
 from support.backups.history import rows
 from support.client.documents import Cluster, cluster, typed
 from support.replica.backups import from_backup
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.mark.slow

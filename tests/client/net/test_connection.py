@@ -25,7 +25,7 @@ from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.api.connect import check_hello
 from support.client.members import Members, server_tls
 from support.net.raw import transport_of
-from support.replica.wait import until
+from support.wait import until
 
 MEMBERS = Members()
 TLS, CERTIFICATE = server_tls(2)
@@ -155,7 +155,7 @@ def test_a_member_that_still_has_its_old_key_is_tried_again_soon() -> None:
         faults = seen.connection.faults
         # After a lasting fault, each of the three waits would take at least half of the longest.
         limit_s = 1.5 * RECONNECT.longest_ms / 1000
-        await until(lambda: faults["another-member"] >= 4, what="four tries", seconds=limit_s)
+        await until(lambda: faults["another-member"] >= 4, what="four tries", timeout_s=limit_s)
 
     converse(script, check)
 

@@ -28,7 +28,7 @@ from dwcp.net.websocket import WebSocket
 from dwcp_gateway.migrate.channel import GrpcChannel
 from dwcp_runtime import frame_socket, self_signed
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.linux, pytest.mark.timeout(60)]
 

@@ -12,7 +12,7 @@ from aiohttp.client_proto import ResponseHandler
 from aiohttp.test_utils import RawTestServer
 
 from dwcp.net.http import open_session
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])

@@ -12,7 +12,7 @@ import pytest
 from dwcp.net.http import open_session
 from dwcp.net.websocket import WebSocket
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_each_hanging_name_takes_one_thread_and_delays_no_other(

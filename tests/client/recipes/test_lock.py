@@ -15,7 +15,7 @@ from dwcp.driver import driver_of
 from dwcp.lease import LostSignal
 from dwcp.recipes import lock_queue
 from support.client.loopback import Loopback
-from support.replica.wait import until
+from support.wait import until
 
 
 async def queued(client: Client, count: int) -> None:

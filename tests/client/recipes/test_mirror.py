@@ -9,7 +9,7 @@ import pytest
 from dwcp import Client, Delete, Put, errors
 from dwcp.wire.rights import ClientRights
 from support.client.loopback import Loopback
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_a_mirror_shows_whole_revisions_of_its_prefix(client: Client) -> None:

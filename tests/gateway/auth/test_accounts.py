@@ -31,8 +31,8 @@ from dwcp_sim.world.memory_records import MemoryRecords
 from support.client_changes import read_write
 from support.gateway.guarded import cluster
 from support.gateway.json_api import b64
-from support.replica.wait import until
 from support.store.trail import stored_rows
+from support.wait import until
 
 KEY = b64("secret/db")
 

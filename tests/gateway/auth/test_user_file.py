@@ -31,7 +31,7 @@ from support.gateway.grpc_client import credentials_of
 from support.gateway.guarded import WAIT_S, Cluster, HttpCaller, cluster, write_data_directory
 from support.gateway.json_api import b64
 from support.replica.authority import Authority
-from support.replica.wait import until
+from support.wait import until
 
 WEB, CI = b64("web/a"), b64("ci/a")
 
@@ -64,12 +64,13 @@ async def stored(members: Cluster) -> Accounts:
 
 async def until_stored(members: Cluster, **clients: str) -> Accounts:
     """Wait until the cluster has exactly these users. A user from etcd's API has the client ""."""
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            accounts = await stored(members)
-            if {name: user.client for name, user in accounts.users.items()} == clients:
-                return accounts
-            await asyncio.sleep(0.02)
+
+    async def are_stored() -> bool:
+        accounts = await stored(members)
+        return {name: user.client for name, user in accounts.users.items()} == clients
+
+    await until(are_stored, what=f"the users {clients}", timeout_s=WAIT_S)
+    return await stored(members)
 
 
 # --- rights --------------------------------------------------------------------------------------

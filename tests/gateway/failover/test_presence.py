@@ -20,7 +20,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_replica.api import connect
 from support.gateway.guarded import Cluster, HttpCaller, cluster, user_file
 from support.gateway.json_api import b64
-from support.replica.wait import until
+from support.wait import until
 
 TICK_S = 0.04
 NO_LEADER = {"code": 14, "message": "etcdserver: no leader"}

@@ -24,6 +24,7 @@ from support.gateway.vault import VAULT, vault_server
 from support.peers.packages import conda_with, python_with
 from support.sandbox.host.packages import install
 from support.sandbox.shell import run, wait_until
+from support.wait import until
 
 pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
 
@@ -127,7 +128,13 @@ async def until_healthy(gateway: GatewayProcess) -> None:
 
 async def until_renewed(client: Client, lease: int) -> None:
     before_s = math.inf
-    while (left_s := (await client.lease_time_to_live(lease)).ttl_s) <= before_s:
+
+    async def is_renewed() -> bool:
+        nonlocal before_s
+        left_s = (await client.lease_time_to_live(lease)).ttl_s
         assert left_s >= 0, "the lease has expired"
+        has_grown = left_s > before_s
         before_s = left_s
-        await asyncio.sleep(0.5)
+        return has_grown
+
+    await until(is_renewed, what="a renewal", timeout_s=WAIT_S, interval_s=0.5)

@@ -22,7 +22,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
-from support.replica.wait import until
+from support.wait import until
 
 GZIP = {"grpc-encoding": "gzip"}
 LOCK = "/v3lockpb.Lock/Lock"

@@ -32,7 +32,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.inside import open_watches
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
-from support.replica.wait import until
+from support.wait import until
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261220"))

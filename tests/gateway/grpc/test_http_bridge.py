@@ -24,7 +24,7 @@ from dwcp_gateway.port import open_port
 from support.client.inside import open_watches
 from support.gateway.harness import Running
 from support.gateway.raw_http2 import RawClient, raw_client
-from support.replica.wait import until
+from support.wait import until
 
 JSON = {"content-type": "application/json"}
 

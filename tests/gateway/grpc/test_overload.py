@@ -18,7 +18,7 @@ from support.client.inside import queue_of
 from support.gateway.guarded import cluster
 from support.gateway.harness import running, serving
 from support.gateway.process import post
-from support.replica.wait import until
+from support.wait import until
 
 REQUEST = pb.RangeRequest(key=b"k").SerializeToString()
 """A PutRequest with only a key is encoded alike."""

@@ -17,7 +17,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, maintenance
 from dwcp_gateway.services.methods import METHODS, UNARY
 from support.gateway.harness import Running
-from support.replica.wait import until
+from support.wait import until
 
 MESSAGES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))

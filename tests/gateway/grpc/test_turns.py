@@ -31,7 +31,7 @@ from dwcp_runtime.event_loop import EventLoop
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RawClient
 from support.replica.authority import Authority
-from support.replica.wait import until
+from support.wait import until
 
 MB = 1_000_000
 

@@ -21,7 +21,7 @@ from dwcp_gateway.http.server import BODY_BYTES_MAX
 from support.client.loopback import altered
 from support.gateway.harness import Running, running
 from support.gateway.json_api import KV_PATHS, b64
-from support.replica.wait import until
+from support.wait import until
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))

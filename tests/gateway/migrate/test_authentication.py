@@ -28,7 +28,7 @@ from support.gateway.guarded import WAIT_S, Cluster, cluster
 from support.migrate.etcd import read, write
 from support.peers.build import ensure
 from support.replica.authority import Authority
-from support.replica.wait import until
+from support.wait import until
 
 ROOT, ANN = "--user=root:root", "--user=ann:ann"
 ADD_ROOT = ("user add root:root", "role add root", "user grant-role root root")

@@ -19,7 +19,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.inside import open_watches
 from support.gateway.harness import Running
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 PUT = pb.PutRequest(key=b"k", value=b"v")
 WATCH = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))

@@ -15,6 +15,7 @@ from dwcp_gateway.migrate.key_copy import digest
 from dwcp_gateway.migrate.stores import EtcdApi, MigrationError, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.migrate.etcd import Both, both, read, write
+from support.wait import until
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 30
@@ -107,9 +108,11 @@ async def test_foreign_changes_in_the_follower_are_corrected(tmp_path: Path) -> 
             assert follower.progress.total == 200
             await write(stores.dwcp, [("other", "x")])
             await write(stores.etcd, [("k/000", "changed")])
-            async with asyncio.timeout(WAIT_S):
-                while await read(stores.dwcp, "other") is not None:  # noqa: ASYNC110
-                    await asyncio.sleep(0.05)
+
+            async def is_deleted() -> bool:
+                return await read(stores.dwcp, "other") is None
+
+            await until(is_deleted, what="the deletion", timeout_s=WAIT_S, interval_s=0.05)
             await equal(follower, stores)
 
 

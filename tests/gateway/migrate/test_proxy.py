@@ -18,7 +18,7 @@ from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.migrate.etcd import Both, both, read, write
 from support.migrate.load import Load
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 WAIT_S = 30

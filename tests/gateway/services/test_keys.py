@@ -15,7 +15,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys
 from support.client.inside import queue_of
 from support.gateway.harness import Running
-from support.replica.wait import until
+from support.wait import until
 
 DAY_S = 86_400
 

@@ -18,7 +18,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import locks, messages
 from support.client.inside import queue_of
 from support.gateway.harness import Running, running
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

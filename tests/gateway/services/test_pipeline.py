@@ -13,7 +13,7 @@ from dwcp_gateway.auth.tokens import Caller
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import pipeline
 from dwcp_gateway.services.pipeline import AHEAD_MAX, SMALL_BYTES_MAX, pipelined
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.mark.parametrize(("size_bytes", "ahead"), [(1, AHEAD_MAX), (SMALL_BYTES_MAX, 1)])

@@ -8,7 +8,7 @@ import asyncio
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import watches
 from support.gateway.harness import Running
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_progress_waits_for_a_new_watch_of_the_past(gateway: Running) -> None:

@@ -22,7 +22,7 @@ from dwcp_gateway.services import keys, watches
 from support.client.inside import open_watches
 from support.gateway.grpc_client import WatchStream
 from support.gateway.harness import Running, running
-from support.replica.wait import until
+from support.wait import until
 
 WAIT_S = 10
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from typing import Any
 
 import pytest
 
@@ -18,11 +17,15 @@ from support.kube.pool import Pool, under_load
 from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components import storage
+from support.sandbox.shell import wait_until
 from support.speed import assert_fast
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.faults, pytest.mark.timeout(1200)]
 
 LOCAL = {"storageClassName": storage.CLASS_NAME}
+
+POLL_S = 1
+"""Poll slowly, since kubectl competes with the members for the processors."""
 
 
 def settled(cluster: Cluster, count: int, without: str = "") -> dict[str, str]:
@@ -37,16 +40,8 @@ def settled(cluster: Cluster, count: int, without: str = "") -> dict[str, str]:
         is_done = status.get("ready") == f"{count}/{count}" and names == places.keys() - {without}
         return "" if is_done and without not in places else f"{count} members: {places}, {status}"
 
-    wait(missing, 300)
+    wait_until(missing, timeout_s=300, interval_s=POLL_S)
     return places
-
-
-def wait(missing: Any, timeout_s: float) -> None:
-    """Poll slowly, since kubectl competes with the members for the processors."""
-    deadline_s = time.monotonic() + timeout_s
-    while what := missing():
-        assert time.monotonic() < deadline_s, f"still waiting for {what}"
-        time.sleep(1)
 
 
 def counts(places: dict[str, str]) -> list[int]:
@@ -58,7 +53,7 @@ def wait_named(cluster: Cluster, *words: str) -> None:
         message = cluster.condition("Ready")["message"]
         return "" if all(word in message for word in words) else f"{words} in {message!r}"
 
-    wait(missing, 90)
+    wait_until(missing, timeout_s=90, interval_s=POLL_S)
 
 
 @pytest.mark.parametrize(("size", "width", "kind"), [(6, 3, "zones"), (4, 4, "nodes")])
@@ -110,7 +105,11 @@ def test_a_lost_spread_is_restored_when_there_is_room(
         assert "SpreadLost" in cluster.events()
     finally:
         sandbox.apply(storage.manifest(sandbox.nodes, product.VOLUMES))
-    wait(lambda: "" if node in settled(cluster, 4).values() else f"a member on {node}", 300)
+    wait_until(
+        lambda: "" if node in settled(cluster, 4).values() else f"a member on {node}",
+        timeout_s=300,
+        interval_s=POLL_S,
+    )
     assert counts(settled(cluster, 4)) == [1, 1, 1, 1]
 
 

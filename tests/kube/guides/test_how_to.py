@@ -16,9 +16,10 @@ from support.kube import backups, product
 from support.kube.plugin import shell_environment
 from support.kube.product import ROOT, Cluster, Make
 from support.kube.sites import kube_sites
-from support.pages import Page, until
+from support.pages import COMMAND_S_MAX, Page
 from support.peers.build import ensure
 from support.sandbox.cluster import Sandbox
+from support.wait import until_sync
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1200)]
 
@@ -80,7 +81,11 @@ def test_the_commands_of_the_kubernetes_guide_work(
             "kubectl annotate dwcpcluster demo --overwrite dwcp.dev/hand-over",
         )
         wait_members(demo, 4, without="demo-1")
-        until(lambda: demo.status()["adminKey"]["epoch"] > 0, "a new admin key")
+        until_sync(
+            lambda: demo.status()["adminKey"]["epoch"] > 0,
+            what="a new admin key",
+            timeout_s=COMMAND_S_MAX,
+        )
         page.run("kubectl annotate dwcpcluster demo dwcp.dev/paused", "kubectl patch")
         page.inline("kubectl scale")
         page.own["0123abcd..."] = demo.status()["clusterId"]

@@ -40,8 +40,8 @@ from support.client.documents import typed
 from support.client_changes import with_client
 from support.replica.harness import QUICK, Operator, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach
-from support.replica.wait import until
 from support.store.machines import TALLY
+from support.wait import until
 
 KEPT, CHANGED, DROPPED = "kept byte for byte", "checked through a client", "left behind"
 KINDS = {
@@ -145,7 +145,7 @@ class World(Tasks):
             await catch_up(self.http, place, self.members()[0].store.applied_index)
             replica = self.running[place.name]
             await until(
-                lambda r=replica: not r.status().documents_behind, what="documents", seconds=30
+                lambda r=replica: not r.status().documents_behind, what="documents", timeout_s=30
             )
         order = self.operator.order(self.raw.records, members)
         await self.operator.post(old, order)
@@ -200,7 +200,9 @@ async def fill(world: World) -> Expected:
     def notes() -> list[Document]:
         return [member.documents.member.store.find("notes") for member in world.members()]
 
-    await until(lambda: all(one.image for one in notes()), what="a compacted document", seconds=30)
+    await until(
+        lambda: all(one.image for one in notes()), what="a compacted document", timeout_s=30
+    )
     kept = world.kept()
     assert {key[0] for key in kept} == {kind for kind, (fate, _) in KINDS.items() if fate == KEPT}
     return Expected(lease, kept, revision, {lease}, archive)

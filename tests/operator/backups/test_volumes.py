@@ -36,7 +36,7 @@ from support.kube.subjects import subject
 from support.replica.backups import from_backup, keys
 from support.replica.harness import PATIENT, Tasks
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 Stopped = tuple[Path, EpochRecord]
 PUTS = 20  # the last entry lies well between two checkpoints

@@ -14,7 +14,7 @@ from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.loopback import Loopback, altered
 from support.client.members import signer
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.fixture
@@ -107,9 +107,7 @@ async def test_a_check_comes_early_once_when_writes_stop(cluster: Loopback) -> N
 async def test_a_proof_of_a_quorum_ends_when_other_members_are_seen(cluster: Loopback) -> None:
     proof = QuorumProof(lambda: ["web"], lambda name: connect(cluster, name))
     assert not await proof.holds({"a", "b"}, 10_000)
-    async with asyncio.timeout(20):
-        while not await proof.holds({"a", "b"}, 10_000):  # noqa: ASYNC110 - as the rounds do
-            await asyncio.sleep(0.01)
+    await until(lambda: proof.holds({"a", "b"}, 10_000), what="the proof")
     assert not await proof.holds({"a"}, 10_000)
     assert not await proof.holds({"a", "b"}, 10_000)
     await proof.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from dwcp_operator.local.layout import ClusterFile, Layout, open_layout, prepare
 from dwcp_operator.local.member_processes import MemberProcesses, Run
 from dwcp_operator.local.processes import member_command
 from dwcp_operator.resource.manifest import load_manifest
+from support.wait import until_sync
 
 MANIFEST = load_manifest(
     "apiVersion: dwcp.dev/v1alpha1\nkind: DWCPCluster\nmetadata: {name: demo}\nspec: {}\n"
@@ -35,11 +35,14 @@ class Stage:
         return member.name
 
     def ended(self, name: str) -> Run:
-        deadline = time.monotonic() + 30
-        while (run := self.processes.poll(name)).process is not None:
-            assert time.monotonic() < deadline, "it did not end"
-            time.sleep(0.02)
-        return run
+        runs: list[Run] = []
+
+        def has_ended() -> bool:
+            runs.append(self.processes.poll(name))
+            return runs[-1].process is None
+
+        until_sync(has_ended, what=f"the end of {name}", timeout_s=30, interval_s=0.02)
+        return runs[-1]
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import msgspec
@@ -19,6 +18,7 @@ from dwcp_operator.local.processes import (
     runs_on,
     terminate,
 )
+from support.wait import until_sync
 
 VOLUME = Path("/data/members/demo-1")
 
@@ -56,10 +56,7 @@ def start(tmp_path: Path, code: str) -> MemberProcess:
 
 def ended(process: MemberProcess) -> int | None:
     """Wait for the exit code. psutil's wait would reap the process before its parent could."""
-    deadline = time.monotonic() + 10
-    while process.running():
-        assert time.monotonic() < deadline, "it did not end"
-        time.sleep(0.01)
+    until_sync(lambda: not process.running(), what="its end", timeout_s=10, interval_s=0.01)
     return process.exit_code
 
 

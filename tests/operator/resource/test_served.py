@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +17,7 @@ from support.kube.apiserver import now
 from support.kube.product import ROOT
 from support.sandbox.binaries import ensure
 from support.sandbox.layout import default_cache
+from support.wait import until
 from tools import crds
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
@@ -73,9 +73,11 @@ async def test_the_api_server_adds_little_to_the_quickstart(tmp_path: Path) -> N
     async with etcd_server(tmp_path) as etcd, serving(binary, tmp_path, etcd.url) as api:
         for definition in (crds.definition(), crds.backup_definition()):
             await api.call("POST", DEFINITIONS, definition)
-        async with asyncio.timeout(60):
-            while await refusal(api, "GET", CLUSTERS):  # noqa: ASYNC110 it can only be polled
-                await asyncio.sleep(0.2)
+
+        async def is_served() -> bool:
+            return not await refusal(api, "GET", CLUSTERS)
+
+        await until(is_served, what="the resource is served", timeout_s=60, interval_s=0.2)
         for spec, problem in PROBLEMS:
             text = await refusal(api, "POST", CLUSTERS, QUICKSTART | {"spec": spec})
             assert text is None if problem is None else problem in str(text), text

@@ -32,6 +32,7 @@ from dwcp_sim.world.memory_records import MemoryRecords
 from support.replica.backups import from_backup, imported, keys, permit, take, write
 from support.replica.harness import Tasks
 from support.store.trail import stored_rows
+from support.wait import until
 
 pytestmark = pytest.mark.timeout(60)
 
@@ -262,7 +263,7 @@ async def test_only_the_backup_that_the_genesis_names_is_restored(
             status = await http.status(cluster.places[0])
             return "this cluster begins from entry" in (status["reason"] or "")
 
-        await http.eventually(reports_why, what="why the backup is not taken")
+        await until(reports_why, what="why the backup is not taken")
         (tmp_path / "right").write_bytes(backups[1])
         (tmp_path / "right").replace(source)  # it is checked again
         await http.all_ready(cluster.places)

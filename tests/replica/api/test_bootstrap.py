@@ -21,13 +21,14 @@ from dwcp.wire.records import (
 from dwcp_replica.durable.faults import DiskFailure
 from support.replica.harness import Operator, Tasks
 from support.replica.stalled import GENESIS
+from support.wait import until
 
 
 async def test_a_waiting_replica_serves_its_identity_and_refuses_clients(tmp_path: Path) -> None:
     async with Tasks(tmp_path, 1) as cluster:
         (place,) = cluster.places
         http = cluster.http
-        await http.eventually(lambda: http.is_up(place), what="up")
+        await until(lambda: http.is_up(place), what="up")
         await cluster.operator.identity(place)
         for method, path, code in [
             ("GET", "/dwcp/v1/genesis", 404),
@@ -84,7 +85,7 @@ async def test_a_waiting_replica_keeps_its_identity_and_signature_across_a_resta
         first = msgspec.msgpack.decode(body, type=SignedGenesis)
         assert await cluster.stop(places[0]) == 0
         cluster.start(places[0])
-        await http.eventually(lambda: http.is_up(places[0]), what="up again")
+        await until(lambda: http.is_up(places[0]), what="up again")
         assert await operator.identity(places[0]) == identity
         code, body = await operator.offer(places[0], genesis)
         assert msgspec.msgpack.decode(body, type=SignedGenesis) == first
@@ -169,7 +170,7 @@ async def test_a_malformed_or_oversized_genesis_is_refused(
     async with Tasks(tmp_path, 1) as cluster:
         (place,) = cluster.places
         http = cluster.http
-        await http.eventually(lambda: http.is_up(place), what="up")
+        await until(lambda: http.is_up(place), what="up")
         status_code, answer, _ = await http.call("PUT", f"{place.url}/dwcp/v1/genesis", body)
         assert (status_code, msgspec.json.decode(answer)["error"]) == (code, reason)
 
@@ -181,7 +182,7 @@ async def test_a_replica_without_a_token_refuses_every_genesis(tmp_path: Path) -
         genesis = await operator.make_genesis(cluster.places)
         await cluster.stop(place)
         cluster.start(place, token=False)
-        await http.eventually(lambda: http.is_up(place), what="up again")
+        await until(lambda: http.is_up(place), what="up again")
         for token in (place.token, b"None"):
             code, body = await operator.offer(place, genesis, token)
             error = msgspec.json.decode(body)

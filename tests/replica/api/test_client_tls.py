@@ -29,7 +29,7 @@ from dwcp_replica.node.config import EXIT_REFUSED
 from dwcp_runtime.self_signed import temporary_context
 from support.replica.authority import Authority
 from support.replica.harness import Tasks
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_an_address_without_tls_does_not_turn_the_check_off() -> None:

@@ -34,8 +34,8 @@ from dwcp_replica.store.admission_rules import SPARE_PLACES
 from support.client.processes import process_cluster
 from support.net.raw import transport_of
 from support.replica.harness import Answer, Place, Tasks, decode_answer
-from support.replica.wait import until
 from support.speed import assert_fast
+from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -13,6 +13,7 @@ from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, EnvelopeBody, Rejec
 from dwcp.wire.operations import PutResponse, RangeRequest, RangeResponse
 from dwcp.wire.signing import ZERO_HASH
 from support.replica.harness import RawClient, Tasks, refusal_metric
+from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -121,7 +122,7 @@ async def test_etcd_paths_name_the_gateway_and_unknown_paths_get_a_json_error(
     async with Tasks(tmp_path, 1) as cluster:
         (place,) = cluster.places
         http = cluster.http
-        await http.eventually(lambda: http.is_up(place), what="up")
+        await until(lambda: http.is_up(place), what="up")
         for path in ("/v3/kv/put", "/v3/kv/range", "/v3/", "/v3/auth/authenticate"):
             code, body, _ = await http.call("POST", place.url + path, b"{}")
             error = msgspec.json.decode(body)

@@ -13,6 +13,7 @@ from dwcp.wire.records import EpochRecord, scope_of
 from dwcp_runtime.wire.switch import AdminOrder
 from dwcp_sim.clients.admin import NEVER_MS
 from support.replica.harness import Tasks
+from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -41,7 +42,7 @@ async def test_an_order_starts_a_new_epoch_that_survives_a_restart(tmp_path: Pat
                 async def has_it(p=place, e=epoch) -> bool:  # type: ignore[no-untyped-def]
                     return bool((await http.status(p))["epoch"] == e)
 
-                await http.eventually(has_it, what=f"{place.name} in epoch {epoch}")
+                await until(has_it, what=f"{place.name} in epoch {epoch}")
             assert await client.follow(http, places[2]) == epoch
         client.agreed(await http.post_all(places, client.put(b"k", b"after")))
         for place in places:

@@ -17,7 +17,7 @@ from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.net.hello import PEER_PATH, answer
 from support.net.raw import transport_of
 from support.replica.harness import Tasks
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -25,7 +25,7 @@ from dwcp_replica.store import failures, sessions
 from dwcp_runtime import refusals
 from dwcp_runtime.frame_socket import dial
 from support.replica.harness import Tasks, refusal_metric
-from support.replica.wait import until
+from support.wait import until
 
 OWNER = "client/client-0"
 
@@ -36,7 +36,7 @@ def client_of(cluster: Tasks) -> Client:
 
 async def counted(cluster: Tasks, limit: str) -> None:
     http, name = cluster.http, refusal_metric(limit, OWNER)
-    await http.eventually(lambda: http.metric(cluster.places[0], name), what=name)
+    await until(lambda: http.metric(cluster.places[0], name), what=name)
 
 
 @pytest.mark.slow
@@ -56,9 +56,9 @@ async def test_a_client_beyond_the_limit_of_connections_is_told_and_recovers(
             return (await http.status(place))["refusing"] == [f"too-many-connections ({OWNER})"]
 
         async with client_of(cluster) as first:
-            await http.eventually(is_connected, what="the first client is connected")
+            await until(is_connected, what="the first client is connected")
             async with client_of(cluster) as second:
-                await http.eventually(is_reported, what="lasting refusals", seconds=60)
+                await until(is_reported, what="lasting refusals", timeout_s=60)
                 assert await http.metric(place, refusal_metric("too-many-connections", OWNER)) < 30
                 with pytest.raises(errors.DWCPError, match="too many connections"):
                     await second.put("k", "v", timeout_ms=100)
@@ -118,7 +118,7 @@ async def test_all_members_list_the_lasting_refusals_of_a_gateway_under_its_clie
                 await client.put("k", "v")
             return all([name in (await http.status(one))["refusing"] for one in cluster.places])
 
-        await http.eventually(is_reported, what="lasting refusals", seconds=60)
+        await until(is_reported, what="lasting refusals", timeout_s=60)
         assert not await http.metric(cluster.places[0], refusal_metric("gateway-queue", OWNER))
         members = [one.running.refusals for one in cluster.running.values()]
         await until(lambda: not any(one.lasting() for one in members), what="they have ended")
@@ -190,7 +190,7 @@ async def test_connections_of_a_client_that_do_not_read_share_one_limit(tmp_path
             for message in (proof, raw.query(RangeRequest(b"k"))):
                 await ws.send_bytes(msgspec.msgpack.encode(message))
         dropped = refusal_metric("slow-reader", f"client/{raw.records.genesis.clients[0].name}")
-        await http.eventually(lambda: http.metric(place, dropped), what="the drop")
+        await until(lambda: http.metric(place, dropped), what="the drop")
 
 
 @pytest.mark.asyncio(loop_scope="module")

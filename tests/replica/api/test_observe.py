@@ -19,6 +19,7 @@ from dwcp.wire.status import HistoryQuery
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_runtime.wire.log import Equivocation
 from support.replica.harness import PATIENT, Place, RawClient, Tasks
+from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -91,7 +92,7 @@ async def test_the_status_reports_role_indexes_and_peers(tmp_path: Path) -> None
             async def is_stable(place: Place = place) -> bool:
                 return bool((await cluster.http.status(place))["stableCheckpoint"] == 10)
 
-            await cluster.http.eventually(is_stable, what="the checkpoint at 10")
+            await until(is_stable, what="the checkpoint at 10")
             status = await cluster.http.status(place)
             expected = {
                 "name": place.name,
@@ -193,7 +194,7 @@ async def test_a_replica_is_unhealthy_until_it_has_a_genesis(tmp_path: Path) -> 
     async with Tasks(tmp_path) as cluster:
         http, places = cluster.http, cluster.places
         for place in places:
-            await http.eventually(lambda p=place: http.is_up(p), what=place.name)
+            await until(lambda p=place: http.is_up(p), what=place.name)
             status = await http.status(place)
             assert (status["healthy"], status["illness"]) == (False, "waiting for the genesis")
             assert await http.metric(place, "dwcp_healthy") == 0
@@ -206,7 +207,7 @@ async def test_a_replica_is_unhealthy_until_it_has_a_genesis(tmp_path: Path) -> 
                 peers = (await http.status(place))["peers"]
                 return all(peer["suspicion"] is None and peer["lag"] == 0 for peer in peers)
 
-            await http.eventually(trusts_all, what="nobody suspected")
+            await until(trusts_all, what="nobody suspected")
 
 
 @pytest.mark.slow
@@ -220,7 +221,7 @@ async def test_a_stopped_member_is_suspected_as_silent(tmp_path: Path) -> None:
             peers = {peer["name"]: peer for peer in (await http.status(first))["peers"]}
             return bool(peers[last.name]["suspicion"] == "silent")
 
-        await http.eventually(suspects, what="suspicion")
+        await until(suspects, what="suspicion")
         status = await http.status(first)
         assert status["healthy"], "three of four commit"
         assert [p["name"] for p in status["peers"] if p["suspicion"]] == [last.name]
@@ -250,7 +251,7 @@ async def test_evidence_of_an_equivocation_is_served_and_saved(tmp_path: Path) -
         async def is_shown() -> bool:
             return bool((await cluster.http.status(honest[0]))["evidence"])
 
-        await cluster.http.eventually(is_shown, what="the evidence")
+        await until(is_shown, what="the evidence")
         (summary,) = (await cluster.http.status(honest[0]))["evidence"]
         assert (summary["member"], summary["kind"]) == ("test-0", "equivocation")
         _, body, _ = await cluster.http.call("GET", f"{honest[0].url}/dwcp/v1/evidence")
@@ -285,6 +286,6 @@ async def test_a_member_that_reaches_no_quorum_is_not_ready(tmp_path: Path) -> N
                 and await http.metric(first, "dwcp_ready") == 0
             )
 
-        await http.eventually(says, what="not ready")
+        await until(says, what="not ready")
         cluster.start(last)
         await http.all_ready((first, second, last))

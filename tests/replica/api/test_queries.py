@@ -19,7 +19,7 @@ from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest
 from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
 from dwcp_runtime.wire.log import Entry
 from support.replica.harness import PATIENT, RawClient, Tasks, refusal_metric
-from support.replica.wait import until
+from support.wait import until
 
 READ = RangeRequest(b"k")
 
@@ -135,9 +135,9 @@ async def test_a_restarted_replica_answers_no_query_until_it_has_executed_its_lo
             await cluster.stop(place)
         alone = cluster.places[3]
         cluster.start(alone)
-        await cluster.http.eventually(lambda: cluster.http.is_up(alone), what="up")
+        await until(lambda: cluster.http.is_up(alone), what="up")
         process = cluster.running[alone.name]
-        await cluster.http.eventually(lambda: _runs(process), what="running")
+        await until(lambda: _runs(process), what="running")
         running = process.running
         assert running is not None
         await until(lambda: running.store.applied_index >= running.replay_upto, what="the replay")
@@ -200,4 +200,4 @@ async def test_a_lease_runs_down_while_nobody_writes(tmp_path: Path) -> None:
                 seen[answer.header.index].add(answer.ttl_s)
                 return len(seen[answer.header.index]) > 1
 
-            await cluster.http.eventually(has_run_down, what="two remaining times at one entry")
+            await until(has_run_down, what="two remaining times at one entry")

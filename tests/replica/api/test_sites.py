@@ -43,6 +43,7 @@ from support.client.members import signer
 from support.net.raw import transport_of
 from support.replica.harness import RawClient, Tasks
 from support.replica.site_keys import NAMES, clients_of, list_of, policy_of
+from support.wait import until
 
 
 def named(cluster: Tasks) -> Tasks:
@@ -74,7 +75,7 @@ async def grow(cluster: Tasks, *prefixes: Prefix) -> RawClient:
     async def has_sites() -> bool:
         return all([len((await http.status(place))["members"]) == 3 for place in places[:3]])
 
-    await http.eventually(has_sites, what="the policy")
+    await until(has_sites, what="the policy")
     await raw.follow(http, places[0])
     return raw
 
@@ -92,7 +93,7 @@ async def test_reads_skip_the_log_and_other_sites_get_no_replays_or_metrics(
             async def reads_fast() -> bool:
                 return await client.get("k") is not None and "fast" in driver_of(client).reads
 
-            await http.eventually(reads_fast, what="a read beside the log")
+            await until(reads_fast, what="a read beside the log")
             assert list(client.connected.values()) == [True] * 3
         assert isinstance(await http.post(place, raw.query(RangeRequest(b"k"))), Rejected)
         assert (await http.call("GET", f"{place.url}/metrics"))[0] == 200
@@ -151,7 +152,7 @@ async def test_an_unfinished_list_is_charged_and_frees_the_sites_place(
             with document.edit(raw.signer, chain.current.epoch) as edit:
                 edit.increment("count")
             submit = partial(replica.documents().submit, name, list(document.operations()))
-            await cluster.http.eventually(submit, what="a receipt")
+            await until(submit, what="a receipt")
         paris, permit = chain.current.members[0], make_permit(chain.genesis, signer("ohio"), 1)
         ask = partial(Downloader(cluster.http.session, permit, pinned).witnesses, [paris], tmp_path)
         # A member remembers what an address has used only while it has a connection.
@@ -212,7 +213,7 @@ async def test_connections_of_a_site_that_do_not_read_share_one_limit(tmp_path: 
             for query in queries:
                 await ws.send_bytes(msgspec.msgpack.encode(query))
             dropped = 'dwcp_refusals_total{limit="slow-reader",owner="site/paris"}'
-            await http.eventually(lambda: http.metric(place, dropped), what="the drop")
+            await until(lambda: http.metric(place, dropped), what="the drop")
 
 
 @pytest.mark.slow
@@ -239,7 +240,7 @@ async def test_unfinished_requests_of_a_site_share_one_limit(tmp_path: Path) -> 
         for count, path in enumerate(("connect", "docs/connect"), 1):
             for key in clients_of("paris")[:3]:
                 await send(path, key, frame[:-1])
-            await http.eventually(partial(has_dropped, count), what="the drop")
+            await until(partial(has_dropped, count), what="the drop")
             for key in clients_of("ohio")[:4]:  # finished requests hold nothing
                 assert await (await send(path, key, frame)).receive_bytes()
             assert await has_dropped(count)

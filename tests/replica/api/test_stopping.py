@@ -12,7 +12,7 @@ from dwcp.net.http import Connector
 from dwcp.net.tls import client_context
 from dwcp.wire.hello import ServerHello, client_hello
 from support.replica.harness import Tasks
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_callers_of_a_removed_member_are_sent_away(tmp_path: Path) -> None:

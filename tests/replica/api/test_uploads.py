@@ -21,7 +21,7 @@ from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.limits import NodeLimits
 from dwcp_runtime import listener
 from support.replica.harness import Tasks
-from support.replica.wait import until
+from support.wait import until
 
 PIECE = bytes(400_000)
 
@@ -33,7 +33,7 @@ async def test_unfinished_uploads_are_bounded_and_keep_nobody_out(
     monkeypatch.setattr(listener, "STRANGERS", replace(listener.STRANGERS, held_bytes=1_000_000))
     async with Tasks(tmp_path, 1) as cluster:
         (place,) = cluster.places
-        await cluster.http.eventually(lambda: cluster.http.is_up(place), what="it is up")
+        await until(lambda: cluster.http.is_up(place), what="it is up")
         streams = []
         for _ in range(4):
             reader, writer = await asyncio.open_connection(
@@ -110,7 +110,7 @@ async def test_only_its_bytes_give_an_upload_more_time(
     monkeypatch.setattr("dwcp_replica.api.problems.UPLOAD_S_MAX", 2)
     async with Tasks(tmp_path, 1) as cluster:
         (place,) = cluster.places
-        await cluster.http.eventually(lambda: cluster.http.is_up(place), what="it is up")
+        await until(lambda: cluster.http.is_up(place), what="it is up")
         async with cluster.http.session.put(f"{place.url}/dwcp/v1/join", data=body()) as response:
             assert response.status == status
 
@@ -137,4 +137,4 @@ async def test_unread_refusals_about_documents_end_the_connection(
                 for _ in range(50_000):  # each refusal quotes the unknown tag
                     await ws.send_bytes(msgspec.msgpack.encode(["x" * 900]))
             dropped = f'dwcp_refusals_total{{limit="{limit}",owner="client/client-0"}}'
-            await http.eventually(lambda: http.metric(place, dropped), what="the drop")
+            await until(lambda: http.metric(place, dropped), what="the drop")

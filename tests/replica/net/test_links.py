@@ -29,6 +29,7 @@ from dwcp_runtime.wire.links import (
 )
 from support.net.cluster import TransportCounts
 from support.replica.harness import QUICK, Tasks
+from support.wait import until
 
 GENESIS = bytes(32)
 
@@ -206,7 +207,7 @@ async def test_status_and_metrics_report_the_measured_links(tmp_path: Path) -> N
             rtt_s = await cluster.http.metric(place, 'dwcp_link_rtt_seconds{peer="test-1"}')
             return len(fast) == 3 and 0 < rtt_s < 2
 
-        await cluster.http.eventually(are_shown, what="three short and fast links")
+        await until(are_shown, what="three short and fast links")
 
 
 async def test_round_trips_are_reported_once_a_round() -> None:

@@ -32,7 +32,7 @@ from dwcp_replica.net.throttle import PAUSE_MS_MAX, Throttle
 from dwcp_runtime.wire.links import Ping
 from dwcp_runtime.wire.peer import Bodies, Status, encode_message
 from support.net.cluster import Dialing, Listener, Pair, make_keys
-from support.replica.wait import until
+from support.wait import until
 
 STATUS = Status(epoch=0, view=1, active=True, last=5, prepared=4, final=3, stable=0)
 

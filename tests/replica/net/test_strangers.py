@@ -17,7 +17,7 @@ from dwcp_runtime import listener as ports
 from dwcp_runtime.frame_socket import HELLO_BYTES_MAX
 from support.net.cluster import Dialing, Pair
 from support.net.raw import transport_of
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.mark.slow

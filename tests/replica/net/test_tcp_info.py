@@ -11,7 +11,7 @@ import pytest
 import uvloop
 
 from dwcp_replica.net.tcp_info import parse, sample
-from support.replica.wait import until
+from support.wait import until
 
 
 @pytest.mark.linux

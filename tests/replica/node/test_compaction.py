@@ -13,7 +13,7 @@ from dwcp import Client
 from dwcp.wire.records import Protocol, Settings
 from support.consensus.conversation import core_of
 from support.replica.harness import Tasks
-from support.replica.wait import until
+from support.wait import until
 
 DAY_MS = 86_400_000
 

@@ -22,7 +22,7 @@ from support.durable.descriptors import is_below
 from support.replica.config import config_at
 from support.replica.harness import Tasks
 from support.replica.stalled import GENESIS
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path: Path) -> None:

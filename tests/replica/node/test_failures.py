@@ -27,7 +27,7 @@ from dwcp_replica.store.kv.mvcc import Mvcc
 from support.gateway.harness import serving
 from support.replica.backups import imported, take
 from support.replica.harness import Place, RawClient, Tasks
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = [pytest.mark.timeout(90), pytest.mark.faults]
 

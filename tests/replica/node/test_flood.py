@@ -22,6 +22,7 @@ import pytest
 from dwcp.client import Client
 from dwcp.wire.records import Protocol, Settings
 from support.replica.harness import Http, Operator, Processes
+from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
 
@@ -90,7 +91,7 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
         async with Http() as http:
             for place in cluster.places:
                 up = partial(http.is_up, place)
-                await http.eventually(up, what=f"{place.name} is up", seconds=90)
+                await until(up, what=f"{place.name} is up", timeout_s=90)
             operator = Operator(http, [cluster.client])
             operator.protocol = protocol
             genesis = await operator.bootstrap(cluster.places, Settings(100, 2000))
@@ -106,7 +107,7 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
                 usual = await load.beside_a_busy_loop() if IS_MEASURED else warm
                 before = load.memory()
                 cluster.start_liar(place, strategy, FLOODER)
-                await http.eventually(lambda: http.is_up(place), what="the liar is up", seconds=90)
+                await until(lambda: http.is_up(place), what="the liar is up", timeout_s=90)
                 flooded = await load.measure(FLOOD_S)
                 for writer in writers:
                     writer.cancel()

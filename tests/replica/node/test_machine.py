@@ -23,8 +23,8 @@ from support.replica.backups import from_backup, take
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient, Tasks
 from support.replica.membership import catch_up, reach
 from support.replica.orders import lasting_order
-from support.replica.wait import until
 from support.store.machines import BANK_1, BANK_2, Bank
+from support.wait import until
 
 BANK = """
 from dwcp.machine import Machine

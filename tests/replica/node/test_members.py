@@ -25,7 +25,7 @@ from dwcp_runtime.wire.epochs import EpochReady, FetchHistory
 from support.client.inside import missing_confirmations
 from support.replica.harness import Answer, Http, Place, RawClient, Tasks
 from support.replica.membership import catch_up, reach, swap
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -52,12 +52,12 @@ async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path
             return ("test-4", "learner") in [(peer["name"], peer["role"]) for peer in peers]
 
         # the learner may have fetched everything before this member's next heartbeat
-        await http.eventually(is_listed, what="test-1 lists the learner")
+        await until(is_listed, what="test-1 lists the learner")
         epoch = await swap(cluster, client, places, members)
         new = [place, *places[1:]]
         await reach(http, new, epoch)
         client.agreed(await http.post_all(new, client.put(b"after", b"v")))
-        await http.eventually(lambda: is_removed(http, places[0]), what="test-0 says it is removed")
+        await until(lambda: is_removed(http, places[0]), what="test-0 says it is removed")
         assert not (places[0].data / "identity.key").exists()
         assert "epoch 1 is without" in (await http.status(places[0]))["reason"]
         for one in new:
@@ -192,7 +192,7 @@ async def test_a_cluster_grows_to_seven_members_and_shrinks_to_four(tmp_path: Pa
         await reach(http, left, epoch)
         client.agreed(await http.post_all(left, client.put(b"k", b"3")))
         for one in gone:
-            await http.eventually(lambda p=one: is_removed(http, p), what=f"{one.name} is out")
+            await until(lambda p=one: is_removed(http, p), what=f"{one.name} is out")
 
 
 @asynccontextmanager
@@ -246,7 +246,7 @@ async def test_a_watch_misses_no_event_across_switches_and_replacements(tmp_path
                     gone, places = places[0], [*places[1:], place]
                     await reach(http, places, epoch)
                     assert await raw.follow(http, place) == epoch
-                    await http.eventually(lambda p=gone: is_removed(http, p), what="it is out")
+                    await until(lambda p=gone: is_removed(http, p), what="it is out")
                 at = written[0]
                 await until(lambda: written[0] > at + 5, what="it goes on")
             total = written[0]
@@ -425,7 +425,7 @@ async def test_a_wrong_invitation_is_refused_and_changes_nothing(tmp_path: Path,
         if case == "name":
             place.name = "test-2"
         cluster.start(place)
-        await cluster.http.eventually(lambda: cluster.http.is_up(place), what=place.name)
+        await until(lambda: cluster.http.is_up(place), what=place.name)
         genesis = cluster.genesis
         signer = Ed25519Signer.generate() if case == "anchor" else cluster.operator.admin
         anchor = sign_anchor(genesis.record, genesis.record, signer)
@@ -460,7 +460,7 @@ async def test_an_invitation_with_records_after_its_anchor_is_refused(tmp_path: 
 
         place = Place.make(tmp_path, 4)
         cluster.start(place)
-        await cluster.http.eventually(lambda: cluster.http.is_up(place), what=place.name)
+        await until(lambda: cluster.http.is_up(place), what=place.name)
         code, answer = await operator.offer_invitation(place, msgspec.msgpack.encode(appended))
         assert code == 409
         assert b"signed epoch 0, the records end at 1" in answer

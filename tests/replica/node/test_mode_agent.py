@@ -17,6 +17,7 @@ from dwcp_replica.node import mode_agent
 from dwcp_replica.store.network_reporter import has_changed
 from support.mode_order import mode_order
 from support.replica.harness import Http, Place, RawClient, Tasks, proxied
+from support.wait import until
 
 QUICK_MODES = ModePolicy(
     detect=True,
@@ -52,9 +53,7 @@ async def test_all_members_decide_the_same_mode_from_their_reports(tmp_path: Pat
             )
             return is_measured and all(m["decided"] == "Datacenter" for m in statuses)
 
-        await http.eventually(
-            all_say_datacenter, what="four reports, and Datacenter decided by all"
-        )
+        await until(all_say_datacenter, what="four reports, and Datacenter decided by all")
         assert 0 < statuses[0]["network"]["rttUs"] < 1_000_000
         assert {m["switches"] for m in statuses} == {1}
 
@@ -84,21 +83,21 @@ async def test_a_fixed_mode_stays_until_it_is_auto_again(tmp_path: Path) -> None
             signed = mode_order(genesis, raw.records.current, operator.admin, modes)
             await operator.post(places, msgspec.msgpack.encode(signed))
 
-        await http.eventually(lambda: runs("raft"), what="Raft, as the network asks")
+        await until(lambda: runs("raft"), what="Raft, as the network asks")
         await order(detect=False)
-        await http.eventually(lambda: runs("pbft"), what="PBFT, as the admin orders")
+        await until(lambda: runs("pbft"), what="PBFT, as the admin orders")
         links = cluster.running[places[1].name].running.modes.links
         later = links.rounds + 15
 
         async def measured_on() -> bool:
             return links.rounds > later
 
-        await http.eventually(measured_on, what="many rounds of measuring")
+        await until(measured_on, what="many rounds of measuring")
         assert await runs("pbft")
         statuses = await decided(http, places)
         assert {(m["decided"], m["fixed"]) for m in statuses} == {("Internet", True)}
         await order(detect=True)
-        await http.eventually(lambda: runs("raft"), what="Raft, as the network still asks")
+        await until(lambda: runs("raft"), what="Raft, as the network still asks")
         assert {m["fixed"] for m in await decided(http, places)} == {False}
 
 
@@ -111,7 +110,7 @@ async def test_without_detection_links_are_measured_and_nothing_is_reported(tmp_
         async def measured() -> bool:
             return (await http.status(places[0]))["modes"]["reach"]["rttUs"] is not None
 
-        await http.eventually(measured, what="round trips")
+        await until(measured, what="round trips")
         status = await http.status(places[0])
         assert status["modes"]["reports"] == 0
         assert status["finalIndex"] <= 1, "an idle cluster without detection writes nothing"
@@ -139,7 +138,7 @@ async def test_a_leader_far_from_the_others_hands_over_to_one_of_them(
                 leaders = {status["primary"] for status in statuses if status["active"]}
                 return len(leaders) == 1 and places[0].name not in leaders
 
-            await http.eventually(another_leads, what="a near leader", seconds=40)
+            await until(another_leads, what="a near leader", timeout_s=40)
             name = "dwcp_leader_placements_total"
             assert await http.metric(places[0], name) == 1, "it led, and handed over"
             status = await http.status(places[0])
@@ -202,7 +201,7 @@ async def test_a_failover_is_counted(tmp_path: Path) -> None:
             name = "dwcp_failover_count_total"
             return all([await http.metric(place, name) == 1 for place in places])
 
-        await http.eventually(counted, what="one fail-over at every member", seconds=40)
+        await until(counted, what="one fail-over at every member", timeout_s=40)
         assert {(await http.status(place))["protocol"] for place in places} == {"pbft"}
 
 

@@ -16,7 +16,7 @@ from dwcp.wire.operations import OpenSession, PutResponse, SessionOpened
 from dwcp.wire.records import EpochRecord, scope_of
 from support.replica.harness import PATIENT, Tasks
 from support.replica.membership import catch_up, reach, swap
-from support.replica.wait import until
+from support.wait import until
 
 FORGED_REVISION = 999
 

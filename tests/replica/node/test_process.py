@@ -20,6 +20,7 @@ from dwcp.wire.records import Settings
 from dwcp_replica.durable.segment import SegmentHeader, encode_record, scan_segment
 from support.replica.harness import PATIENT, Http, Operator, Place, Processes, RawClient
 from support.speed import assert_fast
+from support.wait import until
 
 pytestmark = pytest.mark.processes
 
@@ -65,7 +66,7 @@ async def test_no_write_is_lost_when_one_or_all_members_are_killed(cluster: Proc
         for n in range(5, 15):
             client.agreed(await http.post_all(rest, client.put(b"k%d" % n, b"%d" % n)))
         cluster.start(killed)
-        await http.eventually(lambda: http.is_ready(killed), what="ready again")
+        await until(lambda: http.is_ready(killed), what="ready again")
         expected = sorted((b"k%d" % n, b"%d" % n) for n in range(15))
         assert await _values(http, cluster.places, client) == [value for _, value in expected]
         for place in cluster.places:
@@ -140,7 +141,7 @@ async def test_a_killed_primary_is_replaced_and_catches_up(cluster: Processes) -
                 changes += await http.metric(place, name)
         assert changes >= 3
         cluster.start(primary)
-        await http.eventually(lambda: http.is_ready(primary), what="ready again")
+        await until(lambda: http.is_ready(primary), what="ready again")
         assert await _values(http, cluster.places, client) == [b"v"]
 
 
@@ -149,7 +150,7 @@ async def test_a_second_process_on_a_directory_exits_with_code_75(cluster: Proce
     async with Http() as http:
         place = cluster.places[0]
         cluster.start(place)
-        await http.eventually(lambda: http.is_up(place), what="up")
+        await until(lambda: http.is_up(place), what="up")
         code, stderr = await asyncio.to_thread(cluster.run, place)
         event = json.loads(stderr)
         assert code == 75
@@ -171,7 +172,7 @@ async def test_a_wrong_directory_is_refused(cluster: Processes, spoil: str, reas
     async with Http() as http:
         place = cluster.places[0]
         cluster.start(place)
-        await http.eventually(lambda: http.is_up(place), what="up")
+        await until(lambda: http.is_up(place), what="up")
         cluster.signal(place, signal.SIGTERM)
         assert await asyncio.to_thread(cluster.wait, place) == 0
         match spoil:
@@ -187,7 +188,7 @@ async def test_a_wrong_directory_is_refused(cluster: Processes, spoil: str, reas
         assert code == 78
         assert (event["event"], event["reason"]) == ("start-refused", reason)
         cluster.start(place, DWCP_STAY_ON_REFUSAL="1")
-        await http.eventually(lambda: http.is_up(place), what="up, refusing")
+        await until(lambda: http.is_up(place), what="up, refusing")
         code, body, _ = await http.call("GET", f"{place.url}/readyz")
         assert (code, msgspec.json.decode(body)["reason"]) == (503, event["detail"])
         assert await http.metric(place, f'dwcp_start_refused{{reason="{reason}"}}') == 1
@@ -230,7 +231,7 @@ async def test_a_member_with_a_damaged_log_is_mute(cluster: Processes, kind: str
         segment.write_bytes(content)
         for start in range(2):
             cluster.start(place)
-            await http.eventually(lambda: http.is_up(place), what="up")
+            await until(lambda: http.is_up(place), what="up")
 
             async def caught_up() -> bool:
                 first, mine = [await http.status(p) for p in (cluster.places[0], place)]
@@ -241,9 +242,9 @@ async def test_a_member_with_a_damaged_log_is_mute(cluster: Processes, kind: str
                 mine = await http.status(place)
                 return mine["mute"] is None and mine["epoch"] >= 1
 
-            await http.eventually(caught_up, what="learned the rest")
+            await until(caught_up, what="learned the rest")
             if kind == "tail":
-                await http.eventually(voting_again, what="votes in a later epoch")
+                await until(voting_again, what="votes in a later epoch")
                 assert await http.metric(place, "dwcp_muted") == 0
                 # The status can be ahead of the disk. A reply cannot.
                 await http.post_all(cluster.places, client.put(b"m%d" % start))
@@ -277,7 +278,7 @@ async def test_all_members_vote_again_after_a_power_failure_tore_their_logs(
             _segment(place).write_bytes(data + torn)
             cluster.start(place)
         for place in cluster.places:
-            await http.eventually(partial(http.is_ready, place), what="ready")
+            await until(partial(http.is_ready, place), what="ready")
             assert await http.metric(place, 'dwcp_wal_damage_total{kind="unfinished"}') == 1
         client.agreed(await http.post_all(cluster.places, client.put(b"k", b"v")))
         assert await _values(http, cluster.places, client) == [b"v"]
@@ -300,10 +301,10 @@ async def test_a_full_disk_recovers_without_a_restart(cluster: Processes) -> Non
         async def is_full() -> bool:
             return bool(await http.metric(place, "dwcp_disk_full"))
 
-        await http.eventually(is_full, what="the full disk noticed")
+        await until(is_full, what="the full disk noticed")
         assert not await http.is_ready(place)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (unlimited, unlimited))
-        await http.eventually(lambda: http.is_ready(place), what="ready again")
+        await until(lambda: http.is_ready(place), what="ready again")
         assert await _values(http, cluster.places, client) == [b"v"]
 
 
@@ -312,7 +313,7 @@ async def test_a_port_in_use_ends_the_process_with_code_70(cluster: Processes) -
     async with Http() as http:
         first, second = cluster.places[:2]
         cluster.start(first)
-        await http.eventually(lambda: http.is_up(first), what="up")
+        await until(lambda: http.is_up(first), what="up")
         second.client_port = first.client_port
         code, stderr = await asyncio.to_thread(cluster.run, second)
         assert code == 70

@@ -11,6 +11,7 @@ import pytest
 from dwcp.wire.operations import RangeRequest, RangeResponse
 from support.durable.logs import read_archive
 from support.replica.harness import Place, RawClient, Tasks
+from support.wait import until
 
 LOG_BYTES = 60_000
 
@@ -37,7 +38,7 @@ async def all_at(cluster: Tasks, places: list[Place]) -> None:
         statuses = [await cluster.http.status(place) for place in places]
         return len({status["appliedIndex"] for status in statuses}) == 1
 
-    await cluster.http.eventually(equal, what="all have executed the same")
+    await until(equal, what="all have executed the same")
 
 
 async def until_cut(cluster: Tasks, client: RawClient, place: Place) -> dict[str, Any]:
@@ -114,7 +115,7 @@ async def test_a_member_that_was_away_fetches_the_state(
         async def agree() -> bool:
             return len({(await cluster.http.status(p))["stableState"] for p in cluster.places}) == 1
 
-        await cluster.http.eventually(agree, what="the same stable state everywhere")
+        await until(agree, what="the same stable state everywhere")
 
 
 @pytest.mark.slow

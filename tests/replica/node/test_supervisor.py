@@ -16,7 +16,7 @@ from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node import supervisor as supervising
 from dwcp_replica.node.supervisor import TaskSupervisor
 from support.replica.harness import Tasks
-from support.replica.wait import until
+from support.wait import until
 
 
 def failures() -> Counter:
@@ -43,7 +43,7 @@ async def test_members_keep_voting_when_measuring_links_fails(
         client = await tasks.bootstrap()
         counted = 'dwcp_background_failures_total{part="links"}'
         for place in tasks.places:
-            await tasks.http.eventually(
+            await until(
                 lambda p=place: at_least(tasks, p, counted, 2), what="failed, and failed again"
             )
         client.agreed(await tasks.http.post_all(tasks.places, client.put(b"a", b"1")))

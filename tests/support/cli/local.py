@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -15,6 +14,7 @@ import psutil
 from click.testing import CliRunner, Result
 
 from dwcp_cli.group import dwcp
+from support.wait import until_sync
 
 QUICKSTART = Path(__file__).parents[3] / "examples" / "quickstart.yaml"
 MANIFEST = Path(__file__).with_name("pbft.yaml")
@@ -86,12 +86,8 @@ class Local:
         return next(c for c in conditions if c["type"] == kind)
 
     def wait(self, what: str, holds: Callable[[], bool], timeout_s: float = 30.0) -> None:
-        deadline = time.monotonic() + timeout_s
-        while not holds():
-            assert time.monotonic() < deadline, (
-                f"not in {timeout_s} s: {what}\n{self.log()[-3000:]}"
-            )
-            time.sleep(0.1)
+        """Wait for a condition, and show the cluster's log after a timeout."""
+        until_sync(holds, what=lambda: f"{what}\n{self.log()[-3000:]}", timeout_s=timeout_s)
 
 
 @contextmanager

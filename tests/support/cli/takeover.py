@@ -18,7 +18,7 @@ from dwcp.wire.operations import Failure, LeaseGrantRequest
 from dwcp.wire.sites import Prefix, SiteMember, SitesOrder
 from support.cli.attacker import HOSTILE, KEYS, Attacker, flooding
 from support.cli.sites import NAMES, AnySite, policy_of
-from support.replica.wait import until
+from support.wait import until
 
 MEASURE_S = 10.0
 WRITERS = 8
@@ -127,7 +127,7 @@ async def attack(
         await forge_orders(attacker)
         await attacker.begin_epoch()
         thief = await enter(attacker.client(KEYS[0]))
-        await until(lambda: all(paris.connected.values()), what="the liar", seconds=30)
+        await until(lambda: all(paris.connected.values()), what="the liar", timeout_s=30)
         await misuse_the_store(thief, paris)
         watch = await enter(thief.watch("paris/secret"))
         with flooding(hostile, source):

@@ -18,7 +18,7 @@ from dwcp.wire.records import EpochRecord, Mode, ModePolicy, Protocol, Settings
 from dwcp_replica.limits import NodeLimits
 from support.crdt.people import signers
 from support.replica.harness import QUICK, Tasks
-from support.replica.wait import until
+from support.wait import until
 
 
 class Cluster:

@@ -17,7 +17,7 @@ from dwcp import Client
 from support.client import lock_holder
 from support.client.processes import failed_member
 from support.replica.harness import Processes
-from support.replica.wait import until
+from support.wait import until
 
 WAIT_S = 100
 
@@ -60,7 +60,7 @@ class Trial:
             assert not any(reader.done() for reader in self._readers), "a holder has crashed"
             return holds()
 
-        await until(check, what=what, seconds=WAIT_S)
+        await until(check, what=what, timeout_s=WAIT_S)
 
     async def acquisitions(self, count: int) -> None:
         """Wait for this many more."""

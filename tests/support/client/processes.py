@@ -16,6 +16,7 @@ import msgspec
 
 from dwcp.wire.records import ModePolicy, Protocol, Settings
 from support.replica.harness import Http, Operator, Place, Processes
+from support.wait import until
 
 LENIENT = Settings(checkpoint_interval=10, request_timeout_ms=500)
 MAIN = "from dwcp_cli import main; main()"
@@ -80,7 +81,7 @@ async def failed_member(
             chosen[:] = [one for one in processes.places if (one.name in leaders) == leader]
             return len(leaders) == 1 and None not in leaders
 
-        await http.eventually(choose, what="all members follow one leader", seconds=60)
+        await until(choose, what="all members follow one leader", timeout_s=60)
         place = chosen[0]
         processes.signal(place, number)
         try:
@@ -91,4 +92,4 @@ async def failed_member(
                 processes.start(place)
             else:
                 processes.signal(place, signal.SIGCONT)
-        await http.eventually(lambda: http.is_ready(place), what="it is back", seconds=60)
+        await until(lambda: http.is_ready(place), what="it is back", timeout_s=60)

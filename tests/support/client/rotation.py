@@ -15,7 +15,7 @@ from dwcp_runtime.files import replace_file
 from support.replica.harness import RawClient, Tasks
 from support.replica.membership import reach
 from support.replica.orders import clients_order
-from support.replica.wait import until
+from support.wait import until
 
 NAME = "client-0"
 

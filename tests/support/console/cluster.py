@@ -19,8 +19,9 @@ import pytest
 from dwcp_operator.local import control
 from dwcp_operator.local.layout import Layout
 from dwcp_torture.supervisor import let_lie
-from support.pages import until
+from support.pages import COMMAND_S_MAX
 from support.replica.ports import free_port
+from support.wait import until_sync
 
 ROOT = Path(__file__).resolve().parents[3]
 SOURCES = ROOT / "operator/console"
@@ -72,7 +73,9 @@ class Cluster:
         let_lie(self.root, "quickstart-1", "equivocate")
         self.kill("quickstart-1")
         self.dwcp("put", "a", "b")
-        until(self._are_all_level, "the liar is back")  # or the others would skip its turn
+        until_sync(
+            self._are_all_level, what="the liar is back", timeout_s=COMMAND_S_MAX
+        )  # or the others would skip its turn
         self.kill("quickstart-0")
         self.dwcp("put", "a", "b")
 

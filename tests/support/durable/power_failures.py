@@ -39,8 +39,8 @@ from dwcp_replica.node.engine.log_compactor import LogCompactor
 from support.durable.forgetful_disk import Program, Promises, run
 from support.durable.logs import entry_record, open_wal, read, read_archive, records, segment, write
 from support.replica.config import config_at
-from support.replica.wait import until
 from support.store.driver import GENESIS
+from support.wait import until
 
 MAP_BYTES: Final = 2**24
 KEYS: Final = 30

@@ -17,6 +17,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from dwcp.net.http import Connector
 from support.replica.ports import free_port
+from support.wait import until
 
 OBJECTS: Final = 5000
 WATCHES: Final = 3
@@ -142,7 +143,5 @@ async def serving(binary: Path, place: Path, store: str) -> AsyncIterator[Api]:
         ) as http,
     ):
         api = Api(http)
-        async with asyncio.timeout(READY_S):
-            while not await api.ready():  # noqa: ASYNC110 another program can only be polled
-                await asyncio.sleep(0.2)
+        await until(api.ready, what="a ready API server", timeout_s=READY_S, interval_s=0.2)
         yield api

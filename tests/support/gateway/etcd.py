@@ -11,6 +11,7 @@ import aiohttp
 
 from support.peers.build import ensure
 from support.replica.ports import free_port
+from support.wait import until
 
 READY_S = 30
 
@@ -35,9 +36,10 @@ class Etcd:
                 *self._options,
                 stderr=log,
             )
-        async with aiohttp.ClientSession(self.url) as http, asyncio.timeout(READY_S):
-            while not await _is_healthy(http):  # noqa: ASYNC110 another program can only be polled
-                await asyncio.sleep(0.05)
+        async with aiohttp.ClientSession(self.url) as http:
+            await until(
+                lambda: _is_healthy(http), what="a healthy etcd", timeout_s=READY_S, interval_s=0.05
+            )
 
     def signal(self, number: int) -> None:
         assert self._process is not None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import tempfile
 import time
 from collections.abc import AsyncIterator, Mapping
@@ -32,6 +31,7 @@ from support.client.members import signer
 from support.client_changes import read_write
 from support.gateway.harness import TIMEOUT_MS
 from support.gateway.json_api import b64
+from support.wait import until
 
 WAIT_S = 20
 RIGHTS = {"web": read_write("web/"), "deploy": read_write("ci/")}
@@ -80,9 +80,11 @@ class HttpCaller:
 
     async def becomes(self, code: int, path: str, token: str = "", /, **fields: object) -> None:
         """Repeat a call until it ends with this code."""
-        async with asyncio.timeout(WAIT_S):
-            while await self.code(path, token, **fields) != code:  # noqa: ASYNC110 there is no event
-                await asyncio.sleep(0.02)
+
+        async def has_code() -> bool:
+            return await self.code(path, token, **fields) == code
+
+        await until(has_code, what=f"code {code} from {path}", timeout_s=WAIT_S)
 
     async def log_in(self, name: str) -> str:
         return str((await self.ok("auth/authenticate", name=name, password=name))["token"])

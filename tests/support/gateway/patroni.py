@@ -16,6 +16,7 @@ from typing import Any, Self
 
 from support.replica.ports import free_port
 from support.sandbox.host.packages import install
+from support.wait import until_sync
 
 SCOPE = "demo"
 USER = "postgres"
@@ -159,11 +160,13 @@ class Patroni:
 
     def wait(self, what: str, holds: Callable[[], object], timeout_s: float) -> float:
         """Wait for a condition, and return the elapsed seconds."""
-        began = time.monotonic()
-        while not holds():
+
+        def with_logs() -> str:
             logs = "\n".join(f"{node.name}: {node.log()}" for node in self.nodes)
-            assert time.monotonic() - began < timeout_s, f"not in {timeout_s} s: {what}\n{logs}"
-            time.sleep(0.5)
+            return f"{what}\n{logs}"
+
+        began = time.monotonic()
+        until_sync(holds, what=with_logs, timeout_s=timeout_s, interval_s=0.5)
         return time.monotonic() - began
 
     def sql(self, name: str, statement: str) -> str:

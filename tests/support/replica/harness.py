@@ -83,7 +83,7 @@ from dwcp_torture.links import Links
 from support.client_changes import with_client
 from support.replica.orders import lasting_order
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 Answer = Reply | Committed | QueryReply | BusyReply | Rejected
 _answers: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
@@ -242,20 +242,13 @@ class Http:
             return code == 200
         return False
 
-    async def eventually(self, check: Any, *, what: str, seconds: float = 20.0) -> None:
-        """Wait until `await check()` holds."""
-        deadline = time.monotonic() + seconds
-        while not await check():
-            assert time.monotonic() < deadline, f"not within {seconds} s: {what}"
-            await asyncio.sleep(0.02)
-
     async def all_up(self, places: Iterable[Place]) -> None:
         for place in places:
-            await self.eventually(lambda p=place: self.is_up(p), what=f"{place.name} is up")
+            await until(lambda p=place: self.is_up(p), what=f"{place.name} is up")
 
     async def all_ready(self, places: Iterable[Place]) -> None:
         for place in places:
-            await self.eventually(lambda p=place: self.is_ready(p), what=f"{place.name} is ready")
+            await until(lambda p=place: self.is_ready(p), what=f"{place.name} is ready")
 
     async def post(
         self, place: Place, envelope: Envelope | Query, timeout_ms: int = 10_000
@@ -381,7 +374,7 @@ class Operator:
 
     async def invite(self, place: Place, genesis: SignedGenesis, records: RecordChain) -> Member:
         """Invite a waiting replica into a running cluster, and return its description."""
-        await self._http.eventually(lambda: self._http.is_up(place), what=place.name)
+        await until(lambda: self._http.is_up(place), what=place.name)
         shown = await self.identity(place)
         anchor = sign_anchor(records.genesis, records.current, self.admin)
         invitation = Invitation(genesis, PackedRecords.of(records.certified), anchor)

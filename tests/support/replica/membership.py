@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from dwcp.wire.records import Member
 from support.replica.harness import Http, Place, RawClient, Tasks
+from support.wait import until
 
 
 async def reach(http: Http, places: Sequence[Place], epoch: int) -> None:
@@ -15,7 +16,7 @@ async def reach(http: Http, places: Sequence[Place], epoch: int) -> None:
         async def is_there(p: Place = place) -> bool:
             return await http.is_ready(p) and (await http.status(p))["epoch"] >= epoch
 
-        await http.eventually(is_there, what=f"{place.name} votes in epoch {epoch}")
+        await until(is_there, what=f"{place.name} votes in epoch {epoch}")
 
 
 async def catch_up(http: Http, place: Place, index: int) -> None:
@@ -25,7 +26,7 @@ async def catch_up(http: Http, place: Place, index: int) -> None:
         status = await http.status(place)
         return bool(status["role"] == "learner" and status["appliedIndex"] >= index)
 
-    await http.eventually(is_there, what=f"{place.name} has learned up to {index}")
+    await until(is_there, what=f"{place.name} has learned up to {index}")
 
 
 async def swap(

@@ -17,6 +17,7 @@ from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import ModePolicy, Protocol, Settings
 from dwcp_torture.links import Links, Pair
 from support.replica.harness import Http, Operator, Place, Processes, free_port
+from support.wait import until
 
 MB = 1_000_000
 
@@ -97,7 +98,7 @@ async def measure(
                     statuses = [await http.status(place) for place in learners or places]
                     return {status.get("revision") for status in statuses} == {puts + 2}
 
-                await http.eventually(are_level, what="all members have the values", seconds=90)
+                await until(are_level, what="all members have the values", timeout_s=90)
                 took = (time.monotonic() - began_s) / (8 * puts / mbit)
                 await asyncio.sleep(1)  # needless copies count, also if they come late
                 size = links.carried_bytes / (copies * puts * MB)

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from support.wait import WaitTimeoutError, until_sync
+
 OUTPUT_CHARS_MAX = 4000
 
 
@@ -89,11 +91,17 @@ def wait_until(missing: Callable[[], str], *, timeout_s: float, interval_s: floa
 
     Raises: SandboxError with the last answer after `timeout_s`; whatever `missing` raises.
     """
-    deadline = time.monotonic() + timeout_s
-    while what := missing():
-        if time.monotonic() >= deadline:
-            raise SandboxError(f"still missing after {timeout_s:.0f} s: {what}")
-        time.sleep(interval_s)
+    answer = ""
+
+    def is_complete() -> bool:
+        nonlocal answer
+        answer = missing()
+        return not answer
+
+    try:
+        until_sync(is_complete, what=lambda: answer, timeout_s=timeout_s, interval_s=interval_s)
+    except WaitTimeoutError:
+        raise SandboxError(f"still missing after {timeout_s:.0f} s: {answer}") from None
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from dwcp_operator.kube.api import KubeApi
 from dwcp_operator.kube.process import elector
 from dwcp_operator.kube.process.elector import Elector, LeaseLostError
 from support.kube.apiserver import ApiServer, serving
-from support.replica.wait import until
+from support.wait import until
 
 PLACE = ("leases", "ops", "dwcp-operator")
 

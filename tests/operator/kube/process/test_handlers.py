@@ -21,7 +21,7 @@ from dwcp_operator.kube.process.scope import OWNED, RESOURCES
 from support.kube.apiserver import Object, WatchedApiServer, merged, serving_watches
 from support.kube.subjects import resource, subject
 from support.replica.ports import free_port
-from support.replica.wait import until
+from support.wait import until
 
 LEASE = ("leases", "dwcp-system", "dwcp-operator")
 DEMO = ("dwcpclusters", "shop", "demo")
@@ -63,7 +63,7 @@ async def test_kopf_run_reconciles_filters_on_the_server_and_writes_nothing_itse
     metadata["finalizers"] = [kopf.OperatorSettings().persistence.finalizer]  # another operator's
     server.put("configmaps", {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})
     async with operator("kopf", "run", "-A", "-m", "dwcp_operator.handlers") as process:
-        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", timeout_s=START_S)
         await until(lambda: len(server.selectors) == len(OWNED + RESOURCES), what="watches")
         ours = {kind.path(None): "app.kubernetes.io/managed-by=dwcp-operator" for kind in OWNED}
         assert server.selectors == ours | {kind.path(None): "" for kind in RESOURCES}
@@ -88,12 +88,12 @@ async def test_a_standby_only_watches_and_a_holder_that_loses_the_lease_exits(
     variables = {"DWCP_NAMESPACES": "gone,shop", "DWCP_LIVENESS_PORT": str(port)}
     async with operator("dwcp_operator", **variables) as process, aiohttp.ClientSession() as http:
         watches = len(OWNED + RESOURCES)
-        await until(lambda: len(server.selectors) == watches, what="watches", seconds=START_S)
+        await until(lambda: len(server.selectors) == watches, what="watches", timeout_s=START_S)
         async with http.get(f"http://127.0.0.1:{port}/healthz") as response:
             assert (await response.json())["operator"]["leader"] is False
         assert server.writes == []
         change(server, LEASE, {"spec": {"holderIdentity": ""}})
-        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", timeout_s=START_S)
         change(server, LEASE, {"spec": other})
         assert await asyncio.wait_for(process.wait(), 30) == 75
 
@@ -104,9 +104,9 @@ async def test_definitions_that_are_installed_later_are_watched(server: WatchedA
     late = {POD_MONITOR, *RESOURCES}
     server.kinds -= late
     async with operator("dwcp_operator") as process:
-        await until(lambda: server.selectors, what="watches", seconds=START_S)
+        await until(lambda: server.selectors, what="watches", timeout_s=START_S)
         server.kinds |= late
-        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", timeout_s=START_S)
         await until(lambda: POD_MONITOR.path(None) in server.selectors, what="its watch")
         assert process.returncode is None
 
@@ -120,11 +120,11 @@ async def test_an_operator_that_starts_during_an_outage_is_alive_and_recovers(
     started = operator("dwcp_operator", DWCP_LIVENESS_PORT=str(port))
     async with started as process, aiohttp.ClientSession() as http:
         ports = psutil.Process(process.pid).net_connections
-        await until(lambda: port in (c.laddr.port for c in ports()), what="kopf", seconds=START_S)
+        await until(lambda: port in (c.laddr.port for c in ports()), what="kopf", timeout_s=START_S)
         async with http.get(f"http://127.0.0.1:{port}/healthz") as response:
             assert response.status == 200
         server.away = False
-        await until(lambda: len(server.names("pods")) == 4, what="Pods", seconds=START_S)
+        await until(lambda: len(server.names("pods")) == 4, what="Pods", timeout_s=START_S)
         assert process.returncode is None
 
 

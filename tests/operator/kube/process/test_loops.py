@@ -18,7 +18,7 @@ from dwcp_operator.kube.process.operator import AGE_S_MAX, Operator, OperatorHea
 from dwcp_operator.kube.process.options import from_environment
 from dwcp_operator.kube.process.scope import WatchScope
 from support.kube.apiserver import serving
-from support.replica.wait import until
+from support.wait import until
 
 DEMO = Name(CLUSTER.kind, "shop", "demo")
 

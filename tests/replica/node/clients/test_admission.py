@@ -17,7 +17,7 @@ from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.replica.harness import Tasks
 from support.replica.stalled import CLIENT, stalled_replica
-from support.replica.wait import until
+from support.wait import until
 
 
 async def test_a_repeated_envelope_is_queued_only_once(tmp_path: Path) -> None:

@@ -20,8 +20,8 @@ from dwcp_replica.node.clients.read_queue import (
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_sim.world.memory_records import MemoryRecords
-from support.replica.wait import until
 from support.store.driver import GENESIS, Driver
+from support.wait import until
 
 BODY = QueryBody(bytes(16), (RangeRequest(b"\0", b"\0"),))
 

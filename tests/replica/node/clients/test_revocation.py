@@ -19,6 +19,7 @@ from dwcp_replica.limits import NodeLimits
 from support.replica.harness import Http, Place, RawClient, Tasks
 from support.replica.membership import reach
 from support.replica.orders import clients_order
+from support.wait import until
 
 DEADLINE_MS = 10_000
 
@@ -42,7 +43,7 @@ async def lets_in(http: Http, place: Place, record: EpochRecord) -> None:
         is_executed = status["appliedIndex"] >= record.start_index
         return bool(status["record"] == record.hash().hex() and is_executed)
 
-    await http.eventually(does, what=f"{place.name} knows the clients of epoch {record.epoch}")
+    await until(does, what=f"{place.name} knows the clients of epoch {record.epoch}")
 
 
 def connect(cluster: Tasks, raw: RawClient, key: Ed25519Signer) -> Client:

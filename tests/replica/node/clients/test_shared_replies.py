@@ -25,7 +25,7 @@ from dwcp_replica.consensus.effects import Submit
 from dwcp_replica.limits import NodeLimits
 from support.replica.counts import Counts
 from support.replica.harness import PATIENT, RawClient, Tasks
-from support.replica.wait import until
+from support.wait import until
 
 Socket = aiohttp.ClientWebSocketResponse
 

@@ -48,7 +48,7 @@ from support.client.inside import offline_synchronizer
 from support.client.members import Members, signer
 from support.client_changes import with_client
 from support.replica.mutations import mutated
-from support.replica.wait import until
+from support.wait import until
 
 FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))

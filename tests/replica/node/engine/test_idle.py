@@ -20,7 +20,7 @@ from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.store.lease_voter import LeaseVoter
 from support.consensus.conversation import core_of
 from support.replica.harness import PATIENT, Tasks
-from support.replica.wait import until
+from support.wait import until
 
 SECONDS: Final = 4
 

@@ -23,7 +23,7 @@ from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError
 from support.durable.descriptors import is_below
 from support.replica.harness import PATIENT, Place, Tasks
-from support.replica.wait import until
+from support.wait import until
 
 SYNC = system.sync_data
 WRITE = os.write

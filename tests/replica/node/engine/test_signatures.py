@@ -28,7 +28,7 @@ from dwcp_replica.node.engine.signatures import (
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest
 from dwcp_runtime.wire.peer import Commit, Forward, Prepare, PrePrepare, Status
 from support.replica.stalled import CLIENT, GENESIS, SIGNERS
-from support.replica.wait import until
+from support.wait import until
 
 FINDER = SignatureFinder(GENESIS, GENESIS)
 

@@ -23,7 +23,7 @@ from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.running_replica import RunningReplica
 from dwcp_runtime.wire.volume import MIB, Shares
 from support.replica.harness import Place, RawClient, Tasks
-from support.replica.wait import until
+from support.wait import until
 
 pytestmark = pytest.mark.slow
 
