@@ -19,7 +19,6 @@ from dwcp import system
 from dwcp.wire.envelope import Reply
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.limits import NodeLimits
-from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.running_replica import StateDivergedError
 from support.durable.descriptors import is_below
 from support.replica.harness import PATIENT, Place, Tasks
@@ -188,15 +187,13 @@ def _other(digest: Callable[[], bytes]) -> Callable[[], bytes]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_busy", [False, True])
-async def test_the_loop_leaves_the_log_alone_while_old_segments_are_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_busy: bool
+async def test_only_the_disk_thread_syncs_the_log_even_on_a_fast_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The disk thread removes them, and two threads must not use the log at once."""
+    """That thread also removes old segments, and two threads must not use the log at once."""
     limits = NodeLimits(quick_sync_s_max=60.0, sync_stall_s_max=60.0, syncs_remembered=1)
     async with Tasks(tmp_path, limits=limits) as cluster:
         client = await cluster.bootstrap()
-        monkeypatch.setattr(LogCompactor, "is_busy", is_busy)
         threads: set[str] = set()
 
         def noted(fd: int) -> None:
