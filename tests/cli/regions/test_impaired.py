@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from support.cli.continents import ONE_WAY_MS, sites_on
-from support.cli.internet import Internet, internet
-from support.cli.sites import NAMES, Site, Tree, agree, policy_of
+from support.cli.continents import sites_on
+from support.cli.internet import Internet
+from support.cli.sites import NAMES, Site, agree, policy_of
 
 pytestmark = [
     pytest.mark.linux,
@@ -23,20 +23,10 @@ pytestmark = [
 
 
 @pytest.fixture
-def network() -> Iterator[Internet]:
-    with internet(ONE_WAY_MS) as created:
-        yield created
-
-
-@pytest.fixture
 def sites(tmp_path: Path, network: Internet) -> Iterator[list[Site]]:
     with sites_on(network, tmp_path) as created:
         agree(created, policy_of(created, mode="Internet"))
         yield created
-
-
-def condition(site: Site, kind: str) -> Tree:
-    return next(shown for shown in site.status()["conditions"] if shown["type"] == kind)
 
 
 def wait_for(site: Site, summary: str, timeout_s: float = 60) -> None:
@@ -56,7 +46,7 @@ def test_every_site_names_a_cut_link_and_stays_available(
         printed = site.ok("status")
         assert f"the link between {ends[0]} and {ends[1]} is down" in printed
         assert "QuorumLost" not in printed
-        assert condition(site, "QuorumAtRisk")["reason"] == "NoSpareMember"
+        assert site.condition("QuorumAtRisk")["reason"] == "NoSpareMember"
     members = {member["name"]: member for member in sites[other].status()["members"]}
     assert [members[name]["failingSince"] for name in ends] == [None, None]
 
@@ -80,13 +70,13 @@ def test_a_request_decides_if_too_few_members_are_seen_to_vote(
 
     network.hosts[cut].blocked_ports = {7000}  # a new client must reach a quorum
     wait_for(sites[here], "No quorum")
-    assert "check the network from here" in condition(sites[here], "Available")["message"]
+    assert "check the network from here" in sites[here].condition("Available")["message"]
 
 
 def test_only_the_lossy_link_is_named(sites: list[Site], network: Internet) -> None:
     network.loss = {frozenset((0, 1)): 0.05}
     wait_for(sites[2], "Packet loss", 180)
-    message = condition(sites[2], "Impaired")["message"]
+    message = sites[2].condition("Impaired")["message"]
     print(message)
     link = "the link between ledger-ohio-0 and ledger-paris-0"
     assert re.fullmatch(rf"{link} loses about \d+% of its packets[^;]*", message)

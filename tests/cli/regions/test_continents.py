@@ -15,7 +15,7 @@ import pytest
 
 from dwcp_replica.consensus.modes.predict import predict
 from support.cli.continents import ONE_WAY_MS, sites_on
-from support.cli.internet import Internet, internet
+from support.cli.internet import Internet
 from support.cli.sites import NAMES, Site, Tree, agree, policy_of
 
 pytestmark = [
@@ -28,12 +28,6 @@ pytestmark = [
 
 PARTITIONS_S = (4, 7, 15, 30)
 """TCP and the members wait longer after each failure, so a partition's length matters."""
-
-
-@pytest.fixture
-def network() -> Iterator[Internet]:
-    with internet(ONE_WAY_MS) as created:
-        yield created
 
 
 @pytest.fixture
