@@ -16,8 +16,8 @@ from typing import Any, Final
 import yaml
 from pydantic import BaseModel
 
+from dwcp.wire.constants import SITE_CLIENTS_MAX
 from dwcp.wire.quorum import SIZES, size_problem
-from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import access, backup_store, backups, rules, sites, store
 from dwcp_operator.resource import cluster as resources
 from dwcp_operator.resource.applicability import FIELDS, NEEDS_LOAD_BALANCER, NOT_IN_TESTS, SHARED

@@ -7,16 +7,26 @@ from typing import Final, NamedTuple
 
 from dwcp._session import operation_queue
 from dwcp._watches import broadcast, watch_core
-from dwcp.crdt import coverage, merge3, meter, objects
 from dwcp.crdt.replication import receipts
 from dwcp.documents import resolvers
 from dwcp.limits import Limit, channel, transfer
-from dwcp.wire import accounts, envelope, operations
-from dwcp.wire.documents import gossip, strategies
-from dwcp.wire.documents import operations as edits
-from dwcp.wire.rights import (
+from dwcp.wire.constants import (
+    ACCOUNTS_BYTES_MAX,
+    AUTHOR_SESSIONS_MAX,
+    BASE_VALUES_MAX,
     CLIENT_PREFIXES_MAX,
+    EXPRESSION_MAX,
+    FRONTIER_DOCUMENTS_MAX,
+    MAX_DEPTH,
+    MAX_ENVELOPE_OPERATIONS,
+    MAX_KEY_BYTES,
+    MAX_OPERATION_BYTES,
+    MAX_TXN_OPERATIONS,
+    MERGE_STEPS_MAX,
+    OPERATION_STEPS_MAX,
+    QUOTA_BYTES_PER_DOCUMENT,
 )
+from dwcp.wire.documents import gossip
 from dwcp_console import documents as console_documents
 from dwcp_gateway import backend, json_mapping, watch_quota
 from dwcp_gateway.auth import rights, tokens
@@ -32,7 +42,6 @@ from dwcp_replica.documents import quotas
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients import pending_pulls, read_queue
 from dwcp_replica.store import admission_rules, sessions
-from dwcp_replica.store.kv import frontiers as frontier_table
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_runtime import listener, refusals
 from dwcp_runtime.wire import volume
@@ -75,7 +84,7 @@ ROWS: Final = (
     ),
     Row(
         "key",
-        _size(operations.MAX_KEY_BYTES),
+        _size(MAX_KEY_BYTES),
         "programs that use long paths as keys",
         "Code 3",
         "Hash a part of the key",
@@ -83,7 +92,7 @@ ROWS: Final = (
     ),
     Row(
         "operations in a transaction",
-        f"{operations.MAX_TXN_OPERATIONS}, including nested ones",
+        f"{MAX_TXN_OPERATIONS}, including nested ones",
         "bulk imports",
         "`too many operations in txn request`",
         "Split the transaction",
@@ -91,7 +100,7 @@ ROWS: Final = (
     ),
     Row(
         "operations in one `execute`",
-        f"{envelope.MAX_ENVELOPE_OPERATIONS:,}",
+        f"{MAX_ENVELOPE_OPERATIONS:,}",
         "bulk imports",
         "`do not fit in one request`",
         "Split the call",
@@ -159,7 +168,7 @@ ROWS: Final = (
         "rights",
         f"{CLIENT_PREFIXES_MAX} prefixes to read and as many to write for each client, "
         f"{_size(PREFIXES_BYTES_MAX)} for all. "
-        f"{_size(accounts.ACCOUNTS_BYTES_MAX)} of users and roles",
+        f"{_size(ACCOUNTS_BYTES_MAX)} of users and roles",
         "administrators who grant single keys",
         "The change is refused",
         "Grant prefixes",
@@ -323,8 +332,8 @@ ROWS: Final = (
     ),
     Row(
         "one edit of a document",
-        f"{_size(edits.MAX_OPERATION_BYTES)}, {edits.MAX_DEPTH} levels, and "
-        f"{meter.OPERATION_STEPS_MAX:,} [steps](documents.md#limits)",
+        f"{_size(MAX_OPERATION_BYTES)}, {MAX_DEPTH} levels, and "
+        f"{OPERATION_STEPS_MAX:,} [steps](documents.md#limits)",
         "imports in one `with doc.edit()` block",
         "`BadEdit` or `BadValue`",
         "Split the edit",
@@ -355,8 +364,8 @@ ROWS: Final = (
     ),
     Row(
         "documents",
-        f"one for each {_size(frontier_table.QUOTA_BYTES_PER_DOCUMENT)} of the quota, at most "
-        f"{frontier_table.DOCUMENTS_MAX:,}. Sites get equal parts",
+        f"one for each {_size(QUOTA_BYTES_PER_DOCUMENT)} of the quota, at most "
+        f"{FRONTIER_DOCUMENTS_MAX:,}. Sites get equal parts",
         "a document for each order or hour",
         "A new document stays `local`, and `safe` says why",
         "`dwcp doc delete`, or raise the quota",
@@ -370,16 +379,16 @@ ROWS: Final = (
     ),
     Row(
         "runs of programs that edit one document with one key",
-        f"{coverage.SESSIONS_MAX:,} while an edit is not safe yet",
+        f"{AUTHOR_SESSIONS_MAX:,} while an edit is not safe yet",
         "a program that is offline for long",
         "`safe` says that the edit [may be lost](../design/documents.md#known-limitations)",
         "Give it a key of its own",
     ),
     Row(
         "resolving a conflict",
-        f"CEL: {_size(strategies.EXPRESSION_MAX)} and {resolvers.STEPS_MAX:,} "
-        f"[steps](documents.md#limits). `ThreeWayMerge`: {merge3.MERGE_STEPS_MAX:,} steps, and a "
-        f"common base for {objects.BASE_VALUES_MAX:,} values",
+        f"CEL: {_size(EXPRESSION_MAX)} and {resolvers.STEPS_MAX:,} "
+        f"[steps](documents.md#limits). `ThreeWayMerge`: {MERGE_STEPS_MAX:,} steps, and a "
+        f"common base for {BASE_VALUES_MAX:,} values",
         "conflicts between large values",
         "The last write shows, and the conflict counts as failed",
         "Use smaller values",

@@ -10,8 +10,8 @@ from msgspec import Struct, structs
 
 from dwcp.errors import Refused
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import MAX_TXN_DEPTH
 from dwcp.wire.operations import (
-    MAX_TXN_DEPTH,
     Grant,
     KeyValue,
     LastChangesRequest,

@@ -16,7 +16,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import MAX_TXN_OPERATIONS
+from dwcp.wire.constants import MAX_TXN_OPERATIONS
 from dwcp_gateway.proto.rpc_pb2 import TxnRequest
 
 Json = dict[str, Any]

@@ -40,7 +40,7 @@ from dwcp.driver import driver_of
 from dwcp.keys import KeyRights, grants_of, prefix_end
 from dwcp.rights import denied, keys_text
 from dwcp.wire.codes import Code
-from dwcp.wire.documents.operations import NAME_MAX
+from dwcp.wire.constants import NAME_MAX
 from dwcp.wire.operations import PutRequest, RangeRequest
 from dwcp.wire.rights import NO_RIGHTS
 from dwcp.wire.sites import rights_in

@@ -16,8 +16,8 @@ from msgspec import Meta, Struct
 from dwcp import errors
 from dwcp.keys import prefix_end
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import PREVIEW_BYTES
 from dwcp.wire.operations import (
-    PREVIEW_BYTES,
     Compare,
     DeleteRangeRequest,
     Folder,

@@ -7,7 +7,7 @@ from dwcp.crdt.replication.exchanges import WINDOW_BYTES
 
 @dataclass(slots=True)
 class NodeLimits:
-    """Sizes and times that don't affect the replicated state. For those that do, see StoreLimits.
+    """Sizes and times that don't affect the replicated state. wire/constants.py has the others.
 
     Users cannot set them. Tests pass other values, so that they reach a limit quickly.
     """

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from dwcp import Client, Compacted, Put, Refused
-from dwcp.wire.operations import MAX_KEY_BYTES
+from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits
 from support.client.loopback import Loopback

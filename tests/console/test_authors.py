@@ -46,7 +46,7 @@ async def test_only_those_who_may_audit_see_the_authors(tmp_path: Path, *, file:
 async def test_an_old_key_does_not_cost_the_whole_trail(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(trail_pages, "PAGE_BYTES", 1000)
+    monkeypatch.setattr(trail_pages, "TRAIL_PAGE_BYTES", 1000)
     async with cluster(tmp_path) as members:
         gateway = await members.gateway()
         for key in (b"a", *[bytes(1000)] * 50):

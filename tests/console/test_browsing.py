@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from dwcp.results import DocumentList
-from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
+from dwcp.wire.constants import MAX_KEY_BYTES
+from dwcp.wire.operations import PutRequest
 from dwcp_console.documents import NAMES_MAX, document_names
 from dwcp_gateway.auth.tokens import Caller
 from support.gateway.guarded import HttpCaller, cluster

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from dwcp import errors
-from dwcp.wire.operations import MAX_KEY_BYTES
+from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp_gateway.proto import lock_pb2 as lock
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import locks

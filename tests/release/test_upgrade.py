@@ -18,10 +18,11 @@ from typing import Any
 import psutil
 import pytest
 
-from dwcp.wire.records import CLUSTER_VERSION, OTHER_FORMAT
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.records import OTHER_FORMAT
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
 from support.pages import Page
-from support.replica.next_version import with_new_setting
+from support.replica.next_version import with_new_setting, with_next_version
 from support.replica.ports import free_port
 from support.stored_data import KEYS, UNREADABLE, unpacked
 from tools.commands import ROOT, run
@@ -82,6 +83,8 @@ def newer(tmp_path_factory: pytest.TempPathFactory) -> str:
     folder = tmp_path_factory.mktemp("newer")
     records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
     records.write_text(with_new_setting(records.read_text()))
+    constants = records.with_name("constants.py")
+    constants.write_text(with_next_version(constants.read_text()))
     return str(folder)
 
 
@@ -117,8 +120,10 @@ def test_a_cluster_with_another_format_is_refused_and_left_as_it_is(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     old, folder = Local(cluster.root), tmp_path_factory.mktemp("other")
-    records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
-    records.write_text(records.read_text().replace("STATE_FORMAT: Final =", "STATE_FORMAT = 1 +"))
+    constants = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/constants.py"
+    constants.write_text(
+        constants.read_text().replace("STATE_FORMAT: Final =", "STATE_FORMAT = 1 +")
+    )
     old.command = ["env", f"PYTHONPATH={folder}", *old.command]
     old.ok("up", "-f", str(QUICKSTART), "--detach")
     old.ok("put", "colour", "blue")

@@ -23,7 +23,7 @@ from dwcp import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
 from dwcp.errors import DWCPError
-from dwcp.wire.envelope import REPLICA_WINDOW
+from dwcp.wire.constants import REPLICA_WINDOW
 from dwcp.wire.operations import PutRequest
 from dwcp.wire.records import EpochRecord
 

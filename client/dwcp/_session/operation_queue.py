@@ -24,13 +24,13 @@ from dwcp.errors import Busy, Refused, TooLarge
 from dwcp.limits import Allowance, FairQueue, Owner
 from dwcp.wire.accounts import AccountsGetRequest
 from dwcp.wire.codes import Code
-from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import (
+from dwcp.wire.constants import (
     MAX_ENVELOPE_BYTES,
     MAX_ENVELOPE_OPERATIONS,
     REPLICA_WINDOW,
     USER_BYTES_MAX,
 )
+from dwcp.wire.decoders import decoder_of
 from dwcp.wire.operations import (
     MEMBER_KINDS,
     CloseSession,

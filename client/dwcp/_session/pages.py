@@ -11,7 +11,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.operations import MAX_PAGE_BYTES, Operation, PageRequest
+from dwcp.wire.constants import MAX_PAGE_BYTES
+from dwcp.wire.operations import Operation, PageRequest
 
 PAGE_BYTES_MIN: Final = 64 * 1024
 GROWTH_MAX: Final = 4

@@ -58,6 +58,7 @@ from dwcp._session.request_pacer import FULL_QUERY, RequestPacer
 from dwcp._session.sources import Download, Sources
 from dwcp.limits.transfer import TLS_RECORD_BYTES, transfer_ms
 from dwcp.results import Answered
+from dwcp.wire.constants import MAX_QUERY_BYTES
 from dwcp.wire.envelope import BusyReply, Rejected, Reply
 from dwcp.wire.operations import (
     Deferred,
@@ -66,7 +67,6 @@ from dwcp.wire.operations import (
     Result,
 )
 from dwcp.wire.query import (
-    MAX_QUERY_BYTES,
     SMALL_RESULTS_BYTES,
     Query,
     QueryReply,

@@ -16,11 +16,12 @@ from dataclasses import dataclass, field
 from typing import Final, Literal, Protocol
 
 from dwcp.crdt.document import Document
-from dwcp.crdt.merge3 import MERGE_STEPS_MAX, merge3
+from dwcp.crdt.merge3 import merge3
 from dwcp.crdt.meter import Meter
 from dwcp.crdt.objects import MapObject, Object, Register
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import Value, checked_copy, plain
+from dwcp.wire.constants import MERGE_STEPS_MAX
 
 Path = tuple[str, ...]
 RegisterKind = Literal["lww", "mv"]

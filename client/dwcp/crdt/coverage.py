@@ -9,8 +9,9 @@ Old sessions are forgotten, and one stamp, the author's *floor*, stands for them
 and Wroclawski 1991, "Efficient at-most-once messages based on synchronized clocks"). A floor also
 covers operations that the image lacks, so it rises in two steps:
 
-1. An image *closes* the stamps of all but the SESSIONS_MAX newest sessions of an author. Operations
-   with these stamps are *late*. They still merge, but members sign no more receipts for them.
+1. An image *closes* the stamps of all but the AUTHOR_SESSIONS_MAX newest sessions of an author.
+   Operations with these stamps are *late*. They still merge, but members sign no more receipts for
+   them.
 2. A later image *forgets* these sessions. It needs the vote of every member, and an honest one
    votes only if the image contains all its late operations: all that it may have confirmed.
 
@@ -24,10 +25,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from dwcp.wire.constants import AUTHOR_SESSIONS_MAX
 from dwcp.wire.documents.operations import DOT_BYTES, OperationHeader
 from dwcp.wire.signing import Count
 
-SESSIONS_MAX: Final = 1024
 NO_DOT: Final = bytes(DOT_BYTES)
 """Stands for an operation that no replica has. It is always covered."""
 _AUTHOR_END: Final = 8
@@ -125,6 +126,6 @@ class Coverage(Struct, frozen=True, array_like=True):
                 by_author.setdefault(author, []).append(last)
         closed = {}
         for author, stamps in sorted(by_author.items()):
-            if old := stamps if author in retired else sorted(stamps)[:-SESSIONS_MAX]:
+            if old := stamps if author in retired else sorted(stamps)[:-AUTHOR_SESSIONS_MAX]:
                 closed[author] = max(old)
         return Coverage(dict(sorted(sessions.items())), dict(sorted(floors.items())), closed)

@@ -39,10 +39,10 @@ from dwcp.crdt.pending_operations import PendingOperations
 from dwcp.crdt.transaction import Transaction
 from dwcp.crdt.values import BadValue, Value
 from dwcp.errors import NotExecuted
+from dwcp.wire.constants import MAX_HEADS
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import (
     DOT_BYTES,
-    MAX_HEADS,
     DocumentName,
     Kind,
     Operation,

@@ -35,13 +35,12 @@ from dwcp.crdt.objects import (
     SetObject,
 )
 from dwcp.crdt.sequence import SequenceImage
+from dwcp.wire.constants import CONTRIBUTION_MAX, MAX_DEPTH, MAX_HEADS
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.documents.frontiers import compress_image, decompress_image
-from dwcp.wire.documents.operations import MAX_DEPTH, MAX_HEADS, Add, Discard, Edit, Insert, Kind
+from dwcp.wire.documents.operations import Add, Discard, Edit, Insert, Kind
 from dwcp.wire.signing import Count
 
-_SUM_MAX: Final = 2**62
-"""A counter's contribution has 64 bits. A larger sum takes several."""
 _ROW_BYTES: Final = 160
 _ENTRY_BYTES: Final = 400
 _OBJECT_BYTES: Final = 800
@@ -238,8 +237,8 @@ class _Pruner:
             group = self._group(number)
             sums[group] = number, amount + sums.get(group, (0, 0))[1]
         for number, total in sums.values():
-            whole, rest = divmod(abs(total), _SUM_MAX)
-            for part in (*[_SUM_MAX] * whole, rest):
+            whole, rest = divmod(abs(total), CONTRIBUTION_MAX)
+            for part in (*[CONTRIBUTION_MAX] * whole, rest):
                 yield number, part if total > 0 else -part
 
     def _writes(self, register: Register) -> tuple[tuple[int, Any, tuple[int, ...], bool], ...]:

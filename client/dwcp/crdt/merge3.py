@@ -6,10 +6,7 @@ from typing import Final
 
 from dwcp.crdt.meter import Meter
 from dwcp.crdt.values import Value, canonical
-
-MERGE_STEPS_MAX: Final = 400_000
-KEY_STEPS: Final = 4
-BYTES_PER_STEP: Final = 16
+from dwcp.wire.constants import MERGE_BYTES_PER_STEP, MERGE_KEY_STEPS, MERGE_STEPS_MAX
 
 
 class _Absent:
@@ -35,7 +32,9 @@ def merge3(base: Value, left: Value, right: Value, meter: Meter | None = None) -
 
 def _merge(base: Value, left: Value, right: Value, meter: Meter) -> Value:
     of_base, of_left, of_right = (_encoded(value) for value in (base, left, right))
-    meter.charge(KEY_STEPS + (len(of_base) + len(of_left) + len(of_right)) // BYTES_PER_STEP)
+    meter.charge(
+        MERGE_KEY_STEPS + (len(of_base) + len(of_left) + len(of_right)) // MERGE_BYTES_PER_STEP
+    )
     if of_right in (of_left, of_base):
         return left
     if of_left == of_base:

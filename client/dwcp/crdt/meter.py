@@ -13,25 +13,22 @@ from typing import Final
 
 import msgspec
 
-from dwcp.crdt.spans import SPAN_ELEMENTS_MAX
 from dwcp.crdt.values import BadValue
-from dwcp.wire.documents.operations import (
+from dwcp.wire.constants import (
+    CONTAINER_STEPS,
+    KEY_STEPS,
     MAX_DEPTH,
+    OPERATION_LEVELS_MAX,
+    OPERATION_STEPS_MAX,
+    SPAN_ELEMENTS_MAX,
+    SPAN_STEPS,
+)
+from dwcp.wire.documents.operations import (
     DeleteElements,
     Insert,
     OperationBody,
     decode_operation_body,
 )
-
-OPERATION_STEPS_MAX: Final = 400_000
-CONTAINER_STEPS: Final = 3
-"""For an array or a map in the body. Every other MessagePack item is one step."""
-KEY_STEPS: Final = 3
-"""The extra cost of each key of a path, because it can create a map."""
-SPAN_STEPS: Final = 10
-"""The extra cost of an insertion, a deleted range, and each SPAN_ELEMENTS_MAX deleted elements."""
-_LEVELS_MAX: Final = MAX_DEPTH + 5
-"""Arrays and maps inside each other: the body, its edits, an edit, its content, and a value."""
 
 # The first byte of a MessagePack item says what follows (MessagePack specification, "Formats").
 _SIZES: Final = {
@@ -126,7 +123,7 @@ def _steps_of_items(data: bytes) -> int:
             steps += 1
         else:
             outer.append((left, is_map))
-            if len(outer) > _LEVELS_MAX:
+            if len(outer) > OPERATION_LEVELS_MAX:
                 raise msgspec.DecodeError(f"a value is nested deeper than {MAX_DEPTH}")
             is_map, left, width = _CONTAINERS[first]
             if width:

@@ -33,12 +33,11 @@ from typing import Any, Final, Literal, assert_never, get_args
 from dwcp.crdt.coverage import stamp_of
 from dwcp.crdt.sequence import ElementSequence, Ranker, SequenceImage
 from dwcp.crdt.values import Value, canonical, plain
+from dwcp.wire.constants import BASE_VALUES_MAX
 from dwcp.wire.documents.operations import Add, Discard, Edit, Kind, Remove
 
 Orderer = Callable[[int], Any]
 """Maps an operation's local number to its position in the total order."""
-BASE_VALUES_MAX: Final = 1024
-"""A conflict of more values has no base. Finding it takes memory for each pair of values."""
 
 
 @dataclass(frozen=True, slots=True)

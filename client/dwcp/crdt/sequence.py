@@ -36,7 +36,8 @@ from typing import Any
 from msgspec import Struct
 
 from dwcp.crdt.columns import Column
-from dwcp.crdt.spans import SPAN_ELEMENTS_MAX, Content, Span, Spans
+from dwcp.crdt.spans import Content, Span, Spans
+from dwcp.wire.constants import SPAN_ELEMENTS_MAX
 from dwcp.wire.signing import Count
 
 Ranker = Callable[[int], Any]

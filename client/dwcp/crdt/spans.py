@@ -15,7 +15,6 @@ from typing import Any, Final
 
 LEAF_SPANS_MAX: Final = 48
 FANOUT_MAX: Final = 32
-SPAN_ELEMENTS_MAX: Final = 1024
 DEEPEST: Final = 2**63
 
 Content = Any

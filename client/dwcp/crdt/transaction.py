@@ -24,10 +24,9 @@ from dwcp.crdt.graph import Graph
 from dwcp.crdt.objects import Object, Register, SequenceObject, SetObject, builds_on
 from dwcp.crdt.sequence import ROOT_ELEMENT
 from dwcp.crdt.values import Value, check_text, checked_copy
+from dwcp.wire.constants import KEY_MAX, MAX_DEPTH
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.operations import (
-    KEY_MAX,
-    MAX_DEPTH,
     ROOT,
     Add,
     Assign,

@@ -8,7 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from dwcp.errors import NotExecuted
-from dwcp.wire.documents.operations import MAX_DEPTH
+from dwcp.wire.constants import MAX_DEPTH
 
 Value = Any
 """None, bool, int (64 bits), finite float, str, and lists and string-keyed dicts of these."""

@@ -13,7 +13,7 @@ from importlib.metadata import EntryPoint, entry_points
 from typing import Final
 
 from dwcp.crdt import BadValue, Custom
-from dwcp.wire.documents.strategies import EXPRESSION_MAX
+from dwcp.wire.constants import EXPRESSION_MAX
 
 GROUP: Final = "dwcp.resolvers"
 STEPS_MAX: Final = 40_000

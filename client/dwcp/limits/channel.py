@@ -15,7 +15,7 @@ from math import inf
 from typing import Final
 
 from dwcp.limits.transfer import transfer_ms
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 
 PART_BYTES: Final = 32 * 1024
 QUEUE_FRAMES_MAX: Final = 4096

@@ -23,7 +23,7 @@ from dwcp.net import dial, frame_rules
 from dwcp.net.frame_rules import FrameError
 from dwcp.net.tls import client_context
 from dwcp.system import abort_transport
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 
 HEARTBEAT_S: Final = 5.0
 SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024

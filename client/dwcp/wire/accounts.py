@@ -5,14 +5,12 @@ The members store them as one value that they don't interpret (dwcp_gateway.auth
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import ACCOUNTS_SUMMARY_LENGTH_MAX
 from dwcp.wire.signing import Count
-
-ACCOUNTS_BYTES_MAX: Final = 1024 * 1024
-SUMMARY_LENGTH_MAX: Final = 256
 
 
 class AccountsGetRequest(Struct, frozen=True, array_like=True, tag="accounts_get"):
@@ -34,7 +32,7 @@ class AccountsSetRequest(Struct, frozen=True, array_like=True, tag="accounts_set
     version: Count
     enabled: bool
     data: bytes
-    summary: Annotated[str, Meta(max_length=SUMMARY_LENGTH_MAX)] = ""
+    summary: Annotated[str, Meta(max_length=ACCOUNTS_SUMMARY_LENGTH_MAX)] = ""
 
 
 class AccountsResponse(Struct, frozen=True, array_like=True, tag="accounts"):

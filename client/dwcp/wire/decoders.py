@@ -9,11 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
-MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
-"""A longer frame is counted and closes the connection."""
-
-DEPTH_MAX: Final = 300
-"""No valid message has more levels of arrays and maps. The deepest transaction has about 260."""
+from dwcp.wire.constants import MESSAGE_DEPTH_MAX
 
 _building: Final = threading.Lock()
 """msgspec caches a type's description before it is complete. If a second thread builds a decoder
@@ -39,7 +35,7 @@ def canonical_decoder_of(shape: Any) -> Callable[[bytes], Any]:
     nested as the stack allows. That depends on the caller and on the version of Python, so one
     member could accept what another refuses. Unknown fields could also hide megabytes of padding.
 
-    If `shape` is recursive, the caller must also limit the depth, to less than DEPTH_MAX.
+    If `shape` is recursive, the caller must also limit the depth, to less than MESSAGE_DEPTH_MAX.
     """
     return _guarded(lambda: partial(_canonical, msgspec.msgpack.Decoder(shape)), "MessagePack")
 
@@ -70,8 +66,8 @@ def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[
         except RecursionError:
             # This raises again if our own stack is too full even for a valid message. That is a
             # fault of this process, and must not become a verdict on the message.
-            msgspec.msgpack.decode(b"\x91" * DEPTH_MAX + b"\xc0")
-            _descend(DEPTH_MAX)  # from 3.12 on, Python's calls have another limit than C's
+            msgspec.msgpack.decode(b"\x91" * MESSAGE_DEPTH_MAX + b"\xc0")
+            _descend(MESSAGE_DEPTH_MAX)  # from 3.12 on, Python's calls have another limit than C's
             raise msgspec.DecodeError(f"{form} nested too deeply") from None
         except ValueError as error:
             raise msgspec.DecodeError(f"{form} with a bad value: {error}") from None

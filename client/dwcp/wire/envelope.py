@@ -15,6 +15,9 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import (
+    USER_BYTES_MAX,
+)
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.operations import Operation, Result, nests_too_deep
 from dwcp.wire.signing import (
@@ -28,12 +31,6 @@ from dwcp.wire.signing import (
     digest,
 )
 
-MAX_ENVELOPE_BYTES: Final = 1_572_864
-"""1.5 MiB, like etcd's default request limit."""
-MAX_ENVELOPE_OPERATIONS: Final = 4096
-USER_BYTES_MAX: Final = 64
-REPLICA_WINDOW: Final = 64
-"""How many envelopes of one session may wait for the client to acknowledge their replies."""
 LARGE_REPLY_BYTES: Final = 64 * 1024
 """A reply with larger results is signed and sent alone, and only one member has to send them."""
 

@@ -28,11 +28,10 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp.wire.chain import VoteSig
+from dwcp.wire.constants import CLIENTS_BYTES_MAX, CLIENTS_MAX
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import (
-    CLIENTS_BYTES_MAX,
-    CLIENTS_MAX,
     ClientIdentity,
     ClientName,
     EpochRecord,

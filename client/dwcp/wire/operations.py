@@ -9,6 +9,11 @@ from msgspec import Meta, Struct
 
 from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp.wire.audit import AuditRead, AuditResult, AuditWrite
+from dwcp.wire.constants import (
+    MAX_TXN_DEPTH,
+    MAX_TXN_OPERATIONS,
+    PAGE_BYTES,
+)
 from dwcp.wire.documents.frontiers import (
     FrontierGetRequest,
     FrontierResponse,
@@ -45,21 +50,6 @@ Nonce = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 """The int64 of etcd's messages."""
 
-PAGE_BYTES: Final = 1024**2
-MAX_PAGE_BYTES: Final = 4 * 1024**2
-MAX_KEY_BYTES: Final = 16 * 1024
-"""The maximum length of a key. etcd limits only the size of the request."""
-MAX_TXN_OPERATIONS: Final = 128
-"""etcd's default limit. It also limits how deeply transactions can nest: see MAX_TXN_DEPTH."""
-MAX_TXN_DEPTH: Final = MAX_TXN_OPERATIONS + 1
-"""The maximum depth of nested transactions.
-
-etcd's count of operations leaves one operation less for each level, so at most an empty transaction
-can be nested inside 128 others. Anything deeper is rejected as malformed, because Python versions
-differ in how deep they can decode.
-"""
-PREVIEW_BYTES: Final = 512
-"""A Preview has at most this many bytes of its value."""
 
 PageSize = Annotated[int, Meta(ge=1, le=1000)]
 

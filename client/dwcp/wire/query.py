@@ -18,8 +18,6 @@ from dwcp.wire.envelope import envelope_scope, results_hash
 from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nests_too_deep
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
-MAX_QUERY_BYTES: Final = 256 * 1024
-"""The maximum size of a query's body. Queries contain only keys, so this is enough for many."""
 SMALL_RESULTS_BYTES: Final = 4096
 """Every member sends results up to this size. That costs little, and no member is waited for."""
 

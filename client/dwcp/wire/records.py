@@ -14,6 +14,11 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import (
+    CLUSTER_VERSION,
+    SITE_MEMBERS_MIN,
+    STATE_FORMAT,
+)
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.quorum import size_problem
 from dwcp.wire.rights import (
@@ -44,19 +49,9 @@ EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
 
 MACHINE_NAME: Final = r"^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$"
 """MODULE:CLASS. No part starts with an underscore, since importing a `__main__` runs a program."""
-CLIENTS_MAX: Final = 256
-"""Each record lists all clients, and many records must fit into one answer."""
-CLIENTS_BYTES_MAX: Final = 96 * 1024
-"""The encoded clients with their rights. Each SEAL repeats the order, and many share a frame."""
 CLUSTER_ID_BYTES: Final = 16
-STATE_FORMAT: Final = 3
-"""Marks clusters and backups. Data of any other format is refused (docs/design/versions.md)."""
-CLUSTER_VERSION: Final = 1
-"""The highest cluster version that this code supports (docs/design/versions.md)."""
 ADDED_IN: Final[dict[str, int]] = {"append_only": 1, "keep_all": 1, "log_retention_bytes": 1}
 """The settings that a record may leave out, each with its first cluster version."""
-SITE_MEMBERS_MIN: Final = 3
-"""Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
 NO_ADMIN: Final = digest("no-admin")
 """The admin key of a cluster of sites. It is a hash, so nobody has its private key."""
 OTHER_FORMAT: Final = (

@@ -9,20 +9,19 @@ Clients send no reports. They are in this package because an envelope can contai
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import RENEWALS_PER_VOTE, REPORTED_STEPS_MAX
 from dwcp.wire.signing import Count, PublicKey
 
 Microseconds = Annotated[int, Meta(ge=0, le=3_600_000_000)]
 
-RENEWALS_PER_VOTE: Final = 1024
 Renewal = tuple[Count, Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]]
 """Its number, and the id of its lease."""
 Renewals = Annotated[tuple[Renewal, ...], Meta(max_length=RENEWALS_PER_VOTE)]
 
-REPORTED_STEPS_MAX: Final = 2048
 
 Step = tuple[Count, Count, Count]
 """A part of an entry's execution: (log index, place in the entry, operation).

@@ -6,8 +6,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-CLIENT_PREFIXES_MAX: Final = 64
-"""For reading, and again for writing."""
+from dwcp.wire.constants import CLIENT_PREFIXES_MAX
+
 MACHINE_KEY: Final = b"machine/"
 """A client that may write this key may send commands to a user's state machine."""
 

@@ -13,10 +13,17 @@ from typing import Annotated, Any, Final, Self
 import msgspec
 from msgspec import Meta, Struct, field
 
+from dwcp.wire.constants import (
+    CLUSTER_VERSION,
+    MEMBER_BYTES,
+    PREFIXES_MAX,
+    QUOTA_PER_PREFIX_BYTE,
+    SITE_CLIENTS_MAX,
+    SITES_MAX,
+)
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.records import (
     CLUSTER_ID_BYTES,
-    CLUSTER_VERSION,
     DEFAULTS,
     NO_ADMIN,
     AdminChange,
@@ -49,16 +56,8 @@ from dwcp.wire.signing import (
     unscoped,
 )
 
-SITES_MAX: Final = 13
-"""Also the limit for the members of all sites together."""
-SITE_CLIENTS_MAX: Final = 16
-PREFIXES_MAX: Final = 32
-VALID_MS: Final = 600_000
-"""For how long a site signs an approval or a list, and the admin an order."""
 NAMESPACE: Final = "sites"
 """The namespace in a genesis that sites create together. Each may really use another."""
-MEMBER_BYTES: Final = 16 * 1024**2
-"""What each member adds to the quota, so that a site's shares suffice even with small prefixes."""
 
 
 class Site(Struct, frozen=True, omit_defaults=True):
@@ -111,7 +110,8 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     @property
     def quota_bytes(self) -> int:
         """The quota of the whole store: the prefixes, and room for history and leases."""
-        return 2 * sum(prefix.quota_bytes for prefix in self.prefixes) + self.size * MEMBER_BYTES
+        prefixes_bytes = sum(prefix.quota_bytes for prefix in self.prefixes)
+        return QUOTA_PER_PREFIX_BYTE * prefixes_bytes + self.size * MEMBER_BYTES
 
     def site(self, name: str) -> Site | None:
         """The site with this name, or None."""

@@ -30,13 +30,9 @@ from dwcp.client import Client
 from dwcp.driver import driver_of
 from dwcp.limits import Owner
 from dwcp.results import Answered
-from dwcp.wire.accounts import (
-    ACCOUNTS_BYTES_MAX,
-    AccountsGetRequest,
-    AccountsResponse,
-    AccountsSetRequest,
-)
+from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import ACCOUNTS_BYTES_MAX
 from dwcp.wire.decoders import json_decoder_of
 from dwcp.wire.signing import ZERO_HASH, Scope, Signer, digest
 from dwcp_gateway.auth.accounts import Accounts, Change, User, refuse

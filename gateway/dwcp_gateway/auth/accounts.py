@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from dwcp import errors
 from dwcp.keys import KeyRights, intervals_used
 from dwcp.wire import operations as wire
-from dwcp.wire.accounts import SUMMARY_LENGTH_MAX
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import ACCOUNTS_SUMMARY_LENGTH_MAX
 from dwcp.wire.operations import Grant, Operation
 
 ROOT: Final = "root"
@@ -71,7 +71,11 @@ class Accounts(Struct, frozen=True):
         users = _differences("user", before.users, self.users)
         roles = _differences("role", before.roles, self.roles)
         text = ", ".join((*roles, *users))
-        return text if len(text) <= SUMMARY_LENGTH_MAX else text[: SUMMARY_LENGTH_MAX - 3] + "..."
+        return (
+            text
+            if len(text) <= ACCOUNTS_SUMMARY_LENGTH_MAX
+            else text[: ACCOUNTS_SUMMARY_LENGTH_MAX - 3] + "..."
+        )
 
     # --- users -----------------------------------------------------------------------------------
 

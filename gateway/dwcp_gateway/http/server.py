@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 
 from dwcp import errors
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES
 from dwcp_gateway.auth.tokens import Caller, caller_of
 from dwcp_gateway.backend import (
     ETCD_VERSION,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Final, Literal, TypeVar, get_args
 
+from dwcp.wire.constants import MAX_TXN_OPERATIONS
 from dwcp.wire.operations import (
-    MAX_TXN_OPERATIONS,
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,

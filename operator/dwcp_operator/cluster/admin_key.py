@@ -16,10 +16,10 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.constants import CLIENTS_MAX, VALID_MS
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import CLIENTS_MAX, ClientIdentity, EpochRecord, Member
+from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.rights import ClientRights
-from dwcp.wire.sites import VALID_MS
 from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.keys import AdminKeys, Keyring
 from dwcp_operator.cluster.observer import Observer

@@ -15,9 +15,9 @@ import msgspec
 
 from dwcp.directory import EPOCHS_FILE, GENESIS_FILE
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
 from dwcp.wire.records import (
-    CLUSTER_VERSION,
     ClientIdentity,
     EpochRecord,
     Identity,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from dwcp.wire.sites import VALID_MS
+from dwcp.wire.constants import VALID_MS
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.observer import Observer
 from dwcp_operator.cluster.probe import post_to_all

@@ -21,10 +21,10 @@ from msgspec.structs import replace
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import open_session
 from dwcp.net.member_client import MemberError
+from dwcp.wire.constants import VALID_MS
 from dwcp.wire.records import NO_ADMIN, AdminChange, Member, SignedGenesis, check_genesis
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
 from dwcp.wire.sites import (
-    VALID_MS,
     Approval,
     Policy,
     SiteClient,

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import psutil
 
-from dwcp.wire.records import STATE_FORMAT
+from dwcp.wire.constants import STATE_FORMAT
 from dwcp_operator.admin.errors import AdminError, NoClusterError
 from dwcp_operator.cluster.freshness import status_to_show
 from dwcp_operator.errors import StoreError, UnreadableError

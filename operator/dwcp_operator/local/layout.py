@@ -19,14 +19,8 @@ from pydantic import ValidationError
 from dwcp import system
 from dwcp.directory import data_flag, no_cluster, stored_records
 from dwcp.identity import Ed25519Signer, KeyFileError
-from dwcp.wire.records import (
-    CLUSTER_ID_BYTES,
-    OTHER_FORMAT,
-    STATE_FORMAT,
-    EpochRecord,
-    Origin,
-    decode_genesis,
-)
+from dwcp.wire.constants import STATE_FORMAT
+from dwcp.wire.records import CLUSTER_ID_BYTES, OTHER_FORMAT, EpochRecord, Origin, decode_genesis
 from dwcp_operator.local import merge, ports
 from dwcp_operator.local.errors import (
     AlreadyRunningError,

@@ -11,11 +11,12 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from dwcp.wire.constants import VALID_MS
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.quorum import faults, quorum
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import ZERO_HASH, Verifier
-from dwcp.wire.sites import VALID_MS, Approval, Policy, Site, SiteList, Sites, founding_record
+from dwcp.wire.sites import Approval, Policy, Site, SiteList, Sites, founding_record
 from dwcp_operator.plan.differences import differences
 from dwcp_operator.plan.site import Standing
 from dwcp_operator.resource.sites import is_founding

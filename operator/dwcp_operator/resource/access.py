@@ -7,10 +7,8 @@ from typing import Annotated, Final, Self
 
 from pydantic import Field, model_validator
 
-from dwcp.wire.rights import (
-    CLIENT_PREFIXES_MAX,
-    ClientRights,
-)
+from dwcp.wire.constants import CLIENT_PREFIXES_MAX
+from dwcp.wire.rights import ClientRights
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.fields import (
     DURATION,

@@ -20,9 +20,9 @@ from pydantic import (
 )
 from pydantic.json_schema import SkipJsonSchema
 
+from dwcp.wire.constants import SITE_CLIENTS_MAX
 from dwcp.wire.quorum import size_problem
 from dwcp.wire.records import DEFAULTS, Settings
-from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import applicability, rules, sites
 from dwcp_operator.resource.access import (
     CLIENTS_MAX,

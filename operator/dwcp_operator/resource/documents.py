@@ -6,8 +6,8 @@ from typing import Annotated, Final, Self
 
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
+from dwcp.wire.constants import EXPRESSION_MAX
 from dwcp.wire.documents.strategies import (
-    EXPRESSION_MAX,
     DocumentSettings,
     Ranked,
     StrategyName,

@@ -13,9 +13,9 @@ import msgspec
 from pydantic import Field, model_validator
 
 from dwcp.wire import sites as wire
+from dwcp.wire.constants import PREFIXES_MAX, SITE_CLIENTS_MAX, SITE_LIST_BYTES_MAX, SITES_MAX
 from dwcp.wire.records import DEFAULTS, Member, Origin, Settings
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH
-from dwcp.wire.sites import SITE_CLIENTS_MAX
 from dwcp_operator.resource import rules
 from dwcp_operator.resource.access import ClientSpec
 from dwcp_operator.resource.fields import DURATION, EMPTY, Label, Model, Size, cel, checked, refuse
@@ -24,7 +24,7 @@ from dwcp_operator.resource.pods import MachineSpec, machine_setting
 from dwcp_operator.resource.services import ADDRESS_PATTERN, SiteService
 from dwcp_operator.resource.store import AppendOnly
 from dwcp_runtime.addresses import join_address, split_address
-from dwcp_runtime.wire.site_rules import LIST_BYTES_MAX, is_address, policy_problem
+from dwcp_runtime.wire.site_rules import is_address, policy_problem
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 SLOTS: Final = 10
@@ -129,7 +129,7 @@ class PolicyPrefix(Model):
     """The start of the keys."""
     quota: Size
     """The limit for their size."""
-    write: Annotated[tuple[Label, ...], Field(strict=False, max_length=wire.SITES_MAX)] = ()
+    write: Annotated[tuple[Label, ...], Field(strict=False, max_length=SITES_MAX)] = ()
     """The sites that may write them."""
 
 
@@ -148,11 +148,11 @@ class SharedPolicy(Model):
     version: Annotated[int, Field(ge=1, le=2**31)]
     """1 at first. Raise it with each change."""
     sites: Annotated[
-        tuple[PolicySite, ...], Field(strict=False, min_length=1, max_length=wire.SITES_MAX)
+        tuple[PolicySite, ...], Field(strict=False, min_length=1, max_length=SITES_MAX)
     ]
     """Each site's line, from its status.policy.line."""
     prefixes: Annotated[
-        tuple[PolicyPrefix, ...], Field(strict=False, min_length=1, max_length=wire.PREFIXES_MAX)
+        tuple[PolicyPrefix, ...], Field(strict=False, min_length=1, max_length=PREFIXES_MAX)
     ]
     """The keys that can be written. Prefixes must not overlap."""
     append_only: AppendOnly = ()
@@ -292,7 +292,7 @@ def list_size_problem(
             wire.SiteClient(client.name, ZERO_HASH, proof, client.rights) for client in clients
         ),
     )
-    excess_bytes = len(msgspec.msgpack.encode(listed)) - LIST_BYTES_MAX
+    excess_bytes = len(msgspec.msgpack.encode(listed)) - SITE_LIST_BYTES_MAX
     if excess_bytes <= 0:
         return None
     return f".clients is {excess_bytes} bytes too large for a site: use fewer clients or prefixes"

@@ -11,7 +11,8 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final
 
-from dwcp.wire.operations import MAX_TXN_OPERATIONS, KeyChange
+from dwcp.wire.constants import MAX_TXN_OPERATIONS
+from dwcp.wire.operations import KeyChange
 from dwcp_operator.undo.errors import UndoError
 from dwcp_runtime.files import make_directory, write_once
 from dwcp_runtime.gitignore import ignore_data_directory

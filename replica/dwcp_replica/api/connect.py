@@ -25,14 +25,9 @@ from sortedcontainers import SortedDict
 from dwcp.limits import Owner
 from dwcp.limits.channel import PART_BYTES, QUEUE_FRAMES_MAX, ClientChannel
 from dwcp.net.frame_rules import FrameError
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import (
-    MAX_ENVELOPE_BYTES,
-    ClaimSession,
-    Envelope,
-    ReleaseReply,
-    Reply,
-)
+from dwcp.wire.envelope import ClaimSession, Envelope, ReleaseReply, Reply
 from dwcp.wire.hello import (
     GATEWAY_NOTICE_S,
     GATEWAYS_LISTED_MAX,

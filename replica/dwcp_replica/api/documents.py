@@ -28,6 +28,7 @@ from aiohttp import WSCloseCode, web
 from dwcp.crdt import document_of
 from dwcp.net.frame_rules import FrameError
 from dwcp.wire.client_keys import keys_of_client
+from dwcp.wire.constants import MAX_OPERATION_BYTES, NAME_MAX
 from dwcp.wire.documents.gossip import (
     MAY_NOT_READ,
     OPENED_MAX,
@@ -42,12 +43,7 @@ from dwcp.wire.documents.gossip import (
     encode_gossip,
     read_token,
 )
-from dwcp.wire.documents.operations import (
-    MAX_OPERATION_BYTES,
-    NAME_MAX,
-    SyncMessage,
-    decode_sync_message,
-)
+from dwcp.wire.documents.operations import SyncMessage, decode_sync_message
 from dwcp_replica.api.connect import ClientSockets, serve_frames
 from dwcp_replica.api.connection_limit import ConnectionLimit
 from dwcp_replica.api.envelopes import MESSAGE_PACK

@@ -11,16 +11,9 @@ import msgspec
 from aiohttp import web
 
 from dwcp.wire.committed_reply import Committed
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.envelope import (
-    MAX_ENVELOPE_BYTES,
-    BusyReply,
-    ClaimSession,
-    Envelope,
-    Rejected,
-    ReleaseReply,
-    Reply,
-)
+from dwcp.wire.envelope import BusyReply, ClaimSession, Envelope, Rejected, ReleaseReply, Reply
 from dwcp.wire.hello import GatewayNote, RefusalNote, TraceNote
 from dwcp.wire.query import Query, QueryReply
 from dwcp.wire.watch import Pull

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.envelope import ReleaseReply, Reply, ReplyHash
 
 WITHHELD_BYTES_MAX: Final = MAX_FRAME_BYTES

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 
 from dwcp.limits import transfer_ms
 from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp.wire.constants import IN_FLIGHT_MAX
 from dwcp.wire.quorum import faulty_max, liars
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer, Verifier
@@ -28,7 +29,6 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.log.certificates import Membership, VerifiedVote
 from dwcp_replica.consensus.log.chain import Log, LogEntry, Point
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_replica.consensus.log.request_pool import RequestPool
 from dwcp_replica.consensus.state.bodies import BodyCache
 from dwcp_replica.consensus.state.catch_up import CatchUp

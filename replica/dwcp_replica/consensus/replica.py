@@ -13,9 +13,10 @@ from typing import Any, Final
 from msgspec import structs
 
 from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain, RecordsPage
-from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, Member, version_problem
+from dwcp.wire.records import EpochRecord, Member, version_problem
 from dwcp.wire.signing import Signer, Verifier
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus import restore

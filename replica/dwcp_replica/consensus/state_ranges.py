@@ -21,14 +21,9 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.constants import PAGE_RANGES, RECORD_EXTRA_BYTES
 from dwcp.wire.signing import HASH_BYTES, digest
 from dwcp_runtime.wire.state import StateRange
-
-RANGE_SIZE_MAX: Final = 1024 * 1024
-"""At a checkpoint, only a range with a single record is larger (see `record_size`)."""
-RECORD_EXTRA_BYTES: Final = 2048
-"""What each record adds to a range's size besides its bytes. It limits a range to 512 records."""
-PAGE_RANGES: Final = 32
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _BLOCK: Final = 64

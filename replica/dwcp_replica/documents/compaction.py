@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from dwcp.crdt import Document, OperationRefused
-from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX
+from dwcp.wire.constants import FRONTIER_HEADS_MAX
 from dwcp_runtime.wire.volume import MIB
 
 RETENTION_S: Final = 7 * 86_400

@@ -17,7 +17,7 @@ from dwcp.limits.channel import QUEUE_BYTES_MAX, Channel
 from dwcp.net.dial import host_of
 from dwcp.net.frame_rules import FrameError
 from dwcp.net.resolve import lookup_problem
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.records import Member
 from dwcp_replica.consensus.modes.meter import TcpSample
 from dwcp_replica.net.counters import PeerCounters

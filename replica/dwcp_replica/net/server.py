@@ -16,7 +16,7 @@ from aiohttp import WSCloseCode, web
 
 from dwcp.limits.channel import PART_BYTES, Assembler
 from dwcp.net.frame_rules import CLOSE_S_MAX, FrameError
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.hello import NONCE_BYTES
 from dwcp.wire.signing import Verifier
 from dwcp_replica.net.counters import PeerCounters

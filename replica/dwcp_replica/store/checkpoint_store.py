@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from dwcp.wire.constants import PENDING_KEYS_STEP, REPLACED_PER_LOG_BYTE
 from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.records import Target, View
 from dwcp_replica.store.store import Store
@@ -18,10 +19,6 @@ from dwcp_runtime.wire.state import StateRange
 from dwcp_runtime.wire.volume import checkpoint_bytes
 
 VIEWS_MAX: Final = 4
-REPLACED_PER_LOG_BYTE: Final = 4
-"""Ordinary writes add less history than this for each byte of log."""
-PENDING_KEYS_STEP: Final = 16_384
-"""A checkpoint is due when this many pending keys are gone, so that none has much to save."""
 
 
 class CheckpointStore:

@@ -28,6 +28,12 @@ from typing import Final, NoReturn, Protocol
 
 import msgspec
 
+from dwcp.wire.constants import (
+    MERGED_RANGE_PART,
+    RANGE_SIZE_MAX,
+    SIXTEENTHS,
+    SPLIT_RANGE_SIXTEENTHS,
+)
 from dwcp.wire.signing import HASH_BYTES
 from dwcp_replica.consensus import state_ranges
 from dwcp_replica.consensus.state_ranges import (
@@ -199,14 +205,17 @@ class RangeDigest:
 
     def rebalance(self) -> None:
         """Split the ranges that are too large, and merge small neighbors."""
-        ranges, size_max = self._ranges, state_ranges.RANGE_SIZE_MAX
-        large = [at for at, one in enumerate(ranges) if one.size_bytes > size_max and one.count > 1]
+        ranges = self._ranges
+        merged_size_max = RANGE_SIZE_MAX // MERGED_RANGE_PART
+        large = [
+            at for at, one in enumerate(ranges) if one.size_bytes > RANGE_SIZE_MAX and one.count > 1
+        ]
         for at in reversed(large):
             self._split(at)
         sizes = pairwise([one.size_bytes for one in ranges])
-        small = [at for at, (left, right) in enumerate(sizes) if left + right <= size_max // 2]
+        small = [at for at, (left, right) in enumerate(sizes) if left + right <= merged_size_max]
         for at in reversed(small):
-            if ranges[at].size_bytes + ranges[at + 1].size_bytes <= size_max // 2:
+            if ranges[at].size_bytes + ranges[at + 1].size_bytes <= merged_size_max:
                 self._merge(at, at + 2)
 
     def repair(self, range_: StateRange) -> None:
@@ -244,13 +253,14 @@ class RangeDigest:
 
     def _split(self, at: int) -> None:
         """Cut a range into about equal parts that have room to grow."""
-        old, size_max = self._ranges[at], state_ranges.RANGE_SIZE_MAX
-        aim_bytes = old.size_bytes // (old.size_bytes * 4 // (3 * size_max) + 1)
+        old = self._ranges[at]
+        pieces = old.size_bytes * SIXTEENTHS // (SPLIT_RANGE_SIXTEENTHS * RANGE_SIZE_MAX) + 1
+        aim_bytes = old.size_bytes // pieces
         every: list[bytes] = []
         low, previous, start, size_bytes = old.low, b"", 0, 0
         for key, value in self._scan(old.low, old.high):
             more_bytes = record_size(key, value)
-            if size_bytes and (size_bytes > aim_bytes or size_bytes + more_bytes > size_max):
+            if size_bytes and (size_bytes > aim_bytes or size_bytes + more_bytes > RANGE_SIZE_MAX):
                 bound = _separator(previous, key)
                 self._insert(at, low, bound, size_bytes, b"".join(sorted(every[start:])))
                 at, low, start, size_bytes = at + 1, bound, len(every), 0

@@ -18,20 +18,18 @@ import lmdb
 import msgspec
 from msgspec import Struct, structs
 
+from dwcp.wire.constants import FAILED_REQUESTS_MAX, FAILED_TASK_PAUSE_MS, REPORTED_STEPS_MAX
 from dwcp.wire.envelope import decode_body
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import REPORTED_STEPS_MAX, FailureReport, FailureReported, Step
+from dwcp.wire.reports import FailureReport, FailureReported, Step
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import WritableRecords
 from dwcp_replica.store.refusals import STALE_REPORT
 from dwcp_runtime.wire.log import Batch
 
 FAILED: Final = b"\x06"
-REQUESTS_MAX: Final = 1024
-PAUSE_MS: Final = 10_000
-"""A housekeeping task that has failed waits this long, or every entry would need reports."""
 
 
 class OverruledError(Exception):
@@ -105,12 +103,12 @@ class FailedSteps:
 
     def refuse(self, request: bytes) -> None:
         """Remember an envelope that failed as a whole, so that no copy of it is executed."""
-        requests = (*self.state.requests, request)[-REQUESTS_MAX:]
+        requests = (*self.state.requests, request)[-FAILED_REQUESTS_MAX:]
         self.state = structs.replace(self.state, requests=requests)
 
     def pause(self, task: str, now_ms: int) -> None:
         """Pause a housekeeping task."""
-        paused = dict(self.state.paused) | {task: now_ms + PAUSE_MS}
+        paused = dict(self.state.paused) | {task: now_ms + FAILED_TASK_PAUSE_MS}
         self.state = structs.replace(self.state, paused=tuple(sorted(paused.items())))
 
     def is_paused(self, task: str, now_ms: int) -> bool:

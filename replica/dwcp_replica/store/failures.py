@@ -6,7 +6,8 @@ from typing import Final
 
 from dwcp.limits import Limit
 from dwcp.wire.codes import Code
-from dwcp.wire.operations import MAX_KEY_BYTES, Failure
+from dwcp.wire.constants import MAX_KEY_BYTES
+from dwcp.wire.operations import Failure
 from dwcp.wire.reasons import Reason
 
 KEY_NOT_PROVIDED: Final = Failure(Code.INVALID_ARGUMENT, Reason.KEY_NOT_PROVIDED)

@@ -45,7 +45,14 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from dwcp.wire.operations import MAX_KEY_BYTES, KeyValue
+from dwcp.wire.constants import (
+    LEASE_BYTES,
+    MAX_KEY_BYTES,
+    RECORD_OVERHEAD_BYTES,
+    TOMBSTONE_BYTES,
+    VERSION_OVERHEAD_BYTES,
+)
+from dwcp.wire.operations import KeyValue
 
 KEY_HEAD: Final = b"\x10"
 LIVE: Final = b"\x11"
@@ -71,14 +78,6 @@ ACCOUNTS: Final = b"\x1f"
 HISTORY: Final = (EVENT, DEAD)
 """The kinds of records that a compaction can delete."""
 _UNCOUNTED: Final = (KEY_HEAD, VOTERS, VOTES, DISKS, PENDING, USAGE, TRAIL, ARCHIVE, PREPARED)
-RECORD_OVERHEAD_BYTES: Final = 80
-"""What the database and the digest add to each record, besides a second copy of its key."""
-TOMBSTONE_BYTES: Final = 160
-"""What the deletion of a key adds, besides a third copy of the key."""
-LEASE_BYTES: Final = 512
-"""A lease with the votes of seven members."""
-VERSION_OVERHEAD_BYTES: Final = 64
-"""The size of a version in an answer, besides its key and value."""
 
 LAST: Final = 2**32
 """Higher than any position in a revision."""

@@ -26,12 +26,12 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.constants import AHEAD_MS, RENEWALS_PER_VOTE
 from dwcp.wire.envelope import Envelope, decode_body
 from dwcp.wire.operations import LeaseKeepAliveRequest
-from dwcp.wire.reports import RENEWALS_PER_VOTE, LeaseVote, Renewal, Renewals
+from dwcp.wire.reports import LeaseVote, Renewal, Renewals
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.replica import Replica
-from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS
 from dwcp_replica.store.kv.access import AccessTable
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.leases import Voters, vote_of

@@ -4,7 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
+from dwcp.wire.constants import (
+    ENTRY_BUDGET,
+    ENVELOPE_BUDGET,
+    ENVELOPE_RESULTS_BYTES,
+    MAX_ENVELOPE_BYTES,
+    MAX_ENVELOPE_OPERATIONS,
+    RESULT_BYTES_MAX,
+    SMALL_BUDGET,
+)
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.sessions import SessionLimits
 
@@ -25,10 +33,10 @@ class StoreLimits:
 
     envelope_bytes: int = MAX_ENVELOPE_BYTES
     envelope_operations: int = MAX_ENVELOPE_OPERATIONS
-    envelope_budget: int = 70_000
-    entry_budget: int = 200_000
-    small_budget: int = 256
-    answer_bytes: int = 8 * 1024**2
-    shared_bytes: int = 1024**2
+    envelope_budget: int = ENVELOPE_BUDGET
+    entry_budget: int = ENTRY_BUDGET
+    small_budget: int = SMALL_BUDGET
+    answer_bytes: int = RESULT_BYTES_MAX
+    shared_bytes: int = ENVELOPE_RESULTS_BYTES
     keys: KeyLimits = field(default_factory=KeyLimits)
     sessions: SessionLimits = field(default_factory=SessionLimits)

@@ -22,6 +22,7 @@ from typing import Final
 
 from dwcp import machine as public
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import MACHINE_CHECKSUM_BYTES, REFUSAL_CHARACTERS_MAX
 from dwcp.wire.operations import CommandResult, Failure
 from dwcp.wire.reasons import Reason
 from dwcp.wire.records import MachineSetting
@@ -34,8 +35,6 @@ from dwcp_replica.store.records import BulkRecords, WritableRecords, check_recor
 from dwcp_replica.store.undo import UndoRecords
 from dwcp_runtime.wire.backup import RESULTS_HASH_BYTES, ResultMark
 
-REFUSAL_CHARACTERS_MAX: Final = 1000
-CHECKSUM_BYTES: Final = 8
 _LATEST: Final = b"\x03"
 _DATA: Final = b"\x04"
 """The kinds of records that this module uses. store.py lists all kinds."""
@@ -241,7 +240,7 @@ class MachineRunner:
         if isinstance(answer, Failure):
             return answer
         # The other end of the digest, which says nothing about the part that is stored.
-        return CommandResult(answer, results[-CHECKSUM_BYTES:])
+        return CommandResult(answer, results[-MACHINE_CHECKSUM_BYTES:])
 
     def _run(
         self, kind: type[public.Machine], version: int, command: bytes, moment: public.Moment

@@ -12,16 +12,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-WRITE_UNITS: Final = 16
-"""The cost of writing one key, with its history and the digest."""
-SEEK_UNITS: Final = 6
-"""The cost of finding the start of a range."""
-READ_BYTES_PER_UNIT: Final = 4096
-WRITTEN_BYTES_PER_UNIT: Final = 512
-"""Written bytes cost more, because they are hashed. Answers count as written."""
-SCANNED_KEY_BYTES_PER_UNIT: Final = 128
-WRITTEN_KEY_BYTES_PER_UNIT: Final = 64
-"""Keys cost more than values: the database has an entry for each segment of a long key."""
+from dwcp.wire.constants import (
+    READ_BYTES_PER_UNIT,
+    WRITTEN_BYTES_PER_UNIT,
+)
+
 UNLIMITED: Final = sys.maxsize
 
 

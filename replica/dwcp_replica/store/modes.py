@@ -23,6 +23,13 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import (
+    BEHIND_MS,
+    HAND_OVER_GAP_MS_MIN,
+    HAND_OVER_GAP_TIMEOUTS,
+    INHERITED_MS,
+    REPORTS_LIVE,
+)
 from dwcp.wire.operations import Failure
 from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord, ModePolicy, protocol_of
@@ -34,17 +41,11 @@ from dwcp_replica.consensus.modes.decide import (
     consider,
 )
 from dwcp_replica.consensus.modes.reach import Reach, median
-from dwcp_replica.consensus.state.cluster_clock import BEHIND_MS, INHERITED_MS
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.records import WritableRecords
 from dwcp_replica.store.refusals import STALE_REPORT
 
 MODES: Final = b"\x05"
-REPORTS_LIVE: Final = 12
-"""A report counts for this many measuring intervals."""
-HAND_OVER_GAP_MS_MIN: Final = 30_000
-HAND_OVER_GAP_TIMEOUTS: Final = 15
-"""A hand-over to a faulty member stops the service for a few request timeouts."""
 _PPM: Final = 1_000_000
 
 

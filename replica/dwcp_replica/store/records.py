@@ -17,16 +17,11 @@ last saved checkpoint again.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from typing import Final, Protocol
+from typing import Protocol
 
-from dwcp.wire.operations import MAX_KEY_BYTES
+from dwcp.wire.constants import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.digest import RangeDigest
-
-KEY_BYTES_MAX: Final = MAX_KEY_BYTES + 16
-"""The maximum size of a record's key: a client's key and a prefix."""
-VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The maximum size of a value. A record must fit into a message to another replica."""
 
 Target = tuple[int, bytes]
 """The stable checkpoint that a state transfer aims at: its index and its state digest."""

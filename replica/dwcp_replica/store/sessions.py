@@ -49,21 +49,32 @@ import msgspec
 from msgspec import Struct, field, structs
 
 from dwcp.wire.codes import SESSION_EVICTED, Code
-from dwcp.wire.envelope import REPLICA_WINDOW, EnvelopeBody, decode_results
+from dwcp.wire.constants import (
+    REPLICA_WINDOW,
+    REPLIES_KEPT_PART,
+    REPLIES_KEPT_SIXTEENTHS,
+    REPLY_RECORD_BYTES,
+    SESSION_BYTES,
+    SESSION_IDLE_MS,
+    SESSION_PROTECTED_MS,
+    SESSION_REPLY_BYTES,
+    SESSIONS_BUDGET_BYTES_MIN,
+    SESSIONS_BUDGET_PART,
+    SESSIONS_PER_CLIENT,
+    SESSIONS_RESERVED_PART,
+    SHORT_REPLY_PART,
+    SITE_CLIENTS_MAX,
+    SIXTEENTHS,
+)
+from dwcp.wire.envelope import EnvelopeBody, decode_results
 from dwcp.wire.operations import CloseSession, Dropped, Failure, OpenSession, writes
 from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.sites import SITE_CLIENTS_MAX, sites_of
+from dwcp.wire.sites import sites_of
 from dwcp_replica.store.failures import TOO_MANY_SESSIONS
 from dwcp_replica.store.records import ReadableRecords
 from dwcp_replica.store.refusals import Refusal, RefusalReason
 
-SHORT_SHARE: Final = 8
-"""A shortened answer keeps at most this fraction of a session's limit."""
-
-BUDGET_BYTES_MIN: Final = 8 * 1024**2
-RECORD_BYTES: Final = 200
-"""The stored size of an answer without its results."""
 _ALL: Final = b"all"
 
 _SESSION: Final = b"\x01"
@@ -81,13 +92,12 @@ class SessionLimits:
     - `per_client`: from this many sessions on, a new one replaces one that is not protected.
     """
 
-    protected_ms: int = 60 * 1000
-    idle_ms: int = 60 * 60 * 1000
-    per_client: int = 1024
+    protected_ms: int = SESSION_PROTECTED_MS
+    idle_ms: int = SESSION_IDLE_MS
+    per_client: int = SESSIONS_PER_CLIENT
     window: int = REPLICA_WINDOW
-    reply_bytes: int = 1024 * 1024
-    session_bytes: int = 512
-    """What a session counts without its answers."""
+    reply_bytes: int = SESSION_REPLY_BYTES
+    session_bytes: int = SESSION_BYTES
 
 
 class StoredReply(Struct, frozen=True, array_like=True):
@@ -118,7 +128,7 @@ class Session(Struct, array_like=True):
     @property
     def answer_bytes(self) -> int:
         """The stored size of `replies`."""
-        return self.kept_bytes + len(self.replies) * RECORD_BYTES
+        return self.kept_bytes + len(self.replies) * REPLY_RECORD_BYTES
 
     def low_after(self, acked: int) -> int:
         """The value of `low` after an acknowledgement.
@@ -166,7 +176,7 @@ class Sessions:
         self._changed: dict[bytes, None] = {}
         self._before: dict[int, Session | None] = {}
         """The sessions that changed since `mark`, as they were."""
-        self._half_budget_bytes, self._clients = BUDGET_BYTES_MIN // 2, 1
+        self._half_budget_bytes, self._clients = SESSIONS_BUDGET_BYTES_MIN // 2, 1
         self.site_of: dict[bytes, bytes] = {}
         """By client. A site with a new key starts afresh: a thief may have used up its share."""
         self._sites = 1
@@ -174,7 +184,8 @@ class Sessions:
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch: its quota and its clients determine the budget."""
-        self._half_budget_bytes = max(record.settings.quota_bytes // 8, BUDGET_BYTES_MIN) // 2
+        budget_bytes = record.settings.quota_bytes // SESSIONS_BUDGET_PART
+        self._half_budget_bytes = max(budget_bytes, SESSIONS_BUDGET_BYTES_MIN) // 2
         self._clients = max(1, len(record.clients))
         self.site_of = {}
         if (sites := sites_of(record)) is not None:
@@ -259,11 +270,13 @@ class Sessions:
     def _has_room(self, client: bytes) -> bool:
         """True if the shared part of the budget, or the client's reserve, is not used up."""
         count = self._count
-        reserved = self._half_budget_bytes // self._limits.session_bytes // 4 // self._sites
+        sessions_max = self._half_budget_bytes // self._limits.session_bytes
+        reserved = sessions_max // SESSIONS_RESERVED_PART // self._sites
+        shared = (SESSIONS_RESERVED_PART - 1) * reserved
         if site := self.site_of.get(client):
             has_reserve = count[site + client] * SITE_CLIENTS_MAX < reserved
-            return count[site] < (4 if has_reserve else 3) * reserved
-        return count[_ALL] < 3 * reserved or count[client] * self._clients < reserved
+            return count[site] < (shared + reserved if has_reserve else shared)
+        return count[_ALL] < shared or count[client] * self._clients < reserved
 
     def _evictable(self, client: bytes, stamp_ms: int) -> OrderedDict[int, Session] | None:
         """The sessions whose oldest makes way for a new one of this client, if any."""
@@ -360,11 +373,12 @@ class Sessions:
     def _limit_all_replies(self) -> None:
         """Halve the largest sessions of the largest client of the largest site, until all fit."""
         # This reads all sessions of a client, so it makes room for many further requests.
-        sizes, bytes_max = self._answer_bytes, self._half_budget_bytes * 7 // 8
+        sizes = self._answer_bytes
+        bytes_max = self._half_budget_bytes * REPLIES_KEPT_SIXTEENTHS // SIXTEENTHS
         while sizes[_ALL] > bytes_max:
             owner = max(self._by_owner, key=lambda o: (sizes[o[0]], sizes[o[0] + o[1]], o))
             sessions = self._by_owner[owner].values()
-            half_bytes = max(one.answer_bytes for one in sessions) // 2
+            half_bytes = max(one.answer_bytes for one in sessions) // REPLIES_KEPT_PART
             large = (one for one in sessions if one.answer_bytes > half_bytes)
             # Equal times are in another order after a restart, so the number breaks ties.
             for session in sorted(large, key=lambda one: (one.active_ms, one.number)):
@@ -372,7 +386,7 @@ class Sessions:
                     return
                 self._will_change(session)
                 if session.kept_bytes:
-                    self._limit_reply_bytes(session, session.kept_bytes // 2)
+                    self._limit_reply_bytes(session, session.kept_bytes // REPLIES_KEPT_PART)
                 else:  # only markers are left. Repeated requests are then refused.
                     self._raise_low(session, max(session.replies))
 
@@ -390,7 +404,7 @@ class Sessions:
 
     def _shortened(self, reply: StoredReply) -> StoredReply:
         """Keep the small results of an answer, above all those of writes: reads can be repeated."""
-        bytes_max = self._limits.reply_bytes // SHORT_SHARE
+        bytes_max = self._limits.reply_bytes // SHORT_REPLY_PART
         if reply.read_only or reply.results is None:
             return _emptied(reply)
         if len(reply.results) <= bytes_max:

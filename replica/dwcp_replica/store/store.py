@@ -34,6 +34,7 @@ from msgspec.structs import replace
 from dwcp.limits import Limit
 from dwcp.machine import Moment
 from dwcp.wire.audit import Request
+from dwcp.wire.constants import WRITE_UNITS
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body
 from dwcp.wire.operations import (
     CloseSession,
@@ -62,7 +63,6 @@ from dwcp_replica.store.layout import encode
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.machine import MachineRunner, ResultMarks
 from dwcp_replica.store.member_operations import MemberOperations, check_member
-from dwcp_replica.store.meter import WRITE_UNITS
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.records import StateRecords, Target
 from dwcp_replica.store.refusals import Refusal, answer_dropped, check_shape, malformed, too_large

@@ -19,11 +19,12 @@ from typing import Any, Final, TypeVar
 from dwcp.wire import operations as wire
 from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, TrailChange
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import AUDITED_KEYS_MAX, TRAIL_ROW_UNITS
 from dwcp.wire.operations import reads_only
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 from dwcp_replica.store.kv.access import SITE_OWNER
-from dwcp_replica.store.kv.mvcc import AUDITED_KEYS_MAX, PUT_DONE
+from dwcp_replica.store.kv.mvcc import PUT_DONE
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import FROM_KEY, clamped
@@ -31,8 +32,6 @@ from dwcp_replica.store.trail_backlog import Backlogs
 from dwcp_replica.store.trail_logs import Share
 from dwcp_runtime.wire.volume import trail_bytes
 
-_ROW_UNITS: Final = 4
-"""The work of making and storing a row, see meter.py."""
 _OWNER: Final = attrgetter("owner")
 
 _Write = wire.PutRequest | wire.DeleteRangeRequest
@@ -152,7 +151,7 @@ class Trail:
         for change in rows:
             change.detail = "the whole transaction was refused"
         # Otherwise a client without any rights could cause this work for free.
-        self._keys.meter.charge(_ROW_UNITS * len(rows))
+        self._keys.meter.charge(TRAIL_ROW_UNITS * len(rows))
         return rows
 
     def _without_effect_on_keys(

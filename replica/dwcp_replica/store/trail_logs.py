@@ -31,13 +31,15 @@ from msgspec import Raw, Struct
 from msgspec.structs import replace
 
 from dwcp.wire.audit import Log, Request, TrailChange
+from dwcp.wire.constants import (
+    FORMER_LOGS_MAX,
+    TRAIL_BLOCK_BYTES,
+    TRAIL_BLOCKS_MIN,
+    TRAIL_SHRINK_FACTOR,
+)
 from dwcp_replica.store.layout import TRAIL, after, decoder, encode, number
 from dwcp_replica.store.records import ReadableRecords, WritableRecords
 
-BLOCK_BYTES: Final = 15 * 1024
-"""A block of this size takes no further record. Only a record with one row can be larger."""
-FORMER_LOGS_MAX: Final = 256
-"""If former clients have this many logs of one kind, each new log replaces one of them."""
 FORGOTTEN: Final = "former clients"
 """Stands for the client in the name of a log without blocks. No client's name has a space."""
 _EXTENTS: Final = TRAIL + b"\xfe"
@@ -152,7 +154,7 @@ class Share:
         self._records = records
         self._kind = kind
         # With a tiny quota, even a single log would keep dropping its newest block.
-        self._bytes_max = max(bytes_max, 2 * BLOCK_BYTES)
+        self._bytes_max = max(bytes_max, TRAIL_BLOCKS_MIN * TRAIL_BLOCK_BYTES)
         self._current = current
         self._extents = {log: at for log, at in read_logs(records).items() if log[0] == kind}
         self._sites: defaultdict[str, _SiteSizes] = defaultdict(_SiteSizes)
@@ -165,14 +167,14 @@ class Share:
     def append(self, log: Log, request: Request, changes: list[TrailChange]) -> None:
         """Add rows of one request to a log, and drop old blocks if the share is full."""
         record = encode((request, changes))
-        if len(record) > BLOCK_BYTES and (half := len(changes) // 2):
+        if len(record) > TRAIL_BLOCK_BYTES and (half := len(changes) // 2):
             self.append(log, request, changes[:half])
             self.append(log, request, changes[half:])
             return
         extent = self._extents.get(log) or self._start(log)
         key = _block_key(log, extent.last)
         block = self._records.get(key) or b""
-        if len(block) >= BLOCK_BYTES:
+        if len(block) >= TRAIL_BLOCK_BYTES:
             extent = replace(extent, last=extent.last + len(block))
             self._set_extent(log, extent)
             key = _block_key(log, extent.last)
@@ -184,7 +186,9 @@ class Share:
         self._count(log, len(longer) - len(block))
         if self._size_bytes > self._bytes_max:
             # After the quota was lowered, no single request has to delete all the excess.
-            self._shrink_to(max(self._bytes_max, self._size_bytes - 2 * len(longer)))
+            self._shrink_to(
+                max(self._bytes_max, self._size_bytes - TRAIL_SHRINK_FACTOR * len(longer))
+            )
 
     def rooms_bytes(self) -> dict[Log, int]:
         """The size at which each log begins to drop rows, if no other log grows."""

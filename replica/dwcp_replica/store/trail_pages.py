@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from heapq import merge
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -25,22 +25,18 @@ from dwcp.wire.audit import (
     TrailRequest,
     row_order,
 )
-from dwcp_replica.store.layout import decoder, encode
-from dwcp_replica.store.meter import SEEK_UNITS, WorkMeter
-from dwcp_replica.store.records import ReadableRecords
-from dwcp_replica.store.trail_logs import (
-    BLOCK_BYTES,
-    FORGOTTEN,
-    Extent,
-    block_from,
-    read_block,
-    read_logs,
+from dwcp.wire.constants import (
+    SEEK_UNITS,
+    TRAIL_BLOCK_BYTES,
+    TRAIL_PAGE_BYTES,
+    TRAIL_PAGE_BYTES_MAX,
+    TRAIL_RECORD_UNITS,
+    TRAIL_ROWS_PER_UNIT,
 )
-
-PAGE_BYTES: Final = 768 * 1024
-"""After this many bytes, a page ends with the current request."""
-PAGE_BYTES_MAX: Final = 896 * 1024
-"""After this many, it ends within a request. A session can still keep such an answer."""
+from dwcp_replica.store.layout import decoder, encode
+from dwcp_replica.store.meter import WorkMeter
+from dwcp_replica.store.records import ReadableRecords
+from dwcp_replica.store.trail_logs import FORGOTTEN, Extent, block_from, read_block, read_logs
 
 _split_block = decoder(list[Raw])
 _decode_record = decoder(tuple[Request, list[TrailChange]])
@@ -135,7 +131,7 @@ class TrailPages:
         """The offset of a block shortly before a revision, by bisection."""
         found = extent.first
         high = extent.last
-        while high - found > BLOCK_BYTES:
+        while high - found > TRAIL_BLOCK_BYTES:
             middle = (found + high) // 2
             offset = block_from(self._records, log, middle)
             if offset is not None and _first_revision(self._block(log, offset)) < revision:
@@ -150,10 +146,10 @@ class TrailPages:
         size_bytes = 0
         logs = map(self._records_after, cursors)
         for record in merge(*logs, key=lambda first: row_order((first.request, first.changes[0]))):
-            if size_bytes >= PAGE_BYTES:
+            if size_bytes >= TRAIL_PAGE_BYTES:
                 last = taken[-1].request
                 is_same = (record.request.index, record.request.place) == (last.index, last.place)
-                if not is_same or size_bytes >= PAGE_BYTES_MAX:
+                if not is_same or size_bytes >= TRAIL_PAGE_BYTES_MAX:
                     return taken, record
             taken.append(record)
             size_bytes += len(record.encoded)
@@ -169,7 +165,7 @@ class TrailPages:
                 end += len(encoded)
                 if end > cursor.offset:
                     request, changes = _decode_record(bytes(encoded))
-                    self._meter.charge(2 + len(changes) // 4)
+                    self._meter.charge(TRAIL_RECORD_UNITS + len(changes) // TRAIL_ROWS_PER_UNIT)
                     after = Cursor(cursor.log, cursor.start, offset, end)
                     yield _Record(request, changes, encoded, after)
             offset += len(block)

@@ -40,10 +40,11 @@ import msgspec
 from msgspec import Meta, Struct
 
 from dwcp.wire.chain import Certificate, EntryHeader, StateDigest
+from dwcp.wire.constants import MAX_HEADS, STATE_FORMAT
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.documents.operations import MAX_HEADS, DocumentName, Operation
+from dwcp.wire.documents.operations import DocumentName, Operation
 from dwcp.wire.epoch_chain import PackedRecords
-from dwcp.wire.records import OTHER_FORMAT, STATE_FORMAT, SignedGenesis
+from dwcp.wire.records import OTHER_FORMAT, SignedGenesis
 from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, Signer
 from dwcp_runtime.wire.log import Entry
 

@@ -8,9 +8,10 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import SITES_MAX
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.signing import SIGNATURE_BYTES, Count, Hash, Signer, Verifier, unscoped
-from dwcp.wire.sites import SITES_MAX, Approval, Policy, SiteList
+from dwcp.wire.sites import Approval, Policy, SiteList
 
 NOTICE_PATH: Final = "/dwcp/v1/notice"
 NOTICE_BYTES_MAX: Final = 32 * 1024

@@ -14,31 +14,20 @@ from typing import Final
 
 import msgspec
 
-from dwcp.wire.quorum import down_max, liars, quorum
-from dwcp.wire.records import NO_ADMIN, SITE_MEMBERS_MIN, EpochRecord, settings_change_problem
-from dwcp.wire.signing import ZERO_HASH, Verifier
-from dwcp.wire.sites import (
+from dwcp.wire.constants import (
+    CHANGE_EVERY_MS,
+    CHANGES_AT_ONCE,
+    CHANGES_PER_POLICY,
+    POLICY_BYTES_MAX,
+    SITE_LIST_BYTES_MAX,
+    SITE_MEMBERS_MIN,
     SITES_MAX,
-    Policy,
-    Site,
-    SiteList,
-    Sites,
-    SitesOrder,
-    client_claim,
-    sites_of,
 )
+from dwcp.wire.quorum import down_max, liars, quorum
+from dwcp.wire.records import NO_ADMIN, EpochRecord, settings_change_problem
+from dwcp.wire.signing import ZERO_HASH, Verifier
+from dwcp.wire.sites import Policy, Site, SiteList, Sites, SitesOrder, client_claim, sites_of
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
-
-CHANGES_AT_ONCE: Final = 10
-CHANGE_EVERY_MS: Final = 3_600_000
-"""Each change pauses the cluster and leaves a record, so a site's own changes are limited.
-
-Those of its members and of its clients count separately, so that clients never delay a repair.
-"""
-CHANGES_PER_POLICY: Final = 50
-"""Invitations and backups contain all these records, and must not outgrow their limits."""
-LIST_BYTES_MAX: Final = 4096
-POLICY_BYTES_MAX: Final = 8192
 
 _LABEL: Final = r"(?!xn--)[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _HOST: Final = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")
@@ -119,7 +108,7 @@ def list_problem(
     site = policy.site(listed.site)
     if site is None or listed.policy != policy.hash():
         return f"the list of {listed.site} is for another policy"
-    if len(msgspec.msgpack.encode(listed)) > LIST_BYTES_MAX:
+    if len(msgspec.msgpack.encode(listed)) > SITE_LIST_BYTES_MAX:
         return (
             f"the list of {site.name} is too large: use fewer clients, or fewer prefixes for them"
         )

@@ -11,14 +11,8 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from dwcp.wire.records import (
-    CLIENTS_MAX,
-    AdminChange,
-    ClientIdentity,
-    EncodedSettings,
-    Member,
-    Protocol,
-)
+from dwcp.wire.constants import CLIENTS_MAX
+from dwcp.wire.records import AdminChange, ClientIdentity, EncodedSettings, Member, Protocol
 from dwcp.wire.signing import Count, Scope, Signature
 from dwcp.wire.sites import SitesOrder
 

@@ -9,6 +9,15 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from dwcp.wire.constants import (
+    CHECKPOINT_BYTES_MAX,
+    CHECKPOINT_PART,
+    TRAIL_ATTEMPTS_BYTES_MAX,
+    TRAIL_ATTEMPTS_PART,
+    TRAIL_CHANGES_BYTES_MAX,
+    TRAIL_CHANGES_PART,
+)
+
 MIB: Final = 1024**2
 QUOTA_BYTES_MAX: Final = 8 * 1024 * MIB
 VOLUME_BYTES_MIN: Final = 128 * MIB
@@ -31,12 +40,14 @@ def documents_file_bytes(quota_bytes: int) -> int:
 
 def trail_bytes(quota_bytes: int) -> tuple[int, int]:
     """How much the audit trail keeps of changes, and of attempts that changed nothing."""
-    return min(quota_bytes // 32, 64 * MIB), min(quota_bytes // 128, 16 * MIB)
+    changes_bytes = min(quota_bytes // TRAIL_CHANGES_PART, TRAIL_CHANGES_BYTES_MAX)
+    attempts_bytes = min(quota_bytes // TRAIL_ATTEMPTS_PART, TRAIL_ATTEMPTS_BYTES_MAX)
+    return changes_bytes, attempts_bytes
 
 
 def checkpoint_bytes(quota_bytes: int) -> int:
     """This many bytes of entries make a checkpoint due, however few entries they are."""
-    return max(1, min(quota_bytes // 64, 8 * MIB))
+    return max(1, min(quota_bytes // CHECKPOINT_PART, CHECKPOINT_BYTES_MAX))
 
 
 @dataclass(frozen=True, slots=True)

@@ -19,9 +19,9 @@ from dwcp.directory import read_directory
 from dwcp.net.http import http_session
 from dwcp.net.member_client import MemberError
 from dwcp.net.tls import pinned
+from dwcp.wire.constants import VALID_MS
 from dwcp.wire.operations import AlarmRequest
 from dwcp.wire.reports import HandOverRequest
-from dwcp.wire.sites import VALID_MS
 from dwcp_operator.admin.directory import load_admin_key, load_chain
 from dwcp_operator.cluster.probe import Probe
 from dwcp_operator.resource.access import rotation_annotation

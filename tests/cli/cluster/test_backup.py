@@ -20,8 +20,8 @@ from click.testing import CliRunner
 from msgspec.structs import asdict
 
 from dwcp import Client, ClientRights, SyncClient, errors
+from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp.wire.documents.strategies import DocumentSettings
-from dwcp.wire.operations import MAX_KEY_BYTES
 from dwcp_cli import group
 from dwcp_console.actions import Action
 from dwcp_operator.backups.encryption import write_key

@@ -13,7 +13,7 @@ import psutil
 import pytest
 from click.testing import CliRunner, Result
 
-from dwcp.wire.records import STATE_FORMAT
+from dwcp.wire.constants import STATE_FORMAT
 from dwcp_cli.cluster.lifecycle import DEFAULT_MANIFEST, down, status, up
 from dwcp_operator.local.layout import prepare
 from dwcp_operator.resource.manifest import load_manifest

@@ -16,7 +16,7 @@ import pytest
 from click.testing import CliRunner
 
 from dwcp import Delete, Put, SyncClient, errors
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES
 from dwcp.wire.operations import AlarmRequest, KeyChange
 from dwcp_cli.data.keys import with_client
 from dwcp_cli.group import dwcp

@@ -14,8 +14,8 @@ from dwcp._session.sources import AVOIDED_MS, SLOW_MS_MIN, Sources
 from dwcp.limits.channel import QUEUE_BYTES_MAX
 from dwcp.results import Answered
 from dwcp.wire.accounts import AccountsGetRequest
+from dwcp.wire.constants import MAX_PAGE_BYTES
 from dwcp.wire.operations import (
-    MAX_PAGE_BYTES,
     KeyValue,
     PageRequest,
     PageResponse,

@@ -311,7 +311,7 @@ def removed_everywhere(member: Document) -> None:
 
 
 def test_a_removal_drops_what_forgotten_sessions_wrote(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(coverage_module, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(coverage_module, "AUTHOR_SESSIONS_MAX", 2)
     member = document()
     for session in range(1, 7):
         copy = started(session, now_ms=1000 + session)
@@ -374,7 +374,7 @@ def test_a_counter_keeps_a_sum_beyond_64_bits() -> None:
 
 def test_the_sessions_of_an_author_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     """An edit that is older than all listed sessions is never repeated, and never called safe."""
-    monkeypatch.setattr(coverage_module, "SESSIONS_MAX", 4)
+    monkeypatch.setattr(coverage_module, "AUTHOR_SESSIONS_MAX", 4)
     member, sizes = document(), []
     outbox = Outbox("notes", Voters(0, Scope(ZERO_HASH, ZERO_HASH), [bytes(32)] * 4), VERIFIER)
     for session in range(1, 41):
@@ -403,7 +403,7 @@ def test_a_wrong_clock_does_not_lose_a_confirmed_edit(
     monkeypatch: pytest.MonkeyPatch, now_ms: int
 ) -> None:
     """The edit reaches the member just after the frontier was chosen. Its clock is behind."""
-    monkeypatch.setattr(coverage_module, "SESSIONS_MAX", 4)
+    monkeypatch.setattr(coverage_module, "AUTHOR_SESSIONS_MAX", 4)
     member = document()
 
     def counted(session: int, now_ms: int) -> Operation:

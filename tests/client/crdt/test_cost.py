@@ -28,7 +28,7 @@ from dwcp.crdt import (
 )
 from dwcp.crdt.history import KNOWN_MAX
 from dwcp.crdt.objects import SequenceObject
-from dwcp.crdt.spans import SPAN_ELEMENTS_MAX
+from dwcp.wire.constants import SPAN_ELEMENTS_MAX
 from dwcp.wire.documents.operations import Assign, DeleteElements, Make, Remove
 from support.crdt.costly import (
     SHAPES,

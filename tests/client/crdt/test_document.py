@@ -13,9 +13,8 @@ import pytest
 from dwcp.crdt import BadEdit, BadValue, Document, OperationRefused, Received
 from dwcp.crdt.pending_operations import HELD_BYTES_PER_AUTHOR_MAX, HELD_PER_AUTHOR_MAX
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.constants import AMOUNT_MAX, MAX_HEADS
 from dwcp.wire.documents.operations import (
-    AMOUNT_MAX,
-    MAX_HEADS,
     Add,
     Assign,
     DeleteElements,

@@ -22,8 +22,9 @@ from dwcp.crdt.coverage import dot_in, session_of
 from dwcp.crdt.graph import FORGOTTEN
 from dwcp.crdt.image import Image, ObjectImage, decode_image
 from dwcp.crdt.sequence import ElementSequence
+from dwcp.wire.constants import MAX_DEPTH
 from dwcp.wire.documents.frontiers import compress_image, decompress_image, image_digest
-from dwcp.wire.documents.operations import MAX_DEPTH, decode_operation_body
+from dwcp.wire.documents.operations import decode_operation_body
 from support.crdt.costly import signed
 from support.crdt.histories import merged, random_edit, typed
 from support.crdt.people import Members, document, rules, signers

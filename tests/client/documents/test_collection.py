@@ -286,7 +286,7 @@ async def test_sessions_are_forgotten_only_after_their_confirmed_edits_have_arri
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Members 2 and 3 confirm a worker's edit. Member 2 loses it, and member 3 is cut off."""
-    monkeypatch.setattr(coverage, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(coverage, "AUTHOR_SESSIONS_MAX", 2)
     for name, value in (("IDLE_WORTH_BYTES", 1), ("IDLE_S", 0), ("IDLE_S_PER_MIB", 0)):
         monkeypatch.setattr(compaction, name, value)
     async with (

@@ -19,7 +19,7 @@ from dwcp.limits.channel import LAST_PART
 from dwcp.net import websocket
 from dwcp.net.connection import RECONNECT, Connection
 from dwcp.net.websocket import SEND_BUFFER_BYTES_MAX
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.envelope import BusyReply
 from dwcp.wire.hello import ServerHello, client_hello
 from dwcp_replica.api.connect import check_hello

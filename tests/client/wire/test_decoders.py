@@ -8,11 +8,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from dwcp.wire.constants import CLUSTER_VERSION, MAX_TXN_DEPTH
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, decode_results
 from dwcp.wire.epoch_chain import RecordsPage
-from dwcp.wire.operations import MAX_TXN_DEPTH, TxnRequest
+from dwcp.wire.operations import TxnRequest
 from dwcp.wire.query import QueryBody, decode_query_body
-from dwcp.wire.records import CLUSTER_VERSION, decode_genesis
+from dwcp.wire.records import decode_genesis
 from dwcp.wire.sites import Policy, Site, Sites, sites_of
 from dwcp_runtime.wire.gossip import decode_frame
 from dwcp_runtime.wire.log import Batch, decode_batch

@@ -5,7 +5,8 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from dwcp.wire.records import STATE_FORMAT, OtherFormatError, decode_genesis, start_hash
+from dwcp.wire.constants import STATE_FORMAT
+from dwcp.wire.records import OtherFormatError, decode_genesis, start_hash
 from dwcp_runtime.wire.backup import FORMAT, BackupDamagedError, parts_of
 
 CLUSTER_ID = bytes(range(16))

@@ -12,9 +12,10 @@ from msgspec import Raw
 from msgspec.msgpack import decode, encode
 
 from dwcp.wire import records
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.decoders import canonical_decoder_of
 from dwcp.wire.epoch_chain import RecordChain, read_records, records_file
-from dwcp.wire.records import CLUSTER_VERSION, DEFAULTS, Settings, settings_problem
+from dwcp.wire.records import DEFAULTS, Settings, settings_problem
 from support.client.epochs import Epochs
 from support.replica.next_version import with_new_setting
 
@@ -26,7 +27,9 @@ VALUES = decode(DEFAULTS.encoded())
 @pytest.fixture(scope="module")
 def later() -> Iterator[ModuleType]:
     module = sys.modules["later_records"] = ModuleType("later_records")
-    exec(with_new_setting(Path(records.__file__).read_text()), vars(module))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("dwcp.wire.constants.CLUSTER_VERSION", NEXT)
+        exec(with_new_setting(Path(records.__file__).read_text()), vars(module))
     yield module
     del sys.modules["later_records"]
 

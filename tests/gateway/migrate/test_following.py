@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.operations import MAX_KEY_BYTES
+from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp_gateway.migrate.follower import Follower, prepare
 from dwcp_gateway.migrate.key_copy import digest
 from dwcp_gateway.migrate.stores import EtcdApi, MigrationError, first, header_of

@@ -8,13 +8,9 @@ import pytest
 
 from dwcp.client import Client
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.constants import STATE_FORMAT
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import (
-    STATE_FORMAT,
-    check_genesis,
-    is_complete,
-    start_hash,
-)
+from dwcp.wire.records import check_genesis, is_complete, start_hash
 from dwcp_operator.cluster.genesis import Genesis
 from dwcp_operator.cluster.keys import Keyring
 from dwcp_operator.cluster.reconciler import USED_NAMES_MAX, newest_names

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from dwcp.wire.records import STATE_FORMAT
+from dwcp.wire.constants import STATE_FORMAT
 from dwcp_operator.cluster.changes import ChangeError, wait_until
 from dwcp_operator.local.changes import read
 from dwcp_operator.local.errors import (

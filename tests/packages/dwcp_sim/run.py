@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Final
 
+from dwcp.wire.constants import LEASE_BYTES
 from dwcp.wire.epoch_chain import RecordsPage
 from dwcp.wire.records import (
     ClientIdentity,
@@ -22,7 +23,6 @@ from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import Alarm, FromPeer, HandOver
 from dwcp_replica.consensus.raft.state import RaftCore
-from dwcp_replica.store.layout import LEASE_BYTES
 from dwcp_sim import scenario as plan
 from dwcp_sim.checks.checker import Checker, Violation
 from dwcp_sim.clients.admin import Admin

@@ -14,14 +14,8 @@ import pytest
 
 from dwcp import system
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.envelope import (
-    MAX_ENVELOPE_BYTES,
-    BusyReply,
-    ClaimSession,
-    Envelope,
-    Rejected,
-    Reply,
-)
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES
+from dwcp.wire.envelope import BusyReply, ClaimSession, Envelope, Rejected, Reply
 from dwcp.wire.hello import GATEWAYS_LISTED_MAX, GatewayNote
 from dwcp.wire.operations import PutResponse, RangeRequest
 from dwcp.wire.records import EpochRecord, Settings, SignedGenesis

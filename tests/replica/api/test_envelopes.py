@@ -9,7 +9,8 @@ import pytest
 
 from dwcp.identity import Ed25519Signer
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, EnvelopeBody, Rejected, Reply
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES
+from dwcp.wire.envelope import Envelope, EnvelopeBody, Rejected, Reply
 from dwcp.wire.operations import PutResponse, RangeRequest, RangeResponse
 from dwcp.wire.signing import ZERO_HASH
 from support.replica.harness import RawClient, Tasks, refusal_metric

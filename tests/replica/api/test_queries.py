@@ -14,9 +14,10 @@ from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.constants import MAX_QUERY_BYTES
 from dwcp.wire.envelope import BusyReply, Rejected, Reply, decode_results
 from dwcp.wire.operations import AlarmRequest, Failure, PutRequest, RangeRequest, RangeResponse
-from dwcp.wire.query import MAX_QUERY_BYTES, QueryBody, QueryReply
+from dwcp.wire.query import QueryBody, QueryReply
 from dwcp_runtime.wire.log import Entry
 from support.replica.harness import PATIENT, RawClient, Tasks, refusal_metric
 from support.wait import until

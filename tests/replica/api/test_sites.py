@@ -22,6 +22,7 @@ from dwcp.driver import driver_of
 from dwcp.identity import Ed25519Verifier
 from dwcp.net.http import Connector
 from dwcp.net.tls import pinned
+from dwcp.wire.constants import VALID_MS
 from dwcp.wire.documents.names import DocumentCreateRequest
 from dwcp.wire.envelope import Rejected
 from dwcp.wire.epoch_chain import records_file
@@ -29,7 +30,7 @@ from dwcp.wire.hello import ServerHello, client_hello
 from dwcp.wire.operations import RangeRequest
 from dwcp.wire.records import NO_ADMIN, AdminChange
 from dwcp.wire.signing import ZERO_HASH, Signer
-from dwcp.wire.sites import VALID_MS, Approval, Prefix, SiteMember, SitesOrder
+from dwcp.wire.sites import Approval, Prefix, SiteMember, SitesOrder
 from dwcp_operator.backups.attempt import Attempt, BackupPolicy
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.download import Downloader, NotTakenError, make_permit

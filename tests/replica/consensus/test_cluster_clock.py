@@ -6,15 +6,9 @@ from collections.abc import Callable
 
 import pytest
 
+from dwcp.wire.constants import AHEAD_MS, BEHIND_MS, IN_FLIGHT_MAX, INHERITED_MS
 from dwcp.wire.records import Protocol
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
-from dwcp_replica.consensus.state.cluster_clock import (
-    AHEAD_MS,
-    BEHIND_MS,
-    CLOSE_MS,
-    INHERITED_MS,
-    ClusterClock,
-)
+from dwcp_replica.consensus.state.cluster_clock import CLOSE_MS, ClusterClock
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.peer import PrePrepare
 from support.consensus.conversation import WALL_MS, Conversation, core_of

@@ -6,7 +6,7 @@ from itertools import combinations
 
 import msgspec
 
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import ElectionRecord, Tick
 from dwcp_runtime.wire.log import Batch, ElectionRef

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from dwcp.crdt import Document, Operation, coverage
-from dwcp.wire.documents.frontiers import FRONTIER_HEADS_MAX
+from dwcp.wire.constants import FRONTIER_HEADS_MAX
 from dwcp_replica.documents import compaction
 from dwcp_replica.documents.compaction import (
     STALLED_ROUNDS,
@@ -101,7 +101,7 @@ def compact(member: Document, heads: list[bytes]) -> None:
 def test_a_member_forgets_no_session_while_it_has_an_older_edit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(coverage, "SESSIONS_MAX", 2)
+    monkeypatch.setattr(coverage, "AUTHOR_SESSIONS_MAX", 2)
     member = Document("notes", rules())
     member.receive(run_of(member, 1))
     for session in range(2, 10):

@@ -12,7 +12,8 @@ import pytest
 from cryptography import x509
 
 from dwcp.identity import Ed25519Signer
-from dwcp.wire.records import CLUSTER_VERSION, SignedGenesis
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.records import SignedGenesis
 from dwcp_replica.durable.datadir import DataDirectory
 from dwcp_replica.durable.faults import (
     DirectoryLocked,

@@ -16,7 +16,7 @@ from dwcp.limits.channel import (
     Channel,
     ClientChannel,
 )
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.records import Protocol
 from support.replica.slow_links import measure
 

@@ -19,7 +19,7 @@ from dwcp.limits import Allowance
 from dwcp.limits.channel import PART, PART_BYTES
 from dwcp.net.http import open_session
 from dwcp.net.tls import client_context
-from dwcp.wire.decoders import MAX_FRAME_BYTES
+from dwcp.wire.constants import MAX_FRAME_BYTES
 from dwcp.wire.documents.operations import SyncMessage
 from dwcp_replica.net import dialer as dialing
 from dwcp_replica.net.hello import (

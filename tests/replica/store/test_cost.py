@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from dwcp.wire.accounts import AccountsGetRequest, AccountsSetRequest
+from dwcp.wire.constants import CLIENT_PREFIXES_MAX, MAX_KEY_BYTES
 from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_results
 from dwcp.wire.operations import (
-    MAX_KEY_BYTES,
     Compare,
     Deferred,
     DeleteRangeRequest,
@@ -30,7 +30,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     TxnResponse,
 )
-from dwcp.wire.rights import CLIENT_PREFIXES_MAX, ClientRights
+from dwcp.wire.rights import ClientRights
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store import failures

@@ -10,13 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from dwcp_replica.consensus.state_ranges import (
-    RANGE_SIZE_MAX,
-    listing_hash,
-    listing_of,
-    record_hash,
-    record_size,
-)
+from dwcp.wire.constants import RANGE_SIZE_MAX
+from dwcp_replica.consensus.state_ranges import listing_hash, listing_of, record_hash, record_size
 from dwcp_sim.world.memory_records import MemoryRecords
 
 

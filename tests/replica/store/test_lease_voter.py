@@ -9,6 +9,7 @@ import pytest
 from msgspec import structs
 
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
+from dwcp.wire.constants import RENEWALS_PER_VOTE
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.operations import (
     LeaseGrantRequest,
@@ -19,7 +20,6 @@ from dwcp.wire.operations import (
     PutRequest,
 )
 from dwcp.wire.records import Protocol
-from dwcp.wire.reports import RENEWALS_PER_VOTE
 from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.lease_voter import GIVE_UP_MS, IDLE_MS, POLL_MS, LeaseVoter

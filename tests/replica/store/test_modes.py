@@ -8,6 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
+from dwcp.wire.constants import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE
 from dwcp.wire.envelope import Envelope, EnvelopeBody
 from dwcp.wire.operations import (
     EnvelopeFailure,
@@ -20,7 +21,7 @@ from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, 
 from dwcp_operator.resource.manifest import load_manifest
 from dwcp_replica.consensus.epochs.protocol_choice import Preference
 from dwcp_replica.store import failures
-from dwcp_replica.store.modes import HAND_OVER_GAP_MS_MIN, REPORTS_LIVE, WantedLeader
+from dwcp_replica.store.modes import WantedLeader
 from dwcp_replica.store.refusals import RefusalReason
 from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.log import Batch

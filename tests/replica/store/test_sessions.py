@@ -156,7 +156,7 @@ def test_dead_programs_of_one_client_make_room_for_another() -> None:
 
 
 def test_markers_of_unacknowledged_answers_fit_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "RECORD_BYTES", 8 * 1024**2)
+    monkeypatch.setattr(sessions, "REPLY_RECORD_BYTES", 8 * 1024**2)
     driver = Driver()
     spared, session = envelope(driver.open(BOB), 1, PUT, signer=BOB), driver.open()
     items = [spared, *(envelope(session, sequence, PUT) for sequence in range(1, 65))]

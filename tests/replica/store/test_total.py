@@ -10,6 +10,7 @@ import lmdb
 import pytest
 
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import FAILED_TASK_PAUSE_MS
 from dwcp.wire.envelope import Envelope, decode_results
 from dwcp.wire.operations import (
     CloseSession,
@@ -29,7 +30,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.reports import FailureReport, NetworkReport
 from dwcp_replica.store import failures
-from dwcp_replica.store.failed_steps import PAUSE_MS, OverruledError
+from dwcp_replica.store.failed_steps import OverruledError
 from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.modes import ModeTable
@@ -152,7 +153,7 @@ def test_housekeeping_that_fails_is_undone_and_tried_again_later(
     assert (len(log.errors), log.store.failed.state.pending) == (1, ())
     bug.undo()
     assert log.replayed().digest() == log.store.digest()
-    log.stamp_ms += PAUSE_MS
+    log.stamp_ms += FAILED_TASK_PAUSE_MS
     log.apply()
     assert not log.store.key_store.keys.has_garbage
     assert log.run(PutRequest(b"b"))[0].code == Code.NOT_FOUND

@@ -9,6 +9,7 @@ import pytest
 from dwcp.wire import operations as op
 from dwcp.wire.accounts import AccountsSetRequest
 from dwcp.wire.audit import ATTEMPTS, CHANGES, TrailChange
+from dwcp.wire.constants import TRAIL_BLOCK_BYTES
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest
 from dwcp.wire.envelope import EnvelopeBody
 from dwcp.wire.reports import LeaseVote
@@ -16,7 +17,6 @@ from dwcp.wire.rights import NO_RIGHTS
 from dwcp_replica.store.layout import TRAIL
 from dwcp_replica.store.sessions import Sessions
 from dwcp_replica.store.store import Store
-from dwcp_replica.store.trail_logs import BLOCK_BYTES
 from dwcp_runtime.wire.log import Batch
 from dwcp_runtime.wire.volume import trail_bytes
 from support.client_changes import with_client
@@ -168,7 +168,7 @@ def test_a_site_that_floods_the_trail_pushes_out_only_its_own_rows() -> None:
         (ATTEMPTS, "ohio"),
     }
     shares_bytes = sum(trail_bytes(other.record.settings.quota_bytes))
-    assert abs(len(stored(other)) - shares_bytes) < 3 * BLOCK_BYTES
+    assert abs(len(stored(other)) - shares_bytes) < 3 * TRAIL_BLOCK_BYTES
     check.is_stored_in(other)
 
 
@@ -179,6 +179,6 @@ def test_the_trail_keeps_its_share_and_a_listener_misses_nothing() -> None:
         log.change(quota_bytes=quota_bytes)
         for _ in range(40):
             log.run(*[op.PutRequest(bytes(1000))] * 10)
-        assert 0 <= quota_bytes // 32 - len(stored(log.store)) < 2 * BLOCK_BYTES
+        assert 0 <= quota_bytes // 32 - len(stored(log.store)) < 2 * TRAIL_BLOCK_BYTES
         check.is_stored_in(log.store)
     assert len(check.rows) == 800

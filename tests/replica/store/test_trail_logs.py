@@ -11,18 +11,12 @@ from msgspec.structs import replace
 
 from dwcp.wire import operations as op
 from dwcp.wire.audit import ATTEMPTS, CHANGES, Log, Request, TrailChange
+from dwcp.wire.constants import FORMER_LOGS_MAX, TRAIL_BLOCK_BYTES
 from dwcp.wire.records import Settings
 from dwcp.wire.reports import LeaseVote
 from dwcp.wire.rights import ClientRights
 from dwcp_replica.store import trail_logs
-from dwcp_replica.store.trail_logs import (
-    BLOCK_BYTES,
-    FORGOTTEN,
-    FORMER_LOGS_MAX,
-    Share,
-    read_block,
-    read_logs,
-)
+from dwcp_replica.store.trail_logs import FORGOTTEN, Share, read_block, read_logs
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client_changes import with_client
 from support.store import failing
@@ -149,7 +143,7 @@ def test_clients_that_return_hide_no_gap_and_use_no_offset_again(
     monkeypatch.setattr(trail_logs, "FORMER_LOGS_MAX", 3)
     draw = Random(seed)
     names = [f"{site}/{number}" for site in ("paris", "ohio") for number in range(6)]
-    bytes_max = 4 * BLOCK_BYTES
+    bytes_max = 4 * TRAIL_BLOCK_BYTES
     logs = Logs(bytes_max=bytes_max)
     restarting = Logs(bytes_max=bytes_max)
     ends: Counter[Log] = Counter()

@@ -15,19 +15,11 @@ from random import Random
 import msgspec
 
 from dwcp.wire.chain import EntryHeader
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.envelope import Envelope, EnvelopeBody, envelope_signing_bytes
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage
 from dwcp.wire.operations import PutRequest
-from dwcp.wire.records import (
-    CLUSTER_VERSION,
-    Member,
-    Mode,
-    ModePolicy,
-    Protocol,
-    Settings,
-    Trust,
-    scope_of,
-)
+from dwcp.wire.records import Member, Mode, ModePolicy, Protocol, Settings, Trust, scope_of
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.effects import (

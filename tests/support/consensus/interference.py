@@ -13,8 +13,9 @@ from typing import get_args
 import msgspec
 
 from dwcp.wire.chain import Certificate, EntryHeader, vote_signing_bytes
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.epoch_chain import RecordChain, RecordsPage
-from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
+from dwcp.wire.records import Protocol, scope_of
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.consensus.effects import Alarm, FromPeer, MessageRefused, Order, Ready
 from dwcp_replica.consensus.replica import EngineStatus, Replica

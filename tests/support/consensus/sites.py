@@ -7,11 +7,11 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from dwcp.wire.constants import VALID_MS
 from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import ZERO_HASH, digest
 from dwcp.wire.sites import (
-    VALID_MS,
     Approval,
     Policy,
     Prefix,

@@ -12,8 +12,8 @@ from random import Random
 import msgspec
 
 from dwcp.crdt import Operation
+from dwcp.wire.constants import MAX_DEPTH
 from dwcp.wire.documents.operations import (
-    MAX_DEPTH,
     Add,
     Assign,
     DeleteElements,

@@ -19,10 +19,8 @@ from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.image import decode_image
 from dwcp.documents.resolvers import cel_resolver
 from dwcp.documents.strategies import choose
+from dwcp.wire.constants import MAX_EDITS, MAX_HEADS, MAX_OPERATION_BYTES
 from dwcp.wire.documents.operations import (
-    MAX_EDITS,
-    MAX_HEADS,
-    MAX_OPERATION_BYTES,
     ROOT,
     DeleteElements,
     Edit,

@@ -21,19 +21,13 @@ from msgspec.structs import replace
 from dwcp.wire import audit, sites
 from dwcp.wire import operations as wire
 from dwcp.wire.codes import Code
-from dwcp.wire.envelope import (
-    MAX_ENVELOPE_BYTES,
-    MAX_ENVELOPE_OPERATIONS,
-    Envelope,
-    EnvelopeBody,
-    decode_body,
-    decode_results,
-)
+from dwcp.wire.constants import CLIENT_PREFIXES_MAX, MAX_ENVELOPE_BYTES, MAX_ENVELOPE_OPERATIONS
+from dwcp.wire.envelope import Envelope, EnvelopeBody, decode_body, decode_results
 from dwcp.wire.operations import reads_only
 from dwcp.wire.query import Query, QueryBody
 from dwcp.wire.records import NO_ADMIN, AdminChange, scope_of
 from dwcp.wire.reports import DiskReport, FailureReport
-from dwcp.wire.rights import ALL_RIGHTS, CLIENT_PREFIXES_MAX, NO_RIGHTS, ClientRights
+from dwcp.wire.rights import ALL_RIGHTS, NO_RIGHTS, ClientRights
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.consensus.epochs.records import next_record
 from dwcp_replica.consensus.log.certificates import Membership

@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from dwcp.identity import Ed25519Signer
+from dwcp.wire.constants import SITE_CLIENTS_MAX, VALID_MS
 from dwcp.wire.records import EpochRecord, Member
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.sites import (
-    SITE_CLIENTS_MAX,
-    VALID_MS,
     Policy,
     Prefix,
     Site,

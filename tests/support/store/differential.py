@@ -43,7 +43,7 @@ from support.store.driver import GENESIS, NOW_MS
 
 ENTRIES: Final = 80
 THRESHOLDS: Final[dict[str, tuple[Any, ...]]] = {
-    "consensus.state_ranges.RANGE_SIZE_MAX": (12_000, 60_000),
+    "store.digest.RANGE_SIZE_MAX": (12_000, 60_000),
     "durable.lmdb_records.WRITTEN_AT_ONCE": (5, 1000),
     "store.checkpoint_store.PENDING_KEYS_STEP": (5, 1000),
     "store.checkpoint_store.checkpoint_bytes": (lambda quota: quota // 4, lambda _: 20_000),

@@ -30,13 +30,8 @@ from typing import Final
 
 from dwcp.crdt.document import Document, Received
 from dwcp.crdt.replication.bloom import ENTRIES_MAX, filter_of, may_hold
-from dwcp.wire.documents.operations import (
-    MAX_HEADS,
-    MAX_NEEDED,
-    Operation,
-    Summary,
-    SyncMessage,
-)
+from dwcp.wire.constants import MAX_HEADS
+from dwcp.wire.documents.operations import MAX_NEEDED, Operation, Summary, SyncMessage
 from dwcp.wire.signing import ZERO_HASH
 
 MESSAGE_BYTES: Final = 262_144

@@ -10,18 +10,13 @@ it.
 from __future__ import annotations
 
 import zlib
-from typing import Annotated, Final
+from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import COMPRESSION_RATIO_MAX, FRONTIER_HEADS_MAX, IMAGE_BYTES_MAX
 from dwcp.wire.documents.operations import DocumentName
 from dwcp.wire.signing import Count, Hash, digest
-
-FRONTIER_HEADS_MAX: Final = 64
-IMAGE_BYTES_MAX: Final = 268_435_456
-"""The limit of an image, compressed or not: 256 MiB."""
-COMPRESSION_RATIO_MAX: Final = 16
-"""An image is decompressed before its digest is known, so a liar must not get that for free."""
 
 
 class Frontier(Struct, frozen=True, array_like=True):

@@ -13,8 +13,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import IMAGE_BYTES_MAX
 from dwcp.wire.decoders import decoder_of
-from dwcp.wire.documents.frontiers import IMAGE_BYTES_MAX
 from dwcp.wire.documents.operations import DocumentName, Receipt, SyncMessage
 from dwcp.wire.signing import (
     SIGNATURE_BYTES,

@@ -6,7 +6,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from dwcp.wire.documents.operations import NAME_MAX, DocumentName
+from dwcp.wire.constants import NAME_MAX
+from dwcp.wire.documents.operations import DocumentName
 
 NAMES_MAX: Final = 1000
 

@@ -17,19 +17,21 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import (
+    AMOUNT_MAX,
+    KEY_MAX,
+    MAX_DEPTH,
+    MAX_EDITS,
+    MAX_HEADS,
+    MAX_NAMES,
+    MAX_OPERATION_BYTES,
+    NAME_MAX,
+)
 from dwcp.wire.decoders import canonical_decoder_of, decoder_of
 from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, Scope, Signature, digest
 
-MAX_OPERATION_BYTES: Final = 1_048_576
-"""The maximum size of an operation's body: 1 MiB."""
-MAX_HEADS: Final = 1024
-MAX_NAMES: Final = 32_768
-MAX_EDITS: Final = 65_536
-MAX_DEPTH: Final = 32
-"""The maximum depth of a path, and of one JSON value."""
 MAX_FILTER_BYTES: Final = 32_768
 MAX_NEEDED: Final = 1024
-AMOUNT_MAX: Final = 2**53
 DOT_BYTES: Final = 20
 STAMP_MAX: Final = 2**48 - 1
 ROOT: Final = -1
@@ -39,9 +41,7 @@ Kind = Literal[
     "lww", "mv", "g-counter", "pn-counter", "g-set", "2p-set", "or-set", "list", "text", "map"
 ]
 """If a key holds several kinds, later ones are shown on top of earlier ones."""
-NAME_MAX: Final = 256
 DocumentName = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
-KEY_MAX: Final = 256
 Key = Annotated[str, Meta(max_length=KEY_MAX)]
 Path = Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_DEPTH)]
 """The keys from the root map down to the object that an edit changes."""

@@ -6,21 +6,13 @@ client applies the strategy itself when it reads a document (dwcp.crdt.conflicts
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from dwcp.wire.constants import AUTHORS_MAX, EXPRESSION_MAX, RULES_MAX
 from dwcp.wire.documents.operations import Key
 from dwcp.wire.reasons import Reason
-
-RULES_MAX: Final = 256
-AUTHORS_MAX: Final = 64
-EXPRESSION_MAX: Final = 4096
-RULES_BYTES_MAX: Final = 32_768
-"""The maximum size of all encoded rules together.
-
-It limits the size of answers that contain them.
-"""
 
 StrategyName = Literal[
     "LastWriteWins", "MultiValue", "ThreeWayMerge", "Priority", "Manual", "Custom"

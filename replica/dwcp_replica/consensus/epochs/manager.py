@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp.wire.constants import AHEAD_MS, INHERITED_MS
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage, first_page, variable_bytes
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, Member
@@ -38,7 +39,6 @@ from dwcp_replica.consensus.epochs.protocol_choice import ProtocolChoice
 from dwcp_replica.consensus.log.chain import Point
 from dwcp_replica.consensus.rules import evidence, peers
 from dwcp_replica.consensus.rules.triggers import admin_order_fault
-from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, INHERITED_MS
 from dwcp_replica.consensus.transfer import state_source
 from dwcp_runtime.wire.epochs import EpochBound, EpochReady, FetchEpoch, FetchHistory, History
 from dwcp_runtime.wire.log import batch_digest, decode_batch

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from dwcp.wire.constants import INHERITED_MS
 from dwcp.wire.records import Member
 from dwcp.wire.sites import SitesOrder, sites_of
 from dwcp_replica.consensus.core import Core
 from dwcp_replica.consensus.epochs.directory import Directory
-from dwcp_replica.consensus.state.cluster_clock import INHERITED_MS
 from dwcp_runtime.wire import site_rules
 
 LEARNERS_PER_MEMBER: Final = 2

@@ -25,6 +25,7 @@ import msgspec
 
 from dwcp.limits import Backoff
 from dwcp.wire.chain import VoteSig
+from dwcp.wire.constants import SLOT_VIEWS_MAX
 from dwcp.wire.epoch_chain import CertifiedRecord, SlotPhase, slot_signing_bytes
 from dwcp_replica.consensus.budget import size_of
 from dwcp_replica.consensus.core import Core
@@ -44,8 +45,6 @@ from dwcp_runtime.wire.epochs import (
 )
 
 SLOT_PHASES: Final[tuple[SlotPhase, ...]] = ("slot-prepare", "slot-commit")
-VIEWS_MAX: Final = 10_000
-"""No honest member is this many views ahead."""
 
 
 def primary(core: Core, view: int) -> int:
@@ -181,7 +180,7 @@ def on_proposal(core: Core, sender: int, message: SlotProposal) -> None:
     # This member's VIEW-CHANGE has told the next primary what it had prepared. A vote in a lower
     # view would make that untrue, and two records could be decided (Castro and Liskov 1999,
     # section 4.4).
-    if message.view < slot.view or message.view > slot.view + VIEWS_MAX:
+    if message.view < slot.view or message.view > slot.view + SLOT_VIEWS_MAX:
         return
     reason = proposal_fault(core, message)
     if reason is not None:

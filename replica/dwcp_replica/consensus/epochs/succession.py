@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from dwcp.wire.constants import INHERITED_MS
 from dwcp.wire.epoch_chain import CertifiedRecord, successor_fault
 from dwcp.wire.signing import Signer
 from dwcp_replica.consensus.core import Core, Setup
@@ -26,7 +27,6 @@ from dwcp_replica.consensus.epochs.keyring import ERASED, ErasedKey, Keys
 from dwcp_replica.consensus.epochs.mute import MuteState
 from dwcp_replica.consensus.epochs.past_epochs import PastEpochs, start_point
 from dwcp_replica.consensus.log.request_pool import RequestPool
-from dwcp_replica.consensus.state.cluster_clock import INHERITED_MS
 from dwcp_replica.consensus.state.output import StepOutput
 from dwcp_replica.consensus.state.phase import Step
 from dwcp_replica.consensus.state_tree import StateTree

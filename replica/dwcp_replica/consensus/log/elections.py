@@ -15,17 +15,15 @@ from collections.abc import Iterable, Mapping
 from typing import Protocol
 
 from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp.wire.constants import IN_FLIGHT_MAX, VIEW_CHANGE_HEADERS_MAX
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Scope
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.log.chain import LogBranch, Point
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, window
+from dwcp_replica.consensus.log.limits import window
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
 from dwcp_runtime.wire.log import ElectionRef
 from dwcp_runtime.wire.peer import AnyElection, TermStart, ViewChange, VoteCertificate, VoteRequest
-
-HEADERS_MAX = 8192
-"""The maximum number of headers in a VIEW-CHANGE. A quorum of them must fit into one message."""
 
 HEADER_BYTES = 192
 """The approximate size of a header in a message."""
@@ -105,7 +103,7 @@ def shown_statement(
     terms = {header.term for header in headers}
     # Each header costs a signature check, and each reference may cause a fetch. A term needs at
     # most two references: one for the log and one for the branch.
-    if len(headers) > HEADERS_MAX or len(shown.elections) > 2 * len(terms):
+    if len(headers) > VIEW_CHANGE_HEADERS_MAX or len(shown.elections) > 2 * len(terms):
         raise InvalidError("size")
     base = _base(membership, shown.checkpoint)
     known = _TermStarts(starts, shown.elections)
@@ -122,7 +120,7 @@ def candidate_log(membership: Membership, request: VoteRequest, starts: Starts) 
     # Voters compare logs by their last entry. Without these checks a liar could invent a newer log,
     # win the election and overwrite a final entry (epochs.md, VOTE).
     terms = {header.term for header in request.log}
-    if len(request.log) > HEADERS_MAX or len(request.elections) > 2 * len(terms):
+    if len(request.log) > VIEW_CHANGE_HEADERS_MAX or len(request.elections) > 2 * len(terms):
         raise InvalidError("size")
     base = _base(membership, request.checkpoint)
     known = _TermStarts(starts, request.elections)

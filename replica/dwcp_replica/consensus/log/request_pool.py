@@ -17,6 +17,7 @@ from itertools import chain, islice
 from typing import Final
 
 from dwcp.limits import FairQueue, Owner
+from dwcp.wire.constants import MEMBER_REQUEST_BYTES_MAX
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.records import EpochRecord
 from dwcp_replica.consensus.log.shares import shares_of
@@ -26,7 +27,6 @@ PENDING_PER_CLIENT_MAX: Final = 1024
 PENDING_PER_MEMBER_MAX: Final = 64
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 PENDING_BYTES_PER_CLIENT_MAX: Final = 64 * 1024 * 1024
-MEMBER_REQUEST_BYTES_MAX: Final = 64 * 1024
 EXECUTED_REMEMBERED_MAX: Final = 16_384
 
 Term = tuple[int, int]

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final
 
+from dwcp.wire.constants import FIRST_DWELL_MS
 from dwcp.wire.records import ModePolicy, Protocol, protocol_of
 from dwcp_replica.consensus.modes.reach import Reach
 
@@ -37,13 +37,6 @@ def mode_in_force(decided: Mode, protocol: Protocol) -> Mode:
 def fell_back(decided: Mode, runs: Mode) -> bool:
     """True if PBFT runs although the decided mode needs Raft."""
     return runs is Mode.INTERNET and protocol_of(decided) == "raft"
-
-
-FIRST_DWELL_MS: Final = 12_000
-"""How long another mode must be better before the first switch of a cluster.
-
-A new cluster has no clients yet that a switch could disturb, and should soon run the right mode.
-"""
 
 
 def classify(network: Reach, rules: ModePolicy) -> Mode | None:

@@ -7,9 +7,8 @@ either to hand over (section 3.10) or to bring back a member that is in a higher
 
 from __future__ import annotations
 
-from typing import Final
-
 from dwcp.wire.chain import EntryHeader, VoteSig
+from dwcp.wire.constants import TERM_JUMP_MAX
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import ViewChangeReason, ViewChangeStarted
 from dwcp_replica.consensus.log.chain import LogBranch, LogEntry, Point
@@ -31,10 +30,6 @@ from dwcp_runtime.wire.peer import (
     VoteRequest,
     elect_signing_bytes,
 )
-
-TERM_JUMP_MAX: Final = 2**20
-"""How far above its own term a member votes, so that a liar cannot use up the term numbers."""
-
 
 # --- candidates -------------------------------------------------------------------------------
 

@@ -25,10 +25,10 @@ from operator import attrgetter
 from typing import Final
 
 from dwcp.wire.chain import Certificate
+from dwcp.wire.constants import IN_FLIGHT_MAX
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.effects import SteppedDown, ViewChangeReason
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_replica.consensus.raft import reads, role
 from dwcp_replica.consensus.raft.progress import Progress
 from dwcp_replica.consensus.raft.state import RaftCore

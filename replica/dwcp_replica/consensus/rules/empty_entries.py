@@ -15,8 +15,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from dwcp.wire.constants import AHEAD_MS, BEHIND_MS
 from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, BEHIND_MS
 
 GAP_MS: Final = 50
 """The timestamp of an empty entry must be at least this much later than the one before."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, envelope_signing_bytes
+from dwcp.wire.constants import MAX_ENVELOPE_BYTES
+from dwcp.wire.envelope import Envelope, envelope_signing_bytes
 from dwcp.wire.quorum import quorum
 from dwcp_replica.consensus.budget import SMALL_BYTES
 from dwcp_replica.consensus.core import Core

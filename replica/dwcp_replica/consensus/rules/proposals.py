@@ -10,20 +10,22 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.wire.chain import EntryHeader
-from dwcp.wire.envelope import MAX_ENVELOPE_BYTES, Envelope, envelope_signing_bytes
-from dwcp_replica.consensus.core import Core
-from dwcp_replica.consensus.log.chain import LogEntry, Point
-from dwcp_replica.consensus.log.limits import (
+from dwcp.wire.constants import (
     ACCEPTED_INTERVALS,
+    AHEAD_MS,
     BATCH_BYTES_MAX,
     BATCH_ENVELOPES_MAX,
     BODY_BYTES_MAX,
+    INHERITED_MS,
+    MAX_ENVELOPE_BYTES,
+    MEMBER_REQUEST_BYTES_MAX,
     PROPOSED_INTERVALS,
 )
-from dwcp_replica.consensus.log.request_pool import MEMBER_REQUEST_BYTES_MAX
+from dwcp.wire.envelope import Envelope, envelope_signing_bytes
+from dwcp_replica.consensus.core import Core
+from dwcp_replica.consensus.log.chain import LogEntry, Point
 from dwcp_replica.consensus.rules import empty_entries
 from dwcp_replica.consensus.rules.triggers import switch_fault
-from dwcp_replica.consensus.state.cluster_clock import AHEAD_MS, INHERITED_MS
 from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
 from dwcp_runtime.wire.switch import Switch, TimedSwitch
 

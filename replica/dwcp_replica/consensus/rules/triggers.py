@@ -10,15 +10,9 @@ from itertools import pairwise
 
 import msgspec
 
+from dwcp.wire.constants import CLIENTS_BYTES_MAX
 from dwcp.wire.quorum import faulty_max, size_problem
-from dwcp.wire.records import (
-    CLIENTS_BYTES_MAX,
-    NO_ADMIN,
-    EpochRecord,
-    Member,
-    Trust,
-    settings_change_problem,
-)
+from dwcp.wire.records import NO_ADMIN, EpochRecord, Member, Trust, settings_change_problem
 from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.rules import evidence
 from dwcp_runtime.wire import site_rules

@@ -20,16 +20,10 @@ from collections import deque
 from statistics import median
 from typing import Final
 
+from dwcp.wire.constants import AHEAD_MS, BEHIND_MS, IN_FLIGHT_MAX, INHERITED_MS
 from dwcp.wire.status import CLOCK_SKEW_S
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
-AHEAD_MS: Final = 40_000
-"""How far a proposal may be ahead of a backup's clock, and a clock of the last final entry."""
-BEHIND_MS: Final = 20_000
-"""How far a proposal may be behind a backup's clock."""
-INHERITED_MS: Final = 2 * AHEAD_MS
-"""How far an entry of an earlier view may be ahead: the clock that accepted it may be ahead too."""
 CLOSE_MS: Final = 5000
 """A reading that is behind by less may only have been delayed."""
 TICK_MS: Final = 100

@@ -16,9 +16,9 @@ from typing import Final
 import msgspec
 
 from dwcp.limits import FairQueue, Owner
-from dwcp.wire.envelope import MAX_ENVELOPE_OPERATIONS
+from dwcp.wire.constants import MAX_ENVELOPE_OPERATIONS, MAX_QUERY_BYTES
 from dwcp.wire.operations import reads_only
-from dwcp.wire.query import MAX_QUERY_BYTES, Query, QueryBody, decode_query_body
+from dwcp.wire.query import Query, QueryBody, decode_query_body
 from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.store.refusals import RefusalReason

@@ -23,12 +23,13 @@ from typing import Final
 from dwcp.crdt import Document, OperationRefused
 from dwcp.documents.fetch_image import ImageFetcher
 from dwcp.documents.file import Marks
+from dwcp.wire.constants import FRONTIER_VOTES_MAX
 from dwcp.wire.documents.frontiers import Frontier, FrontierVote, image_digest
 from dwcp.wire.envelope import Envelope
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.documents import compaction
 from dwcp_replica.node.documents.member_documents import MemberDocuments
-from dwcp_replica.store.kv.frontiers import VOTES_MAX, Votes
+from dwcp_replica.store.kv.frontiers import Votes
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.member_operations import member_envelope
 
@@ -36,7 +37,7 @@ MARKS_MAX: Final = 64
 SAVE_CLOCK_S: Final = 60.0
 VOTE_PAUSE_S: Final = 0.1
 """The pause after a vote, so that many documents don't fill the member's request queue."""
-DOCUMENTS_AT_ONCE: Final = VOTES_MAX // 4
+DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
 """How many documents a member votes on in a round. All members choose in the same order."""
 _CLOCK: Final = ""
 """The running time is saved like the ages of a document, under a name that none can have."""

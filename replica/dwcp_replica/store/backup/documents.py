@@ -24,8 +24,9 @@ import msgspec
 
 from dwcp.crdt import Document, DocumentStore, Operation, Rules, document_of
 from dwcp.crdt.authors import EpochAuthors
+from dwcp.wire.constants import MAX_HEADS
 from dwcp.wire.documents.frontiers import Frontier, image_digest
-from dwcp.wire.documents.operations import MAX_HEADS, decode_operation
+from dwcp.wire.documents.operations import decode_operation
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.quorum import liars, quorum

@@ -26,6 +26,7 @@ import msgspec
 from dwcp.crdt import OperationRefused
 from dwcp.trusted_history import RefutedError, TrustedHistory
 from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp.wire.constants import KEY_BYTES_MAX, REBALANCE_EVERY, VALUE_BYTES_MAX
 from dwcp.wire.documents.frontiers import Frontier, image_digest
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import (
@@ -47,7 +48,7 @@ from dwcp_replica.store.failed_steps import FAILED, MachineError, OverruledError
 from dwcp_replica.store.layout import TRAIL, after
 from dwcp_replica.store.machine import ResultMarks, UnnamedMachineError
 from dwcp_replica.store.modes import MODES
-from dwcp_replica.store.records import KEY_BYTES_MAX, VALUE_BYTES_MAX, StateRecords, View
+from dwcp_replica.store.records import StateRecords, View
 from dwcp_replica.store.store import ROOT, Root, Store
 from dwcp_runtime.wire.backup import (
     FORMAT,
@@ -67,8 +68,6 @@ from dwcp_runtime.wire.log import Batch, Entry, batch_digest, decode_batch
 
 HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024
-REBALANCE_EVERY: Final = 100
-"""A restore makes no checkpoints, so it splits the digest's ranges after this many entries."""
 AHEAD_ENTRIES_MAX: Final = 1024
 AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
 """How far a restore looks ahead for reports that an operation has failed (failed_steps.py)."""

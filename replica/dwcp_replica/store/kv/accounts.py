@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.accounts import (
-    ACCOUNTS_BYTES_MAX,
-    AccountsGetRequest,
-    AccountsResponse,
-    AccountsSetRequest,
-)
+from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp.wire.constants import ACCOUNTS_BYTES_MAX
 from dwcp.wire.operations import Failure
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import ACCOUNTS, decoder, encode

@@ -14,17 +14,19 @@ from msgspec.structs import replace
 from dwcp.wire import audit
 from dwcp.wire.audit import Archive, Part, PartTree, Span, TrailPosition
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import (
+    ARCHIVE_CURSORS_PER_UNIT,
+    ARCHIVES_MAX,
+    HELD_ARCHIVES_MAX,
+    WRITE_UNITS,
+)
 from dwcp.wire.operations import Failure
 from dwcp.wire.reasons import Reason
 from dwcp_replica.store.kv.access import AccessTable, Caller
 from dwcp_replica.store.layout import ARCHIVE, PREPARED, after, decoder, encode
-from dwcp_replica.store.meter import WRITE_UNITS, WorkMeter
+from dwcp_replica.store.meter import WorkMeter
 from dwcp_replica.store.trail_pages import TrailPages
 from dwcp_replica.store.undo import UndoRecords
-
-ARCHIVES_MAX: Final = 64
-HELD_ARCHIVES_MAX: Final = 4
-"""For each client, or with sites for each site."""
 
 TOO_MANY: Final = Failure(
     Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_ARCHIVES, (HELD_ARCHIVES_MAX, ARCHIVES_MAX)
@@ -54,7 +56,9 @@ class ArchiveTable:
             return audit.ArchiveList((archive,) if archive else ())
         archives = []
         for archive in self.all():
-            self._meter.charge(WRITE_UNITS + len(archive.position.cursors) // 4)
+            self._meter.charge(
+                WRITE_UNITS + len(archive.position.cursors) // ARCHIVE_CURSORS_PER_UNIT
+            )
             archives.append(replace(archive, position=replace(archive.position, cursors=())))
         return audit.ArchiveList(tuple(archives))
 

@@ -9,14 +9,19 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from hashlib import sha256
-from typing import Final
 
 from msgspec.structs import replace
 
 from dwcp.keys import prefix_end
-from dwcp.wire.operations import (
+from dwcp.wire.constants import (
+    HISTORY_KEY_WEIGHT,
+    LIST_UNITS_MAX,
+    LOOKUP_UNITS,
     PAGE_BYTES,
     PREVIEW_BYTES,
+    VERSION_OVERHEAD_BYTES,
+)
+from dwcp.wire.operations import (
     ChangesRequest,
     ChangesResponse,
     Failure,
@@ -35,13 +40,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.ranges import Ranges
-from dwcp_replica.store.layout import LIVE, VERSION_OVERHEAD_BYTES, Event, bounds, stored_bytes
-
-_KEY_WEIGHT: Final = 8
-"""In a history, keys count more, because the answer contains them whole."""
-LAST_CHANGE_BYTES: Final = 64
-LIST_UNITS_MAX: Final = 40_000
-"""A list ends early after this much work (meter.py), which also limits the size of its keys."""
+from dwcp_replica.store.layout import LIVE, Event, bounds, stored_bytes
 
 
 def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
@@ -85,7 +84,7 @@ def history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
             return HistoryResponse(current, tuple(changes), more=True, compact_revision=compacted)
         if kv.version and not changes:
             current = kv
-        read_bytes += _KEY_WEIGHT * len(kv.key) + len(kv.value)
+        read_bytes += HISTORY_KEY_WEIGHT * len(kv.key) + len(kv.value)
         changes.append(_preview(kv))
     return HistoryResponse(current, tuple(changes), compact_revision=compacted)
 
@@ -95,7 +94,7 @@ def last_changes(keys: Mvcc, request: LastChangesRequest) -> LastChangesResponse
     changes: list[LastChange] = []
     read_bytes = 0
     for key in request.keys:
-        keys.meter.charge(2)
+        keys.meter.charge(LOOKUP_UNITS)
         kv = next(keys.changes(key), None)
         if kv is None:
             changes.append(LastChange())

@@ -19,24 +19,19 @@ Each entry also weighs a slice of a large delete (pending_deletes.py).
 
 from __future__ import annotations
 
-from typing import Final
-
+from dwcp.wire.constants import (
+    COMPACT_AHEAD_BYTES_MAX,
+    COMPACT_AHEAD_PART,
+    EVENTS_PER_SLICE,
+    IDLE_EVENTS_PER_SLICE,
+    RETENTION_MARKS_MAX,
+    RETENTION_STEPS,
+    SLICES_PER_REQUEST,
+    URGENT_SLICES_MAX,
+)
 from dwcp.wire.records import Settings
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.kv.quota import Quota
-
-EVENTS_PER_SLICE: Final = 512
-IDLE_EVENTS_PER_SLICE: Final = 2048
-"""Ordering an entry costs as much as deleting hundreds of events, so an empty one deletes more."""
-SLICES_PER_REQUEST: Final = 512
-"""Enough to free `quota.REQUEST_BYTES`, even if the history consists of the smallest events."""
-URGENT_SLICES_MAX: Final = 32
-"""A nearly full store weighs this many slices of a delete at once, to make room for puts."""
-AHEAD_BYTES_MAX: Final = 32 * 1024
-"""A request frees a little more than it must, so that most small ones need not compact."""
-STEPS: Final = 16
-MARKS_MAX: Final = 2 * STEPS
-"""After a change of the period, the marks of the old one remain for a while."""
 
 
 class Compactor:
@@ -82,7 +77,7 @@ class Compactor:
         keys, quota = self._keys, self._quota
         if (needed_bytes := min(quota.added_bytes, self._excess_bytes)) <= 0:
             return
-        ahead_bytes = min(quota.history_bytes_max // 64, AHEAD_BYTES_MAX)
+        ahead_bytes = min(quota.history_bytes_max // COMPACT_AHEAD_PART, COMPACT_AHEAD_BYTES_MAX)
         goal_bytes = quota.history_bytes - needed_bytes - ahead_bytes
         for _ in range(SLICES_PER_REQUEST):
             if (left_bytes := quota.history_bytes - goal_bytes) <= 0:
@@ -117,15 +112,15 @@ class Compactor:
                 revision = marked
         if keep := self._settings.keep_revisions:
             oldest = head.revision - keep
-            if oldest - max(head.compacted, 1) > keep // STEPS:
+            if oldest - max(head.compacted, 1) > keep // RETENTION_STEPS:
                 revision = max(revision, oldest)
         return revision
 
     def _needs_mark(self, now_ms: int) -> bool:
         head, keep_ms = self._keys.head, self._settings.keep_ms
-        if not keep_ms or len(head.marks) >= MARKS_MAX:
+        if not keep_ms or len(head.marks) >= RETENTION_MARKS_MAX:
             return False
         if not head.marks:
             return head.revision > max(head.compacted, 1)
         stamp_ms, revision = head.marks[-1]
-        return head.revision > revision and now_ms - stamp_ms >= keep_ms // STEPS
+        return head.revision > revision and now_ms - stamp_ms >= keep_ms // RETENTION_STEPS

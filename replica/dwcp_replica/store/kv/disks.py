@@ -15,6 +15,7 @@ import msgspec
 from msgspec import Struct
 
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import COPIED_BYTES_PER_MS, TURN_MS_MIN
 from dwcp.wire.operations import Failure
 from dwcp.wire.quorum import quorum
 from dwcp.wire.reasons import Reason
@@ -25,9 +26,6 @@ from dwcp_replica.store.layout import DISKS, encode
 from dwcp_replica.store.records import WritableRecords
 from dwcp_runtime.wire.volume import MIB
 
-TURN_MS_MIN: Final = 30_000
-COPIED_BYTES_PER_MS: Final = 20_000
-"""A turn is long enough to copy the whole quota at this rate."""
 NO_REPORT: Final = DiskReport(0)
 _STALE: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_DISK_REPORT)
 

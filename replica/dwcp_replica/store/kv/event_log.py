@@ -20,6 +20,7 @@ from heapq import merge
 from itertools import accumulate, pairwise
 from typing import Final
 
+from dwcp.wire.constants import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
 from dwcp_replica.store.layout import (
     Event,
     Place,
@@ -32,12 +33,6 @@ from dwcp_replica.store.layout import (
 )
 from dwcp_replica.store.records import WritableRecords
 from dwcp_replica.store.undo import UndoRecords
-
-BLOCK_REVISIONS: Final = 32
-BLOCK_EVENT_BYTES_MAX: Final = 1024
-"""A larger event has its own record. Otherwise a write or a read would copy too much."""
-BLOCK_PLACE_MIN: Final = 4
-"""A revision with at most this many events gets no block of its own, as that saves nothing."""
 
 Position = tuple[int, int]
 

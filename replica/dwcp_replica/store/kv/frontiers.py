@@ -4,19 +4,19 @@ A deleted document leaves no record. Its edits cannot come back, because they ar
 incarnation that no document gets again.
 
 Only members vote, each for any number of frontiers. The first with a quorum becomes the document's
-next one. Each member's latest VOTES_MAX votes count. This limits the space that a lying member can
-use, without affecting other members.
+next one. Each member's latest FRONTIER_VOTES_MAX votes count. This limits the space that a lying
+member can use, without affecting other members.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from itertools import islice
-from typing import Final
 
 from msgspec import Struct
 
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import FRONTIER_DOCUMENTS_MAX, FRONTIER_VOTES_MAX, QUOTA_BYTES_PER_DOCUMENT
 from dwcp.wire.documents.frontiers import Frontier, FrontierResponse, FrontierVote, FrontierVoted
 from dwcp.wire.documents.names import (
     DocumentListRequest,
@@ -31,15 +31,10 @@ from dwcp_replica.store.layout import FRONTIER, VOTES, after, decoder, encode
 from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_replica.store.undo import UndoRecords
 
-VOTES_MAX: Final = 64
-DOCUMENTS_MAX: Final = 65_536
-QUOTA_BYTES_PER_DOCUMENT: Final = 24 * 1024
-"""Both follow from the documents' share, in which an empty document takes 4 KiB."""
-
 
 def documents_max(quota_bytes: int) -> int:
     """How many documents a cluster with this quota may have."""
-    return min(quota_bytes // QUOTA_BYTES_PER_DOCUMENT, DOCUMENTS_MAX)
+    return min(quota_bytes // QUOTA_BYTES_PER_DOCUMENT, FRONTIER_DOCUMENTS_MAX)
 
 
 class Registry(Struct, array_like=True):
@@ -155,7 +150,7 @@ class FrontierTable:
         is_next = last and (new.incarnation, new.number) == (last.incarnation, last.number + 1)
         if is_next:
             kept.append(cast)
-        updated = Votes(vote.stamp_ms, tuple(kept[-VOTES_MAX:]))
+        updated = Votes(vote.stamp_ms, tuple(kept[-FRONTIER_VOTES_MAX:]))
         self._records.set(VOTES + member, encode(updated))
         equal = sum(cast in one.votes for one in self.votes().values())
         # Replicas accept an image by this digest alone, and delete operations for it. So honest

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, get_args
 
+from dwcp.wire.constants import SETTINGS_BYTES_PER_UNIT
 from dwcp.wire.operations import READ_KINDS, Deferred, Failure, KeyOperation, Result, reads_only
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import PUT_DONE, AppendOnlyError
@@ -18,9 +19,6 @@ from dwcp_replica.store.kv.operations import OPERATIONS, OperationRules
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import encode
 from dwcp_replica.store.meter import OverBudgetError
-
-_SETTINGS_BYTES_PER_UNIT: Final = 64
-"""Decoding and encoding this many bytes of settings is one unit of work."""
 
 _Answer = tuple[Result, int]
 _Applier = Callable[[Tables, Any, int, bytes], _Answer]
@@ -147,7 +145,7 @@ def _metered(rules: OperationRules) -> _Applier:
             return result, 0
         if rules.returns_settings:
             size_bytes = len(encode(result))
-            store.meter.charge(size_bytes // _SETTINGS_BYTES_PER_UNIT)
+            store.meter.charge(size_bytes // SETTINGS_BYTES_PER_UNIT)
         else:
             size_bytes = 0 if type(result) is Failure else rules.answer_bytes(store, result)
         if size_bytes > bytes_max:

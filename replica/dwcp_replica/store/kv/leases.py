@@ -27,11 +27,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from hashlib import sha256
 from itertools import islice
-from typing import Final
 
 from msgspec import structs
 
 from dwcp.wire.audit import TrailChange
+from dwcp.wire.constants import (
+    CREDITS_PER_RENEWAL,
+    CREDITS_PER_VOTE,
+    LEASES_RESERVED_PART,
+    QUOTA_BYTES_PER_LEASE,
+    RENEWALS_PER_VOTE,
+    SCANNED_KEY_BYTES_PER_UNIT,
+    TTL_MAX,
+    TTL_MIN,
+    WRITE_UNITS,
+)
 from dwcp.wire.operations import (
     Failure,
     LeaseGrantRequest,
@@ -46,7 +56,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.quorum import liars
 from dwcp.wire.records import EpochRecord
-from dwcp.wire.reports import RENEWALS_PER_VOTE, LeaseVote, LeaseVoted
+from dwcp.wire.reports import LeaseVote, LeaseVoted
 from dwcp.wire.sites import sites_of
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
@@ -66,19 +76,7 @@ from dwcp_replica.store.layout import (
     signed,
     unsigned,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, WRITE_UNITS
 from dwcp_replica.store.refusals import STALE_VOTE
-
-TTL_MIN: Final = 2
-"""In seconds. etcd also raises shorter TTLs, to a value that depends on its election timeout."""
-TTL_MAX: Final = 9_000_000_000
-"""In seconds. This is etcd's limit."""
-CREDITS_PER_RENEWAL: Final = 2
-CREDITS_PER_VOTE: Final = 32
-"""With these, leases still end after any number of outages."""
-_RESERVED_PART: Final = 8
-_QUOTA_BYTES_PER_LEASE: Final = 16 * 640
-"""Sixteen times the size of a lease, rounded up."""
 
 Voters = dict[bytes, Voter]
 """By the members' public keys."""
@@ -116,7 +114,7 @@ class Leases:
         self._needed = liars(len(record.members), record.trust) + 1
         self._clients = max(1, len(record.clients))
         sites = sites_of(record)
-        most = min(self._leases_max, record.settings.quota_bytes // _QUOTA_BYTES_PER_LEASE)
+        most = min(self._leases_max, record.settings.quota_bytes // QUOTA_BYTES_PER_LEASE)
         self._per_site = None if sites is None else most // len(sites.lists)
 
     def set_time(self, stamp_ms: int) -> None:
@@ -134,7 +132,7 @@ class Leases:
             return failures.LEASE_EXISTS
         if self._keys.head.refuses_writes():
             return failures.NO_SPACE
-        reserved, owned = self._leases_max // _RESERVED_PART, self._owned(owner)
+        reserved, owned = self._leases_max // LEASES_RESERVED_PART, self._owned(owner)
         has_reserve = owned < reserved // self._clients
         if self._per_site is not None:
             if owned >= self._per_site:

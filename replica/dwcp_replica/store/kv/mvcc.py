@@ -18,8 +18,18 @@ from typing import Final
 from msgspec import structs
 
 from dwcp.wire.audit import TrailChange
-from dwcp.wire.operations import (
+from dwcp.wire.constants import (
+    AUDITED_KEYS_MAX,
+    KEY_BYTE_WEIGHT,
+    LOOKUP_UNITS,
     MAX_KEY_BYTES,
+    SCANNED_KEY_BYTES_PER_UNIT,
+    SEEK_UNITS,
+    UNCHARGED_KEYS_MAX,
+    WRITE_UNITS,
+    WRITTEN_KEY_BYTES_PER_UNIT,
+)
+from dwcp.wire.operations import (
     CompactionRequest,
     CompactionResponse,
     DeleteRangeRequest,
@@ -38,7 +48,7 @@ from dwcp_replica.store.kv.event_log import EventLog, Position, append_event, ju
 from dwcp_replica.store.kv.head import KeyHead
 from dwcp_replica.store.kv.index import KeyIndex
 from dwcp_replica.store.kv.limits import KeyLimits
-from dwcp_replica.store.kv.pending_deletes import KEY_BYTE_WEIGHT, KeyRecords
+from dwcp_replica.store.kv.pending_deletes import KeyRecords
 from dwcp_replica.store.kv.recent_writes import WRITES_MAX, RecentWrites
 from dwcp_replica.store.layout import (
     ATTACHED,
@@ -58,17 +68,8 @@ from dwcp_replica.store.layout import (
     signed,
     stored_bytes,
 )
-from dwcp_replica.store.meter import (
-    SCANNED_KEY_BYTES_PER_UNIT,
-    SEEK_UNITS,
-    WRITE_UNITS,
-    WRITTEN_KEY_BYTES_PER_UNIT,
-    WorkMeter,
-)
+from dwcp_replica.store.meter import WorkMeter
 from dwcp_replica.store.undo import UndoRecords
-
-AUDITED_KEYS_MAX: Final = 1024
-"""For a larger delete, the audit trail has an interval. Its keys could push out all the rest."""
 
 PUT_DONE: Final = PutResponse()
 """The usual result. It does not count towards the size of an answer."""
@@ -259,7 +260,7 @@ class Mvcc:
         self.seek()
         keys: list[bytes] = []
         stored = self.records.keys(low, high)
-        while part := [key[prefix_bytes:] for key in islice(stored, 32)]:
+        while part := [key[prefix_bytes:] for key in islice(stored, UNCHARGED_KEYS_MAX)]:
             self.meter.charge(len(part) + sum(map(len, part)) // SCANNED_KEY_BYTES_PER_UNIT)
             keys += part
         return keys
@@ -429,7 +430,7 @@ class Mvcc:
     def _event(self, place: Position | Place) -> Event:
         data = self._event_log.get(place[0], place[1])
         assert data is not None, f"the event at {place} is not compacted"
-        self.meter.charge(2, len(data))  # a lookup, which costs more than a scan's next step
+        self.meter.charge(LOOKUP_UNITS, len(data))
         return _decode_event(data)
 
     def scan(

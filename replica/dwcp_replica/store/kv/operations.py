@@ -18,6 +18,7 @@ from dwcp.wire import accounts, audit
 from dwcp.wire import operations as wire
 from dwcp.wire.audit import OK, TrailChange
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import LAST_CHANGE_BYTES, LEASE_ID_BYTES
 from dwcp.wire.documents import frontiers, names, strategies
 from dwcp.wire.documents.operations import decode_operation
 from dwcp.wire.operations import Failure, Result
@@ -31,8 +32,6 @@ from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import NO_CHANGE, clamped
 from dwcp_replica.store.meter import WorkMeter
-
-_LEASE_ID_BYTES: Final = 9
 
 _by_keys = AccessTable.may_use_keys
 
@@ -212,7 +211,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
     wire.LastChangesRequest: OperationRules(
         lambda store, request, *_: browse.last_changes(store.keys, request),
         AccessTable.may_read_each,
-        answer_bytes=lambda _, result: len(result.changes) * browse.LAST_CHANGE_BYTES,
+        answer_bytes=lambda _, result: len(result.changes) * LAST_CHANGE_BYTES,
     ),
     wire.ChangesRequest: OperationRules(
         lambda store, request, *_: browse.list_changes(store.keys, request),
@@ -245,7 +244,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
     wire.LeaseLeasesRequest: OperationRules(
         lambda s, *_: s.leases.list(),
         AccessTable.may_list_leases,
-        answer_bytes=lambda _, result: len(result.leases) * _LEASE_ID_BYTES,
+        answer_bytes=lambda _, result: len(result.leases) * LEASE_ID_BYTES,
     ),
     # maintenance
     wire.StatusRequest: OperationRules(_status, _anyone),

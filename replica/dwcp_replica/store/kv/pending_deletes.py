@@ -31,6 +31,16 @@ from typing import Any, Final, TypeVar
 from msgspec import Struct
 from sortedcontainers import SortedDict, SortedList, SortedSet
 
+from dwcp.wire.constants import (
+    COUNTED_LISTS_MAX,
+    KEY_BYTE_WEIGHT,
+    KEY_OVERHEAD_BYTES,
+    PENDING_LIST_BYTES_MAX,
+    PENDING_LIST_UNITS,
+    SCANNED_KEY_BYTES_PER_UNIT,
+    SHORT_SLICES_PER_SLICE,
+    WRITE_UNITS,
+)
 from dwcp_replica.store.kv.event_log import EventLog, Position, jumps
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import (
@@ -49,20 +59,9 @@ from dwcp_replica.store.layout import (
     record_bytes,
     signed,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT, UNLIMITED, WRITE_UNITS, WorkMeter
+from dwcp_replica.store.meter import UNLIMITED, WorkMeter
 from dwcp_replica.store.sites.prefix_usage import PrefixUsage
 from dwcp_replica.store.undo import UndoRecords
-
-LIST_BYTES_MAX: Final = 16 * 1024
-"""A list ends once its keys have this size, because finishing one key writes the whole list."""
-COUNTED_LISTS_MAX: Final = 16_384
-"""More than one delete of `pending_keys_max` short keys has."""
-SHORT_SLICES_PER_SLICE: Final = 4
-"""An entry with requests finishes only a short slice, because its clients wait."""
-KEY_BYTE_WEIGHT: Final = 8
-"""Towards the size of a slice, a byte of a key counts as much as this many bytes of a value."""
-KEY_OVERHEAD_BYTES: Final = 48
-"""The size of a pending key or of a gap's edge, besides its length."""
 
 _KEY_STARTS: Final = {LIVE: 1, DEAD: 1, ATTACHED: 9}
 """Where the key starts in the record keys that belong to it."""
@@ -213,7 +212,7 @@ class KeyRecords:
         start, count = self._lists.bisect_left(_list_name((revision + 1, 0))), 0
         if (lists := len(self._lists) - start) > COUNTED_LISTS_MAX:
             return None
-        self._meter.charge(2 * lists)
+        self._meter.charge(PENDING_LIST_UNITS * lists)
         for name in self._lists.islice(start):
             keys = list(filter(None, self._lists[name].keys))
             first = bisect_left(keys, low, key=LIVE.__add__)
@@ -383,7 +382,7 @@ class KeyRecords:
         start = 0
         while start < len(keys):
             part = list(keys[start : start + self._limits.list_keys_max])
-            del part[1 + LIST_BYTES_MAX // max(map(len, part)) :]
+            del part[1 + PENDING_LIST_BYTES_MAX // max(map(len, part)) :]
             self._store(name := _list_name((position[0], position[1] + start)), _List(part))
             self._join(name, part)
             start += len(part)

@@ -22,10 +22,16 @@ of all. Each prefix has a quota instead, and each site a share of the history (s
 
 from __future__ import annotations
 
-from typing import Final
-
 from msgspec import structs
 
+from dwcp.wire.constants import (
+    FULL_SIXTEENTHS,
+    HISTORY_ROOM_PART,
+    HISTORY_SIXTEENTHS,
+    QUOTA_EXCESS_BYTES,
+    RECOVERED_SIXTEENTHS,
+    SIXTEENTHS,
+)
 from dwcp.wire.operations import Failure
 from dwcp.wire.records import Settings
 from dwcp.wire.rights import MACHINE_KEY
@@ -37,14 +43,6 @@ from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.meter import UNLIMITED
 from dwcp_replica.store.sites.site_quota import SiteQuota
 from dwcp_replica.store.undo import UndoRecords
-
-FULL_SIXTEENTHS: Final = 15
-RECOVERED_SIXTEENTHS: Final = 14
-REQUEST_BYTES: Final = 4 * 1024**2
-"""History is compacted after each request. Until then, the size may exceed the quota by this much.
-
-That is more than a request's overwrites add, unless they copy large values with `ignore_value`.
-"""
 
 
 class Quota:
@@ -117,14 +115,15 @@ class Quota:
     def history_bytes_max(self) -> int:
         """Beyond this size, the store deletes all history that no retention protects."""
         left_bytes = 0 if self._is_short_of_room else self.quota_bytes - self.data_bytes
-        return max(left_bytes, self.quota_bytes // 16) * 3 // 4
+        room_bytes = max(left_bytes, self.quota_bytes // HISTORY_ROOM_PART)
+        return room_bytes * HISTORY_SIXTEENTHS // SIXTEENTHS
 
     @property
     def free_bytes(self) -> int:
         """How much writes can add before `admit` may refuse one."""
         for_data = self._used_bytes_max(is_full=False) - self._used_bytes
         # After the quota was lowered, the history needs a while to shrink. Writes go on meanwhile.
-        size_bytes_max = max(self.quota_bytes, self._start_bytes) + REQUEST_BYTES
+        size_bytes_max = max(self.quota_bytes, self._start_bytes) + QUOTA_EXCESS_BYTES
         return min(for_data, size_bytes_max - self.size_bytes)
 
     def is_far_away(self) -> bool:
@@ -196,4 +195,5 @@ class Quota:
     def _used_bytes_max(self, *, is_full: bool) -> int:
         if self.sites is not None:
             return UNLIMITED
-        return self.quota_bytes * (RECOVERED_SIXTEENTHS if is_full else FULL_SIXTEENTHS) // 16
+        share = RECOVERED_SIXTEENTHS if is_full else FULL_SIXTEENTHS
+        return self.quota_bytes * share // SIXTEENTHS

@@ -9,14 +9,23 @@ from collections.abc import Callable, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import itemgetter
-from typing import Final
 
 from msgspec import structs
 
 from dwcp.keys import is_filtered, is_pruned, sorted_kvs
-from dwcp.wire.operations import (
+from dwcp.wire.constants import (
+    COUNTED_PER_UNIT,
+    DROPPED_BYTES_PER_BYTE,
+    LATER_EVENTS_MAX,
     MAX_PAGE_BYTES,
     PAGE_BYTES,
+    SCANNED_KEY_BYTES_PER_UNIT,
+    SEEKS_PER_COUNT,
+    SORTED_KEPT_PART,
+    UNCHARGED_BYTES_MAX,
+    VERSION_OVERHEAD_BYTES,
+)
+from dwcp.wire.operations import (
     Failure,
     KeyValue,
     PageRequest,
@@ -31,7 +40,6 @@ from dwcp_replica.store.layout import (
     DEAD,
     LAST,
     LIVE,
-    VERSION_OVERHEAD_BYTES,
     KeyVersion,
     Live,
     Newest,
@@ -43,21 +51,6 @@ from dwcp_replica.store.layout import (
     key_value,
     stored_bytes,
 )
-from dwcp_replica.store.meter import SCANNED_KEY_BYTES_PER_UNIT
-
-SEEKS_PER_COUNT: Final = 4
-"""The index finds both ends of a range, and passes a few keys at each."""
-COUNTED_PER_UNIT: Final = 2048
-"""Between the ends, it only adds up numbers."""
-
-
-DROPPED_BYTES_PER_BYTE: Final = 16
-"""Values that `keys_only` leaves out are still read. So many of their bytes count as one."""
-UNCHARGED_BYTES_MAX: Final = 8192
-"""A page charges the meter after this many bytes of keys, because each call takes time."""
-
-EVENTS_MAX: Final = 8192
-"""After that many tombstones, a read of the past looks at up to this many later events instead."""
 
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
@@ -111,7 +104,7 @@ def _gather(
             if request.limit > 0:
                 kept = sorted_kvs(kept, request)[: request.limit + 1]
                 size_bytes = sum(map(stored_bytes, kept))
-            if size_bytes > limits.held_bytes_max // 2:
+            if size_bytes > limits.held_bytes_max // SORTED_KEPT_PART:
                 return None, 0, True
     return kept, next(counter), fetch_max is None or len(kept) < fetch_max
 
@@ -274,7 +267,7 @@ class Ranges:
         low, high = bounds(LIVE, key, range_end)
         reached = LIVE + following[0][1:]
         low, high = (low, reached) if reverse else (reached + b"\0", high)
-        removed = self._removed_since(revision, low, high, EVENTS_MAX)
+        removed = self._removed_since(revision, low, high, LATER_EVENTS_MAX)
         if removed is None:
             yield from scan
             return

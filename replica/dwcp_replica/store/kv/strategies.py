@@ -7,8 +7,8 @@ strategies are not part of the state: see dwcp.wire.documents.strategies.
 from __future__ import annotations
 
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import RULES_BYTES_MAX
 from dwcp.wire.documents.strategies import (
-    RULES_BYTES_MAX,
     DocumentSettings,
     StrategiesResponse,
     StrategiesSetRequest,

@@ -15,9 +15,8 @@ from collections.abc import Callable, Iterator
 from operator import attrgetter, eq, gt, lt, ne
 from typing import Any, Final
 
+from dwcp.wire.constants import MAX_KEY_BYTES, MAX_TXN_OPERATIONS, OVERLAP_CHECKS_PER_UNIT
 from dwcp.wire.operations import (
-    MAX_KEY_BYTES,
-    MAX_TXN_OPERATIONS,
     Compare,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -125,7 +124,9 @@ class _Touched:
 
         As in etcd, open-ended deletions are not considered.
         """
-        self._meter.charge(1 + (len(keys) + len(self.deletes) if keys else 0) // 4)
+        self._meter.charge(
+            1 + (len(keys) + len(self.deletes) if keys else 0) // OVERLAP_CHECKS_PER_UNIT
+        )
         if not keys.isdisjoint(self.puts):
             return False
         self.puts |= keys

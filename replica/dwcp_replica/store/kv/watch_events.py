@@ -12,7 +12,8 @@ from typing import Final
 
 from msgspec import Struct, structs
 
-from dwcp.wire.operations import MAX_KEY_BYTES, KeyValue
+from dwcp.wire.constants import MAX_KEY_BYTES
+from dwcp.wire.operations import KeyValue
 from dwcp.wire.watch import LAST, Place, Pull, WatchEvent
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.layout import FROM_KEY, Event, clamped, key_value, stored_bytes

@@ -6,14 +6,13 @@ its quota (quota.py). What the prefixes and the leases leave of that is shared o
 A site may add half of its share at once, and the other half in each window. So the history of
 one window fits. A deletion is free: it only turns data into history.
 
-The window is the policy's retention, and at least WINDOW_MS. A site that writes too much thus stops
-only its own writes. They wait if the window is short, and are refused if it is longer.
+The window is the policy's retention, and at least SITE_WINDOW_MS. A site that writes too much thus
+stops only its own writes. They wait if the window is short, and are refused if it is longer.
 """
 
 from __future__ import annotations
 
-from typing import Final
-
+from dwcp.wire.constants import SITE_BURST_PART, SITE_WINDOW_MS, SITES_SIXTEENTHS, SIXTEENTHS
 from dwcp.wire.operations import Deferred, Failure
 from dwcp.wire.rights import MACHINE_KEY
 from dwcp.wire.sites import Sites
@@ -21,22 +20,20 @@ from dwcp_replica.store import failures
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_replica.store.sites.prefix_usage import Usage
 
-WINDOW_MS: Final = 5000
-
 
 class SiteQuota:
     """The limits of one epoch. Their lasting state is the Usage."""
 
     def __init__(self, keys: Mvcc, sites: Sites, keep_ms: int) -> None:
-        self._window_ms = max(WINDOW_MS, keep_ms)
+        self._window_ms = max(SITE_WINDOW_MS, keep_ms)
         self._keys = keys
         self._usage = keys.records.usage
         self._quotas = {one.prefix.encode(): one.quota_bytes for one in sites.policy.prefixes}
         self._site_of = {key: site.encode() for key, site in sites.owners()}
         self._sites = set(self._site_of.values())
-        # Three quarters, less a sixteenth for the leases.
-        room_bytes = sites.policy.quota_bytes * 11 // 16 - sum(self._quotas.values())
-        self._burst_bytes = room_bytes // len(sites.lists) // 2
+        sites_bytes = sites.policy.quota_bytes * SITES_SIXTEENTHS // SIXTEENTHS
+        room_bytes = sites_bytes - sum(self._quotas.values())
+        self._burst_bytes = room_bytes // len(sites.lists) // SITE_BURST_PART
         self._stamp_ms = 0
 
     def begin_entry(self, stamp_ms: int) -> None:
@@ -68,7 +65,7 @@ class SiteQuota:
         if added_bytes > self._burst_bytes:
             return failures.OVER_BUDGET
         if added_bytes > max(0, self._burst_bytes - self._written_bytes(client)):
-            return Deferred() if self._window_ms == WINDOW_MS else failures.HISTORY_SHARE_USED
+            return Deferred() if self._window_ms == SITE_WINDOW_MS else failures.HISTORY_SHARE_USED
         if added_bytes > 0:
             size_bytes = self._written_bytes(client) + added_bytes
             self._usage.set_written(self._site_of[client], size_bytes, self._stamp_ms)

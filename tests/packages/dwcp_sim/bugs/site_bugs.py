@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.records import CLUSTER_VERSION
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.signing import ZERO_HASH
 from dwcp.wire.sites import Approval, Sites, SitesOrder
 from dwcp_replica.consensus import replica
@@ -291,7 +291,7 @@ def new_member_lifts_ban(patches: Patches) -> None:
 
 def list_of_any_size(patches: Patches) -> None:
     """A list may have any size."""
-    patches.set(site_rules, "LIST_BYTES_MAX", 2**20)
+    patches.set(site_rules, "SITE_LIST_BYTES_MAX", 2**20)
 
 
 def list_with_any_address(patches: Patches) -> None:

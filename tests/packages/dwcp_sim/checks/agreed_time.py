@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dwcp_replica.consensus.state.cluster_clock import INHERITED_MS
+from dwcp.wire.constants import INHERITED_MS
 from dwcp_sim.scenario import Scenario
 from dwcp_sim.world.host import Host
 

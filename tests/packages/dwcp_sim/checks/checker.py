@@ -17,6 +17,7 @@ from dwcp._session.outcomes import Declined
 from dwcp._session.reply_checker import Lie
 from dwcp.results import Answered
 from dwcp.wire.chain import EntryHeader
+from dwcp.wire.constants import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp.wire.envelope import decode_results
 from dwcp.wire.operations import (
     DeleteRangeResponse,
@@ -49,7 +50,6 @@ from dwcp_replica.consensus.effects import (
 )
 from dwcp_replica.consensus.epochs.keyring import ErasedKey
 from dwcp_replica.consensus.epochs.past_epochs import RECORDS_MAX
-from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS, IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.consensus.log.request_pool import PENDING_PER_MEMBER_MAX
 from dwcp_replica.consensus.state.peers import MEMBER_REQUEST_EVERY_MS
 from dwcp_replica.net.throttle import FORGERY_REASONS

@@ -10,6 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from dwcp.wire.chain import Certificate, EntryHeader
+from dwcp.wire.constants import IN_FLIGHT_MAX
 from dwcp_replica.consensus.effects import (
     BaseRecord,
     CertificateRecord,
@@ -21,7 +22,6 @@ from dwcp_replica.consensus.effects import (
     TermRecord,
     ViewChangeRecord,
 )
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX
 from dwcp_runtime.wire.epochs import Seal
 from dwcp_runtime.wire.log import DoubleVote, Entry, Equivocation, Fork
 from dwcp_runtime.wire.peer import (

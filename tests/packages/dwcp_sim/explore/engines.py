@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from dwcp.wire.constants import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier, digest
 from dwcp_replica.consensus.effects import (
@@ -27,7 +28,6 @@ from dwcp_replica.consensus.effects import (
     Record,
     Tick,
 )
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_replica.consensus.replica import Replica
 from dwcp_runtime.wire.peer import PeerMessage
 from dwcp_sim.checks.ledger import BrokenPromiseError

@@ -13,7 +13,8 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, scope_of
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.rights import ClientRights
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import Approval, Policy, SiteList, SiteMember, SitesOrder, sites_of

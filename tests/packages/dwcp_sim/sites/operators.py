@@ -9,12 +9,12 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from dwcp.wire.constants import VALID_MS
 from dwcp.wire.quorum import quorum
 from dwcp.wire.records import NO_ADMIN, AdminChange, EpochRecord, Member, ModePolicy, Settings
 from dwcp.wire.rights import ALL_RIGHTS
 from dwcp.wire.signing import ZERO_HASH, Signer
 from dwcp.wire.sites import (
-    VALID_MS,
     Approval,
     Policy,
     Prefix,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from dwcp.wire.records import CLUSTER_VERSION, EpochRecord
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp.wire.sites import SiteMember, SitesOrder, sites_of
 from dwcp_sim.checks.checker import Violation

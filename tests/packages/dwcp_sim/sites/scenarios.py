@@ -6,7 +6,8 @@ from dataclasses import replace
 from random import Random
 from typing import Final, get_args
 
-from dwcp.wire.records import CLUSTER_VERSION, Protocol
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.records import Protocol
 from dwcp_sim import scenario as plan
 from dwcp_sim.liars.clock_lies import FAST_CLOCK
 from dwcp_sim.scenario import Fault, Install, Scenario, SiteAction, SiteChange, SitePlan

@@ -14,6 +14,7 @@ import msgspec
 
 from dwcp._session.reply_checker import ReplicaMessage
 from dwcp.wire.committed_reply import Committed
+from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.envelope import (
     Envelope,
     EnvelopeBody,
@@ -29,7 +30,7 @@ from dwcp.wire.query import (
     decode_query_body,
     may_be_old,
 )
-from dwcp.wire.records import CLUSTER_VERSION, EpochRecord, scope_of
+from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer, Verifier
 from dwcp.wire.sites import SitesOrder
 from dwcp.wire.watch import Page, Pull

@@ -16,6 +16,7 @@ from typing import Final
 
 from dwcp.limits import channel
 from dwcp_replica import consensus
+from dwcp_replica.store import digest
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
@@ -70,7 +71,7 @@ def _modules() -> list[ModuleType]:
         module.name
         for module in pkgutil.walk_packages(consensus.__path__, f"{consensus.__name__}.")
     ]
-    return [*map(importlib.import_module, names), channel]
+    return [*map(importlib.import_module, names), channel, digest]
 
 
 _USUAL: Final = [

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 import msgspec
 import pytest
 
+from dwcp.wire.constants import CLIENTS_BYTES_MAX
 from dwcp.wire.epoch_chain import RecordChain
-from dwcp.wire.records import CLIENTS_BYTES_MAX, ModePolicy, Protocol
+from dwcp.wire.records import ModePolicy, Protocol
 from dwcp.wire.rights import ClientRights
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Order, Submit

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable
 import pytest
 from msgspec.structs import replace
 
-from dwcp.wire.records import CLUSTER_VERSION, Protocol, scope_of
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.records import Protocol, scope_of
 from dwcp_replica.consensus.epochs import version
 from dwcp_replica.consensus.rules.proposals import check_envelopes
 from dwcp_runtime.wire.log import Batch

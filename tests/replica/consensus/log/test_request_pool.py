@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from dwcp.wire.constants import MEMBER_REQUEST_BYTES_MAX
 from dwcp.wire.envelope import Envelope
 from dwcp_replica.consensus.log.request_pool import (
     EXECUTED_REMEMBERED_MAX,
-    MEMBER_REQUEST_BYTES_MAX,
     PENDING_BYTES_MAX,
     PENDING_BYTES_PER_CLIENT_MAX,
     PENDING_MAX,

@@ -8,12 +8,12 @@ from random import Random
 
 import pytest
 
+from dwcp.wire.constants import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.quorum import faults, quorum
 from dwcp.wire.records import Settings
 from dwcp.wire.signing import digest
 from dwcp_replica.consensus.effects import Submit, ViewChangeReason, ViewChangeStarted
-from dwcp_replica.consensus.log.limits import IN_FLIGHT_MAX, WINDOW_INTERVALS
 from dwcp_runtime.wire.log import decode_batch
 from dwcp_runtime.wire.peer import (
     CheckpointVote,

@@ -8,7 +8,8 @@ from collections import defaultdict
 
 import pytest
 
-from dwcp.wire.operations import MAX_KEY_BYTES, PutRequest
+from dwcp.wire.constants import MAX_KEY_BYTES
+from dwcp.wire.operations import PutRequest
 from dwcp.wire.watch import LAST, Pull
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.node.clients.pending_pulls import SLICE_S_MAX, OnAnswer, PendingPulls

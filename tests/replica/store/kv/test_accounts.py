@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from dwcp.wire.accounts import (
-    ACCOUNTS_BYTES_MAX,
-    AccountsGetRequest,
-    AccountsResponse,
-    AccountsSetRequest,
-)
+from dwcp.wire.accounts import AccountsGetRequest, AccountsResponse, AccountsSetRequest
+from dwcp.wire.constants import ACCOUNTS_BYTES_MAX
 from dwcp.wire.operations import (
     AlarmRequest,
     CompactionRequest,

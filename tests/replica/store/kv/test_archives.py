@@ -9,13 +9,14 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire import audit
+from dwcp.wire.constants import HELD_ARCHIVES_MAX
 from dwcp.wire.operations import AlarmRequest, DeleteRangeRequest, PutRequest
 from dwcp.wire.records import Settings
 from dwcp.wire.rights import ALL_RIGHTS, ClientRights
 from dwcp_replica.store import trail_logs, trail_pages
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import archives
-from dwcp_replica.store.kv.archives import HELD_ARCHIVES_MAX, OVERTAKEN, TOO_MANY
+from dwcp_replica.store.kv.archives import OVERTAKEN, TOO_MANY
 from dwcp_runtime.trail import rows_in
 from support.audit import ArchivingLedger
 from support.client.members import signer
@@ -42,7 +43,7 @@ def test_there_is_a_gap_exactly_if_a_row_is_lost(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trail_logs, "FORMER_LOGS_MAX", 2)
-    monkeypatch.setattr(trail_pages, "PAGE_BYTES", 4000)
+    monkeypatch.setattr(trail_pages, "TRAIL_PAGE_BYTES", 4000)
     draw = Random(seed)
     ledger = ArchivingLedger(encoded_settings=SMALL)
     waiting = TrailCheck(ledger.store).rows

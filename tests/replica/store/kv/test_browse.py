@@ -9,9 +9,8 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from dwcp.wire.constants import PAGE_BYTES, PREVIEW_BYTES
 from dwcp.wire.operations import (
-    PAGE_BYTES,
-    PREVIEW_BYTES,
     ChangesRequest,
     CompactionRequest,
     DeleteRangeRequest,

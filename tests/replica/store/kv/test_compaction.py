@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
-from dwcp_replica.store.kv.compaction import (
+from dwcp.wire.constants import (
     EVENTS_PER_SLICE,
     IDLE_EVENTS_PER_SLICE,
-    MARKS_MAX,
-    STEPS,
+    QUOTA_EXCESS_BYTES,
+    RETENTION_MARKS_MAX,
+    RETENTION_STEPS,
 )
+from dwcp.wire.operations import CompactionRequest, DeleteRangeRequest, PutRequest, PutResponse
 from dwcp_replica.store.kv.limits import KeyLimits
-from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.store import Store
 from support.store.small_store import MIB, SmallStore
 
@@ -28,7 +28,7 @@ def test_the_history_of_the_last_hour_is_kept() -> None:
         revisions.append(log.store.revision)
         assert log.compacted <= (revisions[minute - 60] if minute >= 60 else -1)
         assert log.compacted >= (revisions[minute - 66] if minute >= 66 else -1)
-        assert len(log.quota.head.marks) <= STEPS + 1
+        assert len(log.quota.head.marks) <= RETENTION_STEPS + 1
         log.stamp_ms += MINUTE_MS
 
 
@@ -50,7 +50,7 @@ def test_changing_the_age_again_and_again_leaves_few_marks() -> None:
         log.change(keep_ms=int(16_000 * 1.07**step) if step < 70 else 1000)
         log.stamp_ms += int(1001 * 1.07 ** min(step, 70))
         log.run(PUT)
-        assert len(log.quota.head.marks) <= MARKS_MAX
+        assert len(log.quota.head.marks) <= RETENTION_MARKS_MAX
     assert log.compacted >= log.store.revision - 3
 
 
@@ -60,7 +60,7 @@ def test_a_number_of_revisions_is_kept() -> None:
         log.run(PUT)
         log.apply()
         kept = log.store.revision - max(1, log.compacted)
-        assert min(64, log.store.revision - 1) <= kept <= 64 + 64 // STEPS
+        assert min(64, log.store.revision - 1) <= kept <= 64 + 64 // RETENTION_STEPS
 
 
 def test_by_default_old_history_stays_until_a_client_compacts() -> None:
@@ -124,7 +124,7 @@ def test_overwrites_go_on_while_the_history_is_far_above_a_new_quota() -> None:
     log.change(quota_bytes=2 * MIB)
     before = log.quota.size_bytes
     assert log.run(large) == (PutResponse(),)
-    assert 2 * MIB + REQUEST_BYTES < log.quota.size_bytes <= before
+    assert 2 * MIB + QUOTA_EXCESS_BYTES < log.quota.size_bytes <= before
 
 
 def test_the_tombstones_of_one_large_deletion_go_away_without_another_write() -> None:

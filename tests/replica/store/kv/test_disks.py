@@ -8,10 +8,10 @@ import msgspec
 import pytest
 
 from dwcp.wire import operations as wire
+from dwcp.wire.constants import ACCEPTED_INTERVALS, REPLACED_PER_LOG_BYTE
 from dwcp.wire.records import Settings
 from dwcp.wire.reports import DiskReport, DiskReported
-from dwcp_replica.consensus.log.limits import ACCEPTED_INTERVALS
-from dwcp_replica.store.checkpoint_store import REPLACED_PER_LOG_BYTE, CheckpointStore
+from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_runtime.wire.volume import (
     MIB,
     Shares,

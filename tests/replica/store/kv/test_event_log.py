@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from dwcp.wire.constants import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
 from dwcp.wire.operations import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -16,7 +17,6 @@ from dwcp.wire.operations import (
     RangeRequest,
     TxnRequest,
 )
-from dwcp_replica.store.kv.event_log import BLOCK_EVENT_BYTES_MAX, BLOCK_PLACE_MIN, BLOCK_REVISIONS
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_sim.world.memory_records import MemoryRecords

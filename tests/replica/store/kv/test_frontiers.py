@@ -5,12 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from dwcp.wire.constants import FRONTIER_VOTES_MAX
 from dwcp.wire.documents.frontiers import Frontier, FrontierGetRequest, FrontierVote, FrontierVoted
 from dwcp.wire.documents.names import DocumentCreateRequest, DocumentDeleteRequest, DocumentNames
 from dwcp.wire.operations import EnvelopeFailure, Failure, Result
 from dwcp.wire.quorum import quorum
 from dwcp.wire.rights import ClientRights
-from dwcp_replica.store.kv.frontiers import VOTES_MAX
 from support.client_changes import with_client
 from support.store.driver import ALICE, BOB
 from support.store.member_log import MemberLog, unsigned_envelope
@@ -98,10 +98,10 @@ def test_a_members_votes_are_limited_and_do_not_push_out_others() -> None:
     log = Voting()
     for member in (1, 2):
         log.vote(member)
-    for number in range(2 * VOTES_MAX):
+    for number in range(2 * FRONTIER_VOTES_MAX):
         log.vote(0, Frontier((), bytes([number]) * 32, 1, 1))
     votes = log.store.key_store.frontiers.votes()
-    assert len(votes[log.genesis.members[0].identity].votes) == VOTES_MAX
+    assert len(votes[log.genesis.members[0].identity].votes) == FRONTIER_VOTES_MAX
     log.vote(3)
     assert log.agreed() == HERE
 

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
 from dwcp.wire.operations import (
     AlarmRequest,
     Failure,
@@ -24,7 +25,6 @@ from dwcp.wire.reports import LeaseVote, LeaseVoted
 from dwcp.wire.rights import ClientRights
 from dwcp_replica.store import layout
 from dwcp_replica.store.kv.keystore import KeyStore
-from dwcp_replica.store.kv.leases import CREDITS_PER_RENEWAL, CREDITS_PER_VOTE
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.refusals import STALE_VOTE
 from dwcp_sim.world.memory_records import MemoryRecords

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp.wire.operations import (
-    MAX_KEY_BYTES,
     DeleteRangeRequest,
     HistoryRequest,
     LeaseGrantRequest,

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 
 from dwcp.scan import decode_kvs
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import MAX_KEY_BYTES
 from dwcp.wire.operations import (
-    MAX_KEY_BYTES,
     AlarmRequest,
     AlarmResponse,
     CompactionRequest,

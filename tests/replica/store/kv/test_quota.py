@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given
 
 from dwcp.wire.accounts import AccountsResponse, AccountsSetRequest
+from dwcp.wire.constants import QUOTA_EXCESS_BYTES, SESSIONS_BUDGET_BYTES_MIN
 from dwcp.wire.operations import (
     AlarmRequest,
     Command,
@@ -29,9 +30,7 @@ from dwcp.wire.operations import (
 )
 from dwcp.wire.reports import LeaseVote
 from dwcp_replica.store import failures
-from dwcp_replica.store.kv.quota import REQUEST_BYTES
 from dwcp_replica.store.layout import HISTORY, record_bytes
-from dwcp_replica.store.sessions import BUDGET_BYTES_MIN
 from dwcp_replica.store.store import Store
 from support.store.driver import (
     ALICE,
@@ -153,7 +152,7 @@ def test_a_request_cannot_copy_values_far_beyond_the_quota() -> None:
     log = SmallStore(quota_bytes=2 * MIB)
     log.run(PutRequest(b"k", bytes(MIB)))
     results = log.run(*[PutRequest(b"k", ignore_value=True)] * 15)
-    assert results.count(PutResponse()) <= 1 + REQUEST_BYTES // MIB
+    assert results.count(PutResponse()) <= 1 + QUOTA_EXCESS_BYTES // MIB
     assert log.quota.size_bytes <= 2 * MIB
     assert log.run(PUT) == (PutResponse(),)
 
@@ -182,7 +181,11 @@ def test_the_answers_of_many_sessions_fit_their_budget_and_spare_other_clients()
             log.store.digest()
             log.store = Store(log.genesis, records=log.store.storage)
         log.one(envelope(log.open(), 1, RangeRequest(b"k")))
-    assert BUDGET_BYTES_MIN // 4 < session_bytes(log) < BUDGET_BYTES_MIN // 2 + 10_000
+    assert (
+        SESSIONS_BUDGET_BYTES_MIN // 4
+        < session_bytes(log)
+        < SESSIONS_BUDGET_BYTES_MIN // 2 + 10_000
+    )
     assert log.one(others).results == answer
 
 
@@ -192,7 +195,7 @@ def test_one_client_cannot_use_up_the_room_for_sessions() -> None:
     outcomes = log.apply(*(open_envelope(100 + n, log.stamp_ms) for n in range(6200)))
     assert "SessionOpened" in str(results_of(outcomes[5000]))
     assert "too many sessions" in str(results_of(outcomes[-1]))
-    assert session_bytes(log) < BUDGET_BYTES_MIN // 2 * 3 // 4
+    assert session_bytes(log) < SESSIONS_BUDGET_BYTES_MIN // 2 * 3 // 4
     assert log.open(BOB)
 
 

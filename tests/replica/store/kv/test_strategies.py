@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from dwcp.wire.codes import Code
+from dwcp.wire.constants import RULES_BYTES_MAX
 from dwcp.wire.documents.strategies import (
-    RULES_BYTES_MAX,
     DocumentSettings,
     Ranked,
     StrategiesGetRequest,

@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire import operations as op
+from dwcp.wire.constants import SITE_WINDOW_MS
 from dwcp.wire.reports import DiskReport
 from dwcp.wire.sites import Prefix
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import ATTACHED, LIVE, USAGE, after, record_bytes
 from dwcp_replica.store.limits import StoreLimits
-from dwcp_replica.store.sites.site_quota import WINDOW_MS
 from dwcp_runtime.wire.log import Batch
 from support.store.driver import results_of
 from support.store.failing import of_member
@@ -112,7 +112,7 @@ def test_overwrites_cannot_push_out_the_recent_history(*, copies: bool) -> None:
                 results = results_of(log.one(request))
             assert set(results) == {op.Deferred()}, "operations stay in order"
         assert log.store.key_store.keys.head.compacted <= revisions[-5:][0]
-        log.stamp_ms += WINDOW_MS // 4
+        log.stamp_ms += SITE_WINDOW_MS // 4
     assert log.store.key_store.keys.head.compacted > 0
 
 
