@@ -55,11 +55,11 @@ INSTALL_INPUTS += $(if $(wildcard .venv/bin/pip),$(wildcard .venv/lib/*/site-pac
 
 lock: .venv/bin/pip ## update the locked requirements
 	@$(PIP) install --require-hashes -r tools/requirements-install.txt
-	@$(LOCK) pyproject.toml -o tools/requirements.txt
-	@$(LOCK) pyproject.toml --group dev -o tools/requirements-dev.txt
+	@$(LOCK) pyproject.toml --extra server -o tools/requirements.txt
+	@$(LOCK) pyproject.toml --extra server --group dev -o tools/requirements-dev.txt
 	@$(LOCK) --group build -o tools/requirements-build.txt
 	@$(LOCK) --group install -o tools/requirements-install.txt
-	@$(LOCK) client/pyproject.toml examples/shop/requirements.in -o tests/support/peers/environments/shop.txt
+	@$(LOCK) pyproject.toml examples/shop/requirements.in -o tests/support/peers/environments/shop.txt
 
 demo: setup ## four replicas; one is killed, one lies; nothing is lost (no root, no network)
 	@$(BIN)/dwcp demo --file examples/quickstart.yaml
@@ -179,7 +179,7 @@ console: ## build the web console into the Python package; needs Node.js
 picture: setup-dev ## take the README's picture of the console, about five minutes; needs Chromium
 	@PYTHONPATH=tests $(BIN)/python -m support.console.readme_picture
 
-release: setup ## build the wheels, image, charts, manifest, OLM bundle, SBOM, notes and checksums into dist
+release: setup ## build the wheel, image, charts, manifest, OLM bundle, SBOM, notes and checksums into dist
 	@$(BIN)/python -m tools.release $(or $(IMAGE),dwcp)
 
 reference: setup-dev ## write the reference pages for commands, metrics and errors

@@ -23,15 +23,12 @@ from tools.manifest import manifest
 from tools.olm import write_bundle
 
 PROGRAMS: Final = ("helm", "buildah", "mmdebstrap")
-CLIENT: Final = ROOT / "client"
 CHARTS: Final = sorted(path.parent for path in ROOT.glob("charts/*/Chart.yaml"))
 
 
 def project_version() -> str:
-    """Return the version in pyproject.toml. Exit if the client or a chart has another one."""
+    """Return the version in pyproject.toml. Exit if a chart has another one."""
     version: str = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
-    if tomllib.loads((CLIENT / "pyproject.toml").read_text())["project"]["version"] != version:
-        sys.exit(f"set the version in client/pyproject.toml to {version}")
     for folder in CHARTS:
         chart = yaml.safe_load((folder / "Chart.yaml").read_text())
         if {chart["version"], chart["appVersion"]} != {version}:
@@ -81,11 +78,11 @@ def _dependencies() -> Iterator[tuple[str, str, str]]:
             yield "npm", path.rpartition("node_modules/")[2], package["version"]
 
 
-def build_wheel(folder: Path, project: Path = ROOT) -> Path:
-    """Build the wheel of `project` (ROOT or CLIENT) into `folder`, and return its path."""
+def build_wheel(folder: Path) -> Path:
+    """Build the wheel into `folder`, and return its path."""
     build = (sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory")
     before = set(folder.glob("*.whl"))
-    run("env", "--chdir", project, *build, folder.resolve())
+    run(*build, folder.resolve())
     (wheel,) = set(folder.glob("*.whl")) - before
     return wheel
 
@@ -111,7 +108,6 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary) / version
         wheel = build_wheel(folder)
-        build_wheel(folder, CLIENT)
         run("helm", "lint", "--strict", *CHARTS)
         run("helm", "package", "--destination", folder, *CHARTS)
         (folder / f"dwcp-operator-{version}.yaml").write_text(manifest(options.image))

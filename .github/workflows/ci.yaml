@@ -85,8 +85,8 @@ jobs:
       - uses: actions/setup-python@e797f83bcb11b83ae66e0230d6156d7c80228e7c # v6.0.0
         with:
           python-version: "3.13"
-      - run: pip install ./client pytest
-      - run: pytest --noconftest -c client/pyproject.toml tests/client/test_system.py
+      - run: pip install . pytest
+      - run: pytest --noconftest -c tests/client/standalone.ini tests/client/test_system.py
 
   kind:
     # This runner comes with Docker, kind, kubectl and Helm.

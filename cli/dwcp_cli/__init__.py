@@ -7,7 +7,7 @@ import logging
 import sys
 from pathlib import Path
 
-import dwcp as client
+from dwcp.extras import SERVER_EXTRA_MISSING, has_server_extra
 
 DWCP = (sys.executable, "-P", "-m", "dwcp_cli")
 """The command line with which one command starts another."""
@@ -17,7 +17,8 @@ def main() -> None:
     """Run the command line, as `dwcp` or as `kubectl dwcp`."""
     if not __debug__:
         sys.exit("DWCP does not run under `python -O`: its invariants are asserts")
-    _check_client_version()
+    if not has_server_extra():
+        sys.exit(SERVER_EXTRA_MISSING)
     # Commands print the client's warnings themselves. Without a handler, they would appear twice.
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
     gc.set_threshold(20_000)  # else a tenth of the start is spent on looking for garbage
@@ -32,16 +33,3 @@ def main() -> None:
             dwcp.main(prog_name="dwcp")
     finally:
         gc.freeze()  # the interpreter would search all modules for garbage before it ends
-
-
-def _check_client_version() -> None:
-    """Exit if a dwcp-client of another version hides our own copy of the client."""
-    if not any(Path(client.__file__).parents[1].glob("dwcp_client-*.dist-info")):
-        return
-    from importlib.metadata import version  # slow to import
-
-    if (other := version("dwcp-client")) != (own := version("dwcp")):
-        sys.exit(
-            f"dwcp {own} cannot run with dwcp-client {other}. Run `pip uninstall dwcp-client`: "
-            "the package dwcp includes the client"
-        )

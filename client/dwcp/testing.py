@@ -10,11 +10,12 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
-from importlib.metadata import entry_points
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import pytest
+
+from dwcp.extras import SERVER_EXTRA_MISSING, has_server_extra
 
 if TYPE_CHECKING:
     from dwcp.machine import Machine, Moment
@@ -113,12 +114,13 @@ def _empty_cluster(config: pytest.Config) -> Path:
 
 
 def _start(config: pytest.Config) -> subprocess.Popen[bytes]:
-    if not (servers := entry_points(group="dwcp.testing")):
-        raise pytest.UsageError("dwcp-client has no server: install the wheel `dwcp` for tests")
+    if not has_server_extra():
+        raise pytest.UsageError(SERVER_EXTRA_MISSING)
+    module = "dwcp_operator.local.fixture_process"
     # Older versions of pytest have not added `pythonpath` to sys.path yet.
     paths = [*map(str, config.getini("pythonpath")), *sys.path]
     process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
-        [sys.executable, "-P", "-m", servers["cluster"].module, *config.getini("dwcp_manifest")],
+        [sys.executable, "-P", "-m", module, *config.getini("dwcp_manifest")],
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -2,7 +2,7 @@
 
 These tests need only the client and pytest, so that they also run on Windows:
 
-    pytest --noconftest -c client/pyproject.toml tests/client/test_system.py
+    pytest --noconftest -c tests/client/standalone.ini tests/client/test_system.py
 """
 
 from __future__ import annotations

@@ -49,10 +49,11 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return output / VERSION
 
 
-def test_the_wheels_run_a_cluster_and_a_client(files: Path, tmp_path: Path) -> None:
+def test_the_wheel_runs_a_cluster_and_a_client(files: Path, tmp_path: Path) -> None:
     server = install(tmp_path / "server", "--require-hashes", "-r", files / "requirements.txt")
-    pip(server.parent, "install", "--no-index", *files.glob("dwcp-*.whl"))
-    client = install(tmp_path / "client", *files.glob("dwcp_client-*.whl"))
+    (wheel,) = files.glob("*.whl")
+    pip(server.parent, "install", "--no-index", f"{wheel}[server]")
+    client = install(tmp_path / "client", wheel)
     dwcp = partial(run_in, tmp_path, server / "dwcp")
     assert VERSION in dwcp("--version")
     try:

@@ -1,4 +1,4 @@
-"""The release files, and a cluster and a client that run from their wheels alone."""
+"""The release files, and a cluster and a client that run from the wheel alone."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ import tomllib
 import urllib.request
 import zipfile
 from collections.abc import Iterator
-from functools import partial
-from importlib.metadata import version
+from importlib.metadata import distributions, version
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
+from dwcp.extras import SERVER_EXTRA_MISSING
 from support.replica.ports import free_port
-from support.venvs import install, pip, run_in
+from support.venvs import install, run_in
 from tools import release
 
 SHIPPED = {path.parts[-3] for path in release.ROOT.glob("*/dwcp*/__init__.py")}
@@ -24,7 +24,7 @@ CHANGELOG = "# Changelog\n\n## Unreleased\n{}\n## 0.2.0\n\n- A [page](a).\n\n## 
 
 
 @pytest.mark.lint
-def test_the_client_and_the_charts_have_the_version_of_the_package() -> None:
+def test_the_charts_have_the_version_of_the_package() -> None:
     assert release.project_version() == version("dwcp")
 
 
@@ -69,9 +69,8 @@ def files_of(wheel: Path) -> set[str]:
 @pytest.mark.lint
 def test_the_wheel_contains_every_package_outside_the_tests(tmp_path: Path) -> None:
     files = files_of(release.build_wheel(tmp_path))
-    client = {f"dwcp_bundled/{name}" for name in packaged_files("client")}
-    assert files == {*packaged_files(*SHIPPED - {"client"}), *client, "dwcp_bundled.pth"}
-    assert {"dwcp_bundled/dwcp/py.typed", "dwcp_console/static/index.html"} <= files
+    assert files == packaged_files(*SHIPPED)
+    assert {"dwcp/py.typed", "dwcp_console/static/index.html"} <= files
 
 
 @pytest.mark.lint
@@ -89,34 +88,22 @@ def test_the_wheel_has_no_fault_injection(tmp_path: Path) -> None:
 
 
 @pytest.mark.lint
-def test_the_wheel_of_the_client_contains_only_the_client(tmp_path: Path) -> None:
-    assert files_of(release.build_wheel(tmp_path, release.CLIENT)) == packaged_files("client")
-    project = tomllib.loads((release.CLIENT / "pyproject.toml").read_text())["project"]
-    assert len(project["dependencies"]) <= 5
-
-
-@pytest.fixture(scope="module")
-def wheels(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    build = partial(release.build_wheel, tmp_path_factory.mktemp("wheels"))
-    return {"dwcp": build(), "dwcp-client": build(release.CLIENT)}
+def test_the_wheel_requires_few_libraries_and_none_of_our_names(tmp_path: Path) -> None:
+    (package,) = distributions(path=[str(release.build_wheel(tmp_path))])
+    assert not [need for need in package.requires if need.startswith("dwcp")]
+    assert len([need for need in package.requires if "extra ==" not in need]) <= 5
 
 
 @pytest.mark.slow
-def test_either_wheel_can_be_uninstalled(wheels: dict[str, Path], tmp_path: Path) -> None:
-    venv = install(tmp_path / "venv", "--no-deps", *wheels.values()).parent
-    for name, wheel in wheels.items():
-        pip(venv, "uninstall", "--yes", name)
-        run_in(tmp_path, venv / "bin/python", "-c", "import dwcp; assert 'Client' in dir(dwcp)")
-        pip(venv, "install", "--no-compile", "--no-deps", wheel)
-
-
-@pytest.mark.slow
-def test_a_client_of_another_version_is_refused(wheels: dict[str, Path], tmp_path: Path) -> None:
-    dwcp = install(tmp_path / "venv", "--no-deps", *wheels.values()) / "dwcp"
-    (metadata,) = tmp_path.glob("venv/lib/*/site-packages/dwcp_client-*/METADATA")
-    metadata.write_text("Metadata-Version: 2.1\nName: dwcp-client\nVersion: 0.0.1\n")
-    done = subprocess.run([dwcp, "status"], capture_output=True, text=True, check=False)
-    assert "dwcp-client 0.0.1. Run `pip uninstall dwcp-client`" in done.stderr
+def test_the_wheel_works_from_a_plain_folder_and_asks_for_its_extra(tmp_path: Path) -> None:
+    wheel = release.build_wheel(tmp_path)
+    folder = tmp_path / "target"
+    python = install(tmp_path / "venv", "--no-deps", "--target", folder, wheel) / "python"
+    run_in(folder, python, "-c", "import dwcp; assert 'Client' in dir(dwcp)")
+    command = [python, "-E", "-m", "dwcp_cli", "up"]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert done.stderr == f"{SERVER_EXTRA_MISSING}\n"
 
 
 class Installed(NamedTuple):
@@ -130,7 +117,7 @@ class Installed(NamedTuple):
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installed]:
     folder, port = tmp_path_factory.mktemp("wheel"), free_port()
-    dwcp = install(folder / "venv", release.build_wheel(folder)) / "dwcp"
+    dwcp = install(folder / "venv", f"{release.build_wheel(folder)}[server]") / "dwcp"
     try:
         run_in(folder, dwcp, "up", "--detach", "--gateway", str(port))
         yield Installed(folder, dwcp, port)
@@ -157,11 +144,10 @@ def test_the_wheel_runs_in_an_empty_environment(installed: Installed) -> None:
 def test_the_client_alone_runs_the_example_of_the_readme(
     installed: Installed, versions: str, tmp_path: Path
 ) -> None:
-    project = tomllib.loads((release.CLIENT / "pyproject.toml").read_text())["project"]
+    project = tomllib.loads((release.ROOT / "pyproject.toml").read_text())["project"]
     oldest = [need.partition(",")[0].replace(">=", "==") for need in project["dependencies"]]
-    wheel = release.build_wheel(tmp_path, release.CLIENT)
+    wheel = release.build_wheel(tmp_path)
     python = install(tmp_path / "venv", wheel, *(oldest if versions == "oldest" else ())) / "python"
     example = (release.ROOT / "README.md").read_text().split("```python\n")[1].split("```")[0]
-    assert example in (release.CLIENT / "README.md").read_text()
     assert run_in(installed.folder, python, "-c", example) == "b'hello'\n"
     run_in(installed.folder, python, "-c", "from dwcp import *")

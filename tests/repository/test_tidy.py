@@ -140,9 +140,9 @@ def test_no_machine_paths_or_leftover_notes_are_committed() -> None:
 
 def test_every_dependency_has_its_reason() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    client = tomllib.loads((ROOT / "client" / "pyproject.toml").read_text())
-    listed = [*project["project"]["dependencies"], *client["project"]["dependencies"]]
-    for group in project["dependency-groups"].values():
+    listed = project["project"]["dependencies"]
+    extras = project["project"]["optional-dependencies"]
+    for group in (*extras.values(), *project["dependency-groups"].values()):
         listed += group
     page = (ROOT / "docs" / "design" / "dependencies.md").read_text().lower()
     for requirement in listed:

@@ -43,7 +43,7 @@ def load_resolvers(installed: Sequence[EntryPoint] | None = None) -> dict[str, C
 def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Custom:
     """A resolver from a CEL expression; more than `steps_max` evaluation steps are a failure.
 
-    `_metered_cel.py` says what a step is. Raises ResolverError if the extra `dwcp-client[cel]` is
+    `_metered_cel.py` says what a step is. Raises ResolverError if the extra `cel` is
     not installed, or the expression is invalid, too long or nested too deeply.
     """
     try:

@@ -72,7 +72,7 @@ def test_a_cluster_on_macos_serves_a_client_on_windows_and_restarts(tmp_path: Pa
 @pytest.mark.slow
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
 def test_the_clients_own_tests_pass(platform: str, tmp_path: Path) -> None:
-    alone = ("--noconftest", "--disable-plugin-autoload", "-c", "client/pyproject.toml")
+    alone = ("--noconftest", "--disable-plugin-autoload", "-c", "tests/client/standalone.ini")
     files = ("-p", "no:cacheprovider", f"--basetemp={tmp_path}/tests")
     python(platform, "-m", "pytest", *alone, *files, "tests/client/test_system.py")
 
