@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import json
 import subprocess
 from pathlib import Path
 
@@ -27,6 +28,15 @@ def test_the_built_page_is_current(packages: Path, tmp_path: Path) -> None:
 def test_the_typescript_has_no_type_errors(packages: Path) -> None:
     tsc = packages / ".bin" / "tsc"
     subprocess.run([str(tsc), "--noEmit"], cwd=SOURCES, check=True, timeout=60)
+
+
+@pytest.mark.lint
+def test_the_page_has_the_licences_of_its_libraries() -> None:
+    page = (BUILT / "index.html").read_text()
+    notices = dict(part.split(":", 1) for part in page.split("This page includes ")[1:])
+    libraries = json.loads((SOURCES / "package.json").read_text())["dependencies"]
+    for name, version in libraries.items():
+        assert "Copyright" in notices[f"{name} {version}"]
 
 
 @pytest.mark.lint
