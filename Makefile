@@ -57,9 +57,14 @@ lock: .venv/bin/pip ## update the locked requirements
 	@$(PIP) install --require-hashes -r tools/requirements-install.txt
 	@$(LOCK) pyproject.toml --extra server -o tools/requirements.txt
 	@$(LOCK) pyproject.toml --extra server --group dev -o tools/requirements-dev.txt
+	@$(LOCK) --group audit -o tools/requirements-audit.txt
 	@$(LOCK) --group build -o tools/requirements-build.txt
 	@$(LOCK) --group install -o tools/requirements-install.txt
 	@$(LOCK) pyproject.toml examples/shop/requirements.in -o tests/support/peers/environments/shop.txt
+
+.PHONY: audit
+audit: ## look up known vulnerabilities of the locked dependencies; needs the internet and Node.js
+	@tools/audit.sh $(PYTHON)
 
 demo: setup ## four replicas; one is killed, one lies; nothing is lost (no root, no network)
 	@$(BIN)/dwcp demo --file examples/quickstart.yaml

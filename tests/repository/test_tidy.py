@@ -151,7 +151,9 @@ def test_every_dependency_has_its_reason() -> None:
 
 
 def test_locked_requirements_carry_hashes_and_no_address() -> None:
-    for name in (f"requirements{group}.txt" for group in ("", "-dev", "-build", "-install")):
+    for name in (
+        f"requirements{group}.txt" for group in ("", "-dev", "-build", "-install", "-audit")
+    ):
         text = (ROOT / "tools" / name).read_text()
         assert "://" not in text, name
         pins = re.findall(r"^[a-z0-9._-]+==", text, re.MULTILINE | re.IGNORECASE)
