@@ -21,6 +21,16 @@ from tools import release
 
 SHIPPED = {path.parts[-3] for path in release.ROOT.glob("*/dwcp*/__init__.py")}
 CHANGELOG = "# Changelog\n\n## Unreleased\n{}\n## 0.2.0\n\n- A [page](a).\n\n## 0.1.0\n\n- Old.\n"
+FETCH = """
+import asyncio, sys
+from dwcp.net.http import http_session
+
+async def fetch():
+    async with http_session() as session, session.get(sys.argv[1]) as response:
+        print(await response.read())
+
+asyncio.run(fetch())
+"""
 
 
 @pytest.mark.lint
@@ -151,3 +161,6 @@ def test_the_client_alone_runs_the_example_of_the_readme(
     example = (release.ROOT / "README.md").read_text().split("```python\n")[1].split("```")[0]
     assert run_in(installed.folder, python, "-c", example) == "b'hello'\n"
     run_in(installed.folder, python, "-c", "from dwcp import *")
+    # The example uses only WebSockets. Our connector relies on private parts of aiohttp.
+    url = f"http://127.0.0.1:{installed.gateway_port}/console/"
+    assert "<html" in run_in(installed.folder, python, "-c", FETCH, url)
