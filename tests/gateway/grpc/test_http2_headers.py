@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+from collections import Counter
 from collections.abc import AsyncIterator
 
 import hpack
@@ -23,6 +25,8 @@ from dwcp_gateway.grpc.http2_headers import (
 )
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import RANGE, RANGE_MESSAGE, raw_client
+
+SEED = int(os.environ.get("DWCP_FUZZ_SEED", "1"))
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -100,21 +104,56 @@ async def test_trailers_and_forbidden_fields_keep_the_table_right(
         assert decode(encode(new), is_trailers=True) == new
 
 
-async def test_a_mutated_block_is_refused_or_means_the_same_as_to_another_decoder() -> None:
-    draw, accepted = random.Random(1), 0
-    valid = hpack.Encoder().encode(REQUEST | {b"grpc-timeout": b"4999871u", b"token": b"a" * 30})
-    for _ in range(3000):
-        at = draw.randrange(len(valid))
-        block = valid[:at] + draw.randbytes(1) + valid[at + draw.choice((0, 1, 99)) :]
+def mutated(block: bytes, draw: random.Random) -> bytes:
+    for _ in range(draw.choice((0, 0, 1, 1, 3))):
+        at = draw.randrange(len(block))
+        inserted = draw.randbytes(1) * draw.choice((1, 1, 1, 6, 200))
+        block = block[:at] + inserted + block[at + draw.choice((0, 1, 1, 99)) :]
+    return block
+
+
+def fuzz_connection(draw: random.Random, outcomes: Counter[str], *, is_client: bool) -> None:
+    """Send blocks that share a table to ngh2 and to hpack, until one ends the connection."""
+    encoder = hpack.Encoder()
+    decoder = HeaderDecoder(is_client=is_client)
+    reference = hpack.Decoder(max_header_list_size=2**30)
+    required = {b":status": b"200"} if is_client else REQUEST
+    for number in range(20):
+        is_trailers = number > 0 and draw.random() < 0.2
+        fields = {} if is_trailers else dict(required)
+        name = draw.choice((b"token", b"content-length", b"grpc-timeout", b"te"))
+        fields[name] = b"%d" % draw.randrange(3) * draw.choice((1, 30, 130))
+        if draw.random() < 0.1:
+            encoder.header_table_size = draw.choice((0, 200, 4096))
+        block = mutated(encoder.encode(fields, huffman=draw.random() < 0.5), draw)
         try:
-            headers = HeaderDecoder(is_client=False).decode(block, is_trailers=False)
+            headers = decoder.decode(block, is_trailers=is_trailers)
         except Http2Error:
+            outcomes["closed"] += 1
+            return
+        decoded = reference.decode(block, raw=True)
+        if headers is None:
+            outcomes["forbidden"] += 1
             continue
-        if headers is not None:
-            expected = dict(hpack.Decoder().decode(block, raw=True))
-            assert headers in (expected, expected | {b":authority": b"etcd"})
-            accepted += 1
-    assert 100 < accepted < 2000
+        expected = dict(decoded)
+        if cookies := [value for key, value in decoded if key == b"cookie"]:
+            expected[b"cookie"] = b"; ".join(cookies)
+        assert headers in (expected, expected | {b":authority": b"etcd"}), block.hex()
+        outcomes["trailers" if is_trailers else "headers"] += 1
+
+
+@pytest.mark.parametrize("is_client", [False, True], ids=["server", "client"])
+async def test_a_mutated_block_is_refused_or_means_the_same_as_to_another_decoder(
+    is_client: bool,
+) -> None:
+    """This fuzzes ngh2 directly. A mutated frame may be refused before it gets there."""
+    print(f"replay with DWCP_FUZZ_SEED={SEED}")
+    draw = random.Random(SEED)
+    outcomes: Counter[str] = Counter()
+    for _ in range(600):
+        fuzz_connection(draw, outcomes, is_client=is_client)
+    print(outcomes)
+    assert outcomes.keys() == {"headers", "trailers", "forbidden", "closed"}
 
 
 @pytest.mark.parametrize("authority", ["", "#initially=[127.0.0.1:2379]"])
