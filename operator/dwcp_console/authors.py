@@ -10,6 +10,7 @@ from dwcp_console.keys import HISTORY_MAX
 from dwcp_console.users import session_of
 from dwcp_gateway.auth.rights import deny
 from dwcp_gateway.backend import Backend
+from dwcp_operator.audit.wording import owner_text
 from dwcp_runtime.trail import rows_of_key
 
 
@@ -41,4 +42,4 @@ async def authors_of(backend: Backend, key: bytes) -> dict[int, Author | None]:
 
 def _author(request: Request, change: TrailChange) -> Author:
     user = change.user.decode(errors="replace")
-    return Author(request.client, user, change.owner.decode(), request.wall_ms)
+    return Author(request.client, user, owner_text(change.owner), request.wall_ms)

@@ -22,6 +22,7 @@ All these operations need the right `audit`.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from enum import StrEnum
 from typing import Annotated, Final
 
 import msgspec
@@ -41,6 +42,25 @@ ATTEMPTS: Final = 1
 """The two kinds of rows. An attempt has changed nothing."""
 OK: Final = "ok"
 """The outcome of a TrailChange that took effect."""
+SITE_OWNER: Final = b"site:"
+"""Begins an owner that is a site. No client's name has a colon."""
+EXPIRED: Final = "expired:"
+"""With an owner after it, this stands for the client in the name of a log of expired leases."""
+FORGOTTEN: Final = "forgotten:"
+"""Stands for the client in the name of the log that counts the rows of forgotten logs."""
+
+
+class Detail(StrEnum):
+    """What a row adds to its operation. Rows are replicated, so their reader writes the words."""
+
+    COMPARISON_FAILED = "comparison-failed"
+    TXN_REFUSED = "txn-refused"
+    AUTH_ON = "auth-on"
+    AUTH_OFF = "auth-off"
+    BELOW_REVISION = "below-revision"
+    ACTIVATE = "activate"
+    DEACTIVATE = "deactivate"
+    ARCHIVE = "archive"
 
 
 class Request(Struct, frozen=True, array_like=True, gc=False):
@@ -65,6 +85,7 @@ class TrailChange(Struct, array_like=True, gc=False):
     - `lease`: the lease that was granted or has ended, or that the key has after a put.
     - `owner`: the client or site whose lease has ended.
     - `outcome`: OK, "no_change", "comparison_failed", or the name of a gRPC code.
+    - `detail`: a Detail, and its value or "".
     - `user`: for whom the client claims to have acted.
     """
 
@@ -76,7 +97,7 @@ class TrailChange(Struct, array_like=True, gc=False):
     count: int = 1
     owner: bytes = b""
     outcome: str = OK
-    detail: str = ""
+    detail: tuple[str, int | str] | None = None
     user: bytes = b""
     position: int = 0
 

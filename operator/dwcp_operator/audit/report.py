@@ -19,6 +19,7 @@ from dwcp.wire.audit import CHANGES, OK, Log, Request, Span, TrailChange
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.sites import rights_in, sites_of
 from dwcp_operator.audit.history import History
+from dwcp_operator.audit.wording import client_text, detail_text, owner_text
 from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
 from dwcp_runtime.wire.log import WALL_MS_MAX
@@ -58,7 +59,7 @@ def _gap_fields(log: Log, span: Span) -> Fields:
     return {
         "kind": "changes" if kind == CHANGES else "attempts",
         "site": site or None,
-        "client": client or None,
+        "client": client_text(client) or None,
         "fromRevision": max(1, span.revision_min),
         "toRevision": span.revision_max,
         "since": _time(span.wall_ms_min),
@@ -111,8 +112,12 @@ def rows(history: History) -> Iterator[Fields]:
             return
         for operation, phrases in _differences(old, new).items():
             if phrases:
-                change = replace(switch, operation=operation, detail="; ".join(phrases))
-                more = {"epoch": new.epoch, "approvers": _approvers(old, new)}
+                change = replace(switch, operation=operation)
+                more = {
+                    "detail": "; ".join(phrases),
+                    "epoch": new.epoch,
+                    "approvers": _approvers(old, new),
+                }
                 yield _fields(request, change) | more
 
     for request, change in history.rows():
@@ -147,9 +152,9 @@ def _fields(request: Request, change: TrailChange) -> Fields:
     if change.lease:
         fields["lease"] = f"{change.lease % 2**64:016x}"
     if change.owner:
-        fields["owner"] = _text(change.owner)
+        fields["owner"] = owner_text(change.owner)
     if change.detail:
-        fields["detail"] = change.detail
+        fields["detail"] = detail_text(*change.detail)
     return fields
 
 

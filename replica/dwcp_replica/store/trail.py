@@ -17,13 +17,22 @@ from operator import attrgetter
 from typing import Any, Final, TypeVar
 
 from dwcp.wire import operations as wire
-from dwcp.wire.audit import ATTEMPTS, CHANGES, OK, Log, Request, TrailChange
+from dwcp.wire.audit import (
+    ATTEMPTS,
+    CHANGES,
+    EXPIRED,
+    OK,
+    SITE_OWNER,
+    Detail,
+    Log,
+    Request,
+    TrailChange,
+)
 from dwcp.wire.codes import Code
 from dwcp.wire.constants import AUDITED_KEYS_MAX, TRAIL_ROW_UNITS
 from dwcp.wire.operations import reads_only
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
-from dwcp_replica.store.kv.access import SITE_OWNER
 from dwcp_replica.store.kv.mvcc import PUT_DONE
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.kv.tables import Tables
@@ -123,7 +132,7 @@ class Trail:
             rows += self._without_effect_on_keys(delete, response)
         if not result.succeeded:
             for change in rows:
-                change.detail = "comparison failed"
+                change.detail = (Detail.COMPARISON_FAILED, "")
             if not rows and not reads_only(txn):
                 rows.append(TrailChange(self._keys.revision, "txn", outcome="comparison_failed"))
         return rows
@@ -149,7 +158,7 @@ class Trail:
                 )
             )
         for change in rows:
-            change.detail = "the whole transaction was refused"
+            change.detail = (Detail.TXN_REFUSED, "")
         # Otherwise a client without any rights could cause this work for free.
         self._keys.meter.charge(TRAIL_ROW_UNITS * len(rows))
         return rows
@@ -185,7 +194,7 @@ class Trail:
 def _expiry_names(owner: bytes) -> tuple[str, str]:
     """The site and the client in the name of the log for an owner's expired leases."""
     site = owner.removeprefix(SITE_OWNER) if owner.startswith(SITE_OWNER) else b""
-    return site.decode(), f"leases of {owner.decode()}"
+    return site.decode(), EXPIRED + owner.decode()
 
 
 def _outcome(failure: wire.Failure) -> str:

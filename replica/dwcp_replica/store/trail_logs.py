@@ -30,7 +30,7 @@ from typing import Final
 from msgspec import Raw, Struct
 from msgspec.structs import replace
 
-from dwcp.wire.audit import Log, Request, TrailChange
+from dwcp.wire.audit import FORGOTTEN, Log, Request, TrailChange
 from dwcp.wire.constants import (
     FORMER_LOGS_MAX,
     TRAIL_BLOCK_BYTES,
@@ -40,8 +40,6 @@ from dwcp.wire.constants import (
 from dwcp_replica.store.layout import TRAIL, after, decoder, encode, number
 from dwcp_replica.store.records import ReadableRecords, WritableRecords
 
-FORGOTTEN: Final = "former clients"
-"""Stands for the client in the name of a log without blocks. No client's name has a space."""
 _EXTENTS: Final = TRAIL + b"\xfe"
 
 

@@ -14,6 +14,7 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from dwcp.wire.audit import (
+    FORGOTTEN,
     Cursor,
     Gap,
     Log,
@@ -36,7 +37,7 @@ from dwcp.wire.constants import (
 from dwcp_replica.store.layout import decoder, encode
 from dwcp_replica.store.meter import WorkMeter
 from dwcp_replica.store.records import ReadableRecords
-from dwcp_replica.store.trail_logs import FORGOTTEN, Extent, block_from, read_block, read_logs
+from dwcp_replica.store.trail_logs import Extent, block_from, read_block, read_logs
 
 _split_block = decoder(list[Raw])
 _decode_record = decoder(tuple[Request, list[TrailChange]])

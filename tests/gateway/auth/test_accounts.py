@@ -216,4 +216,4 @@ async def test_the_audit_trail_names_the_user_of_each_call(tmp_path: Path) -> No
         *changes, last = (change for _, change in stored_rows(members.loopback.nodes[0].store))
     written = {(one.user, one.key) for one in changes if one.operation == "put"}
     assert written == {(b"root", b"web/root"), (b"ann", b"web/ann")}
-    assert (last.user, last.detail) == (b"root", "authentication on; deleted user ann")
+    assert (last.user, last.detail) == (b"root", ("auth-on", "deleted user ann"))

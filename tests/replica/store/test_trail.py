@@ -64,12 +64,12 @@ def test_attempts_appear_between_the_changes() -> None:
         op.PutRequest(b"i"),
     )
     assert table(log.store, "revision key outcome detail") == [
-        (1, b"a", "not_found", ""),
-        (2, b"c", "ok", "comparison failed"),
-        (2, b"d", "ok", "comparison failed"),
-        (2, b"", "comparison_failed", ""),
-        (2, b"h", "no_change", ""),
-        (3, b"i", "ok", ""),
+        (1, b"a", "not_found", None),
+        (2, b"c", "ok", ("comparison-failed", "")),
+        (2, b"d", "ok", ("comparison-failed", "")),
+        (2, b"", "comparison_failed", None),
+        (2, b"h", "no_change", None),
+        (3, b"i", "ok", None),
     ]
 
 
@@ -85,9 +85,9 @@ def test_keys_that_go_with_a_lease_name_its_site_also_after_an_eviction() -> Non
     assert rows[2:4] + rows[6:] == [
         (2, "perth", "lease_grant", b"", 2, b""),
         (3, "perth", "put", b"shared/2", 2, b""),
-        (5, "paris", "lease_revoke", b"shared/2", 2, b"the site perth"),
-        (6, "", "lease_expire", b"shared/1", 1, b"the site ohio"),
-        (7, "", "lease_expire", b"shared/3", 3, b"the site tokyo"),
+        (5, "paris", "lease_revoke", b"shared/2", 2, b"site:perth"),
+        (6, "", "lease_expire", b"shared/1", 1, b"site:ohio"),
+        (7, "", "lease_expire", b"shared/3", 3, b"site:tokyo"),
     ]
 
 
@@ -104,14 +104,14 @@ def test_administration_is_recorded_without_secrets() -> None:
         op.AlarmRequest("GET"),
     )
     assert table(log.store, "operation key outcome detail")[1:] == [
-        ("command", b"", "ok", ""),
-        ("accounts_set", b"", "ok", "authentication on; added user ann"),
-        ("compaction", b"", "ok", "below revision 2"),
-        ("document_create", b"documents/d", "ok", ""),
-        ("document_create", b"documents/d", "no_change", ""),
-        ("document_delete", b"documents/d", "ok", ""),
-        ("document_delete", b"documents/d", "no_change", ""),
-        ("alarm", b"", "ok", "activate NOSPACE"),
+        ("command", b"", "ok", None),
+        ("accounts_set", b"", "ok", ("auth-on", "added user ann")),
+        ("compaction", b"", "ok", ("below-revision", 2)),
+        ("document_create", b"documents/d", "ok", None),
+        ("document_create", b"documents/d", "no_change", None),
+        ("document_delete", b"documents/d", "ok", None),
+        ("document_delete", b"documents/d", "no_change", None),
+        ("alarm", b"", "ok", ("activate", "NOSPACE")),
     ]
     assert b"secret" not in stored(log.store)
 

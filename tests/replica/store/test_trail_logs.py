@@ -10,13 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire import operations as op
-from dwcp.wire.audit import ATTEMPTS, CHANGES, Log, Request, TrailChange
+from dwcp.wire.audit import ATTEMPTS, CHANGES, FORGOTTEN, Log, Request, TrailChange
 from dwcp.wire.constants import FORMER_LOGS_MAX, TRAIL_BLOCK_BYTES
 from dwcp.wire.records import Settings
 from dwcp.wire.reports import LeaseVote
 from dwcp.wire.rights import ClientRights
 from dwcp_replica.store import trail_logs
-from dwcp_replica.store.trail_logs import FORGOTTEN, Share, read_block, read_logs
+from dwcp_replica.store.trail_logs import Share, read_block, read_logs
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.client_changes import with_client
 from support.store import failing
@@ -95,7 +95,7 @@ def test_a_client_that_floods_in_every_way_loses_only_its_own_rows() -> None:
     assert list(stored_rows(log.store))[: len(before)] == before
     assert set(newest_dropped(log.store)) == {
         (CHANGES, "", "web"),
-        (CHANGES, "", "leases of web"),
+        (CHANGES, "", "expired:web"),
         (ATTEMPTS, "", "web"),
     }
     check.is_stored_in(log.restarted())

@@ -169,7 +169,7 @@ def test_the_rows_are_those_of_the_model_and_have_no_secret(seed: int) -> None:
             log.apply(of_member(0, vote), of_member(1, vote))
             model.expire(1)
     rows = list(stored_rows(log.store))
-    assert [replace(change, detail="") for _, change in rows] == model.rows
+    assert [replace(change, detail=None) for _, change in rows] == model.rows
     assert SECRET not in encode(rows)
 
 

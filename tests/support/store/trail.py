@@ -99,5 +99,5 @@ def _log(row: Row) -> Log:
     request, change = row
     if change.operation == "lease_expire":
         owner = change.owner.decode()
-        return CHANGES, owner.partition("the site ")[2], f"leases of {owner}"
+        return CHANGES, owner.partition("site:")[2], f"expired:{owner}"
     return CHANGES if change.outcome == OK else ATTEMPTS, request.site, request.client

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from dwcp.keys import KeyRights, grants_of, intervals_used
 from dwcp.wire import operations as wire
+from dwcp.wire.audit import SITE_OWNER
 from dwcp.wire.constants import GRANTS_PER_UNIT
 from dwcp.wire.documents.frontiers import FrontierGetRequest
 from dwcp.wire.operations import (
@@ -40,9 +41,6 @@ from dwcp.wire.rights import (
 from dwcp.wire.sites import rights_in, sites_of
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.meter import WorkMeter
-
-SITE_OWNER: Final = b"the site "
-"""Begins the owner of a site's leases. No client's name has a space."""
 
 
 class Caller(KeyRights):

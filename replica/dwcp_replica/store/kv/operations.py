@@ -16,7 +16,7 @@ import msgspec
 from dwcp.keys import document_key
 from dwcp.wire import accounts, audit
 from dwcp.wire import operations as wire
-from dwcp.wire.audit import OK, TrailChange
+from dwcp.wire.audit import OK, Detail, TrailChange
 from dwcp.wire.codes import Code
 from dwcp.wire.constants import LAST_CHANGE_BYTES, LEASE_ID_BYTES
 from dwcp.wire.documents import frontiers, names, strategies
@@ -161,8 +161,13 @@ def _audit_document(one: Any, result: Result) -> dict[str, Any]:
 
 
 def _audit_accounts(one: accounts.AccountsSetRequest, _: Result) -> dict[str, Any]:
-    state = "on" if one.enabled else "off"
-    return {"detail": f"authentication {state}; {one.summary}".rstrip("; ")}
+    state = Detail.AUTH_ON if one.enabled else Detail.AUTH_OFF
+    return {"detail": (state, one.summary)}
+
+
+def _audit_alarm(request: wire.AlarmRequest, _: Result) -> dict[str, Any]:
+    action = Detail.ACTIVATE if request.action == "ACTIVATE" else Detail.DEACTIVATE
+    return {"detail": (action, request.alarm)}
 
 
 # --- the table ------------------------------------------------------------------------------------
@@ -252,12 +257,12 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
     wire.DefragmentRequest: OperationRules(_defragment),
     wire.CompactionRequest: OperationRules(
         lambda s, one, *_: s.keys.compact(one),
-        audit=lambda one, _: {"detail": f"below revision {one.revision}"},
+        audit=lambda one, _: {"detail": (Detail.BELOW_REVISION, one.revision)},
     ),
     wire.AlarmRequest: OperationRules(
         _alarm,
         despite_corrupt=True,
-        audit=lambda one, _: {"detail": f"{one.action.lower()} {one.alarm}"},
+        audit=_audit_alarm,
     ),
     # the gateways' users
     accounts.AccountsSetRequest: OperationRules(
@@ -291,7 +296,7 @@ OPERATIONS: Final[dict[type, OperationRules]] = {
         lambda store, request, _, client: store.archives.forget(request, client),
         _auditors,
         returns_settings=True,
-        audit=lambda request, _: {"detail": f"archive {request.id.hex()}"},
+        audit=lambda request, _: {"detail": (Detail.ARCHIVE, request.id.hex())},
     ),
     # documents
     wire.DocumentRequest: OperationRules(_edit_document, _by_keys, audit=None),

@@ -9,6 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from dwcp.wire import audit
+from dwcp.wire.audit import FORGOTTEN
 from dwcp.wire.constants import HELD_ARCHIVES_MAX
 from dwcp.wire.operations import AlarmRequest, DeleteRangeRequest, PutRequest
 from dwcp.wire.records import Settings
@@ -68,7 +69,7 @@ def test_there_is_a_gap_exactly_if_a_row_is_lost(
         assert bool(part.gaps) == bool(lost)
         for request, change in lost:
             assert any(
-                gap.log[2] in (request.client, trail_logs.FORGOTTEN)
+                gap.log[2] in (request.client, FORGOTTEN)
                 and gap.span.revision_min <= change.revision <= gap.span.revision_max
                 and gap.span.wall_ms_min <= request.wall_ms <= gap.span.wall_ms_max
                 for gap in part.gaps

@@ -1,0 +1,36 @@
+"""Puts the codes of the audit trail into words. The replicated rows have no sentences."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dwcp.wire.audit import EXPIRED, FORGOTTEN, SITE_OWNER, Detail
+
+_DETAILS: Final[dict[str, str]] = {
+    Detail.COMPARISON_FAILED: "comparison failed",
+    Detail.TXN_REFUSED: "the whole transaction was refused",
+    Detail.AUTH_ON: "authentication on;",
+    Detail.AUTH_OFF: "authentication off;",
+    Detail.BELOW_REVISION: "below revision",
+}
+
+
+def detail_text(detail: str, value: int | str) -> str:
+    """A row's detail in words. A code that is not in the table is shown as it is."""
+    return f"{_DETAILS.get(detail, detail)} {value}".rstrip("; ")
+
+
+def owner_text(owner: bytes) -> str:
+    """The client or the site that owns a lease."""
+    name = owner.removeprefix(SITE_OWNER).decode(errors="backslashreplace")
+    return f"the site {name}" if owner.startswith(SITE_OWNER) else name
+
+
+def client_text(client: str) -> str:
+    """Whose rows a log has, given the client in its name."""
+    if client == FORGOTTEN:
+        return "former clients"
+    if client.startswith(EXPIRED):
+        owner = client.removeprefix(EXPIRED).encode()
+        return f"leases of {owner_text(owner)}"
+    return client
