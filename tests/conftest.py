@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, settings
 from dwcp import system
 from dwcp_runtime.garbage_collection import collect_rarely
 from support import speed
+from support.factor import FACTOR, scaled
 from support.faults import AccusationHandler, FaultHandler, accusations_in, faults_in
 from support.peers.build import ensure
 from support.repository import CASES, NO_CASES
@@ -33,7 +34,9 @@ system.raise_file_limit(10_000)  # macOS starts with 256
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # The run time of an example doesn't matter here.
-settings.register_profile("dwcp", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.register_profile(
+    "dwcp", max_examples=scaled(100), deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("dwcp")
 
 
@@ -136,6 +139,14 @@ def tmp_path_factory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[pytes
 @pytest.fixture
 def rewrite(request: pytest.FixtureRequest) -> bool:
     return bool(request.config.getoption("--rewrite"))
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Larger counts need more time."""
+    if FACTOR > 1:
+        marker = item.get_closest_marker("timeout")
+        timeout_s = marker.args[0] if marker else float(item.config.getini("timeout"))
+        item.add_marker(pytest.mark.timeout(timeout_s * FACTOR), append=False)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -20,6 +20,7 @@ from dwcp.wire.operations import OpenSession, PutRequest, PutResponse, RangeRequ
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.sessions import SessionLimits
 from support.client.world import LIARS, Faults, Lie, World
+from support.factor import scaled
 
 
 def put(number: int) -> PutRequest:
@@ -63,7 +64,7 @@ def check_outcomes(world: World, tickets: dict[int, PutRequest]) -> None:
 
 
 @pytest.mark.slow
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(
     seed=st.integers(0, 2**32),
     n=st.sampled_from([4, 7]),
@@ -111,7 +112,7 @@ def test_operations_execute_exactly_once_despite_faults_and_liars(
         assert not world.core.refused
 
 
-@settings(max_examples=30)
+@settings(max_examples=scaled(30))
 @given(seed=st.integers(0, 2**32), loss=st.sampled_from([0.2, 0.5]), n=st.sampled_from([4, 7]))
 def test_every_read_is_answered_though_replicas_keep_no_answer(
     seed: int, loss: float, n: int
@@ -134,7 +135,7 @@ def test_every_read_is_answered_though_replicas_keep_no_answer(
 
 
 @pytest.mark.slow
-@settings(max_examples=40)
+@settings(max_examples=scaled(40))
 @given(seed=st.integers(0, 2**32), loss=st.sampled_from([0.1, 0.5]))
 def test_sessions_that_expire_with_envelopes_in_flight_execute_nothing_twice(
     seed: int, loss: float

@@ -4,7 +4,10 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
+import subprocess
+import sys
 import textwrap
 from collections.abc import Callable, Iterable
 from pathlib import Path
@@ -22,9 +25,10 @@ from dwcp_replica.store.kv import ranges
 from dwcp_replica.store.kv.leases import Leases
 from dwcp_replica.store.kv.mvcc import Mvcc
 from dwcp_runtime.wire.switch import Switch
+from support.factor import scaled
 from support.fuzzer import differences
 from support.fuzzer.report import Report
-from support.fuzzer.rounds import run_round
+from support.fuzzer.rounds import TARGETS, run_round
 from support.fuzzer.values import Values
 
 PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "etcd-api.md").read_text()
@@ -157,3 +161,14 @@ def test_etcd_gives_the_same_answers(peer: Callable[[str], Path]) -> None:
     report = short_run(GATEWAY)
     assert not report.findings
     assert not METHODS.keys() - report.sent.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("target", TARGETS)
+def test_large_rounds_with_new_seeds_find_nothing(peer: Callable[[str], Path], target: str) -> None:
+    """The fuzzer has its own process, so that the other tests' garbage costs it no time."""
+    peer("patched-etcd")
+    command = [sys.executable, "-m", "support.fuzzer", f"--only={target}", f"--seconds={scaled(5)}"]
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}
+    subprocess.run(command, env=environment, check=True)

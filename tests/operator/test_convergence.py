@@ -30,6 +30,7 @@ from dwcp_operator.plan import departures
 from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.placement import Place, place
 from support.client_specs import with_all_rights
+from support.factor import FACTOR, scaled
 from support.kube.apiserver import Object
 from support.kube.simulated.members import ORIGIN
 from support.kube.simulated.platform import CLAIMS, ZONE, is_true
@@ -231,7 +232,7 @@ def explore(examples: int, number: int, steps: int = 10) -> None:
     """DWCP_SEED repeats a run, and then shrinks its failure."""
     given, test = os.environ.get("DWCP_SEED"), os.environ["PYTEST_CURRENT_TEST"].split()[0]
     number = int(given or number)
-    print(f"replay: DWCP_SEED={number} .venv/bin/pytest '{test}'")
+    print(f"replay: DWCP_SEED={number} DWCP_TEST_FACTOR={FACTOR} .venv/bin/pytest '{test}'")
     chosen = settings(
         max_examples=examples,
         stateful_step_count=steps,
@@ -249,12 +250,9 @@ def test_a_few_histories_converge() -> None:
 
 
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    "examples",
-    [pytest.param(40, marks=pytest.mark.slow), pytest.param(500, marks=pytest.mark.long)],
-)
-def test_random_histories_converge(examples: int) -> None:
-    explore(examples, secrets.randbits(32))
+@pytest.mark.slow
+def test_random_histories_converge() -> None:
+    explore(scaled(40), secrets.randbits(32))
 
 
 # --- planted bugs --------------------------------------------------------------------------------

@@ -56,11 +56,12 @@ from dwcp_operator.plan.steps import (
 from dwcp_operator.resource import rules, template_schema
 from dwcp_operator.resource.cluster import DWCPCluster
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
+from support.factor import scaled
 from support.kube.reports import healthy_report
 from support.kube.resource_generator import names, specs
 from support.kube.subjects import UID
 
-COUNT = 500
+COUNT = scaled(500)
 GENESIS = b"g" * 32
 
 

@@ -16,6 +16,7 @@ import pytest
 from dwcp_operator.cluster import dns_check
 from dwcp_operator.kube.moves import ATTEMPTS_MAX, LASTING_S, WAITS_S
 from dwcp_operator.kube.volumes import KubeVolume
+from support.factor import scaled
 from support.kube.simulated.platform import CLAIMS, KARPENTER, OUT_OF_SERVICE, ZONE, is_true
 from support.kube.simulated.world import World
 
@@ -232,9 +233,8 @@ def test_moves_that_last_are_not_limited() -> None:
 
 
 @pytest.mark.parametrize("volumes", ["zonal", "local", "shared"])
-@pytest.mark.parametrize(
-    "seed", [pytest.param(n, marks=slow if n < 3 else pytest.mark.long) for n in range(20)]
-)
+@pytest.mark.parametrize("seed", range(scaled(3)))
+@slow
 def test_random_changes_of_nodes_cost_only_local_volumes(volumes: str, seed: int) -> None:
     rng = Random(seed)
     zones = rng.choice(("aabbcc", "abc", "aaaa", "aabbc"))

@@ -18,11 +18,12 @@ import dwcp_operator
 import dwcp_replica
 from dwcp.net.connection import Incoming
 from dwcp.wire.decoders import decoder_of
+from support.factor import FACTOR, scaled
 from support.replica.mutations import Tally, mutated
 from support.replica.strangers import targets
 from support.replica.strangers.at_client import Answers
 
-FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
+FRAMES = scaled(400)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 NEVER_REFUSED = {
     "Challenge",
@@ -38,7 +39,7 @@ NEVER_REFUSED = {
 
 @pytest.mark.slow
 async def test_mutated_frames_change_nothing(tmp_path: Path) -> None:
-    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_FUZZ_FRAMES={FRAMES} pytest {__name__}")
+    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__name__}")
     tally, draw = Tally(FRAMES), Random(SEED)
     for target in targets(tmp_path):
         target.disturb(tally, draw)

@@ -10,6 +10,7 @@ from click.testing import CliRunner, Result
 from dwcp_sim.bugs.bug_hunt import planted
 from dwcp_sim.bugs.planted_bugs import PLANTED
 from dwcp_sim.command import sim
+from support.factor import scaled
 from support.speed import assert_fast
 
 ONE_RUN = ("--seconds", "0")
@@ -102,6 +103,22 @@ def test_a_campaign_stops_at_its_time_limit() -> None:
     assert summary["seconds"] >= 1
     assert_fast(summary["seconds"], 10, "seconds for a campaign of one second")
     assert summary["first_seed"] == 50
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_a_campaign_with_new_seeds_finds_no_violation() -> None:
+    """A failure prints its seed. A long campaign also fails if it misses a rare event."""
+    result = run("campaign", "--seconds", str(scaled(60)), "-o", "json")
+    assert result.exit_code == 0, result.output
+    summary = json.loads(result.stdout)
+    assert summary["with_crash_or_view_change"] > summary["runs"] / 2
+
+
+@pytest.mark.slow
+def test_a_campaign_of_sites_with_new_seeds_finds_no_violation() -> None:
+    result = run("campaign", "--sites", "--seconds", str(scaled(24)))
+    assert result.exit_code == 0, result.output
 
 
 @pytest.mark.slow

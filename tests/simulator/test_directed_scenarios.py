@@ -1,12 +1,11 @@
 """Scenarios that the protocol model deliberately omits, with seven members and two liars.
 
 They cover withheld bodies, checkpoints across epochs, several switches in a row, and hand-over
-(epochs.md, Not covered). `DWCP_SIM_DIRECTED` sets the seeds per scenario; `make long` uses 100.
+(epochs.md, Not covered).
 """
 
 from __future__ import annotations
 
-import os
 from dataclasses import dataclass
 
 import pytest
@@ -15,8 +14,9 @@ from dwcp_sim.bugs.bug_hunt import Setting
 from dwcp_sim.run import Report, Simulation
 from dwcp_sim.scenario import Crash, Cut, Fault, Lose, Refresh, Replace, Resize, SendPanics, Switch
 from dwcp_sim.world.network import Link
+from support.factor import scaled
 
-SEEDS = int(os.environ.get("DWCP_SIM_DIRECTED", "2"))
+SEEDS = scaled(2)
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import secrets
-import time
 from dataclasses import replace
 
 import pytest
@@ -38,6 +35,7 @@ from dwcp_sim.scenario import (
     Switch,
     derive,
 )
+from support.factor import scaled
 
 FREQUENT = {
     "a certificate decided between chains of the same term",
@@ -52,16 +50,13 @@ FREQUENT = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "first", [1, *(pytest.param(f, marks=pytest.mark.long) for f in (41, *range(100, 400, 25)))]
-)
-def test_runs_with_fixed_seeds_pass_and_reach_the_frequent_events(first: int) -> None:
+def test_runs_with_fixed_seeds_pass_and_reach_the_frequent_events() -> None:
     REACHED.clear()
-    reports = [simulate(seed) for seed in range(first, first + 25)]
+    reports = [simulate(seed) for seed in range(1, 1 + scaled(25))]
     assert REACHED >= FREQUENT, "runs no longer contain what they did: see scenario.py"
     assert all(report.operations == 20 for report in reports)
-    assert sum(report.views > 1 for report in reports) > 15, "most runs must change their view"
-    assert sum(report.crashes > 0 for report in reports) > 15
+    assert sum(report.views > 1 for report in reports) > scaled(15), "most runs change their view"
+    assert sum(report.crashes > 0 for report in reports) > scaled(15)
 
 
 @pytest.mark.slow
@@ -115,22 +110,6 @@ def test_certificates_that_need_each_other_are_fetched_together() -> None:
 def test_a_watch_waits_for_a_member_that_is_behind() -> None:
     """The member used to send empty pages at once, and the watch pulled without end."""
     assert simulate(3051111824).operations == 20
-
-
-@pytest.mark.slow
-def test_a_campaign_with_new_seeds_finds_no_violation() -> None:
-    """A failure prints its seed, which is all that a bug report needs."""
-    seconds = float(os.environ.get("DWCP_SIM_SECONDS", "5"))
-    began_s = time.process_time()
-    failures: list[FailedRun] = []
-    summary = campaign(
-        secrets.randbits(32),
-        lambda runs: runs >= 8 and time.process_time() - began_s > seconds,
-        failures.append,
-    )
-    print(f"{summary.runs} runs, {summary.recovered_ms_max} virtual ms at most to recover")
-    assert not failures, [f"{failed.description}\nreplay: {failed.replay}" for failed in failures]
-    assert summary.with_crash_or_view_change > summary.runs / 2
 
 
 def test_the_same_seed_gives_the_same_run() -> None:
@@ -204,7 +183,7 @@ def run_with_liars(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("n", [4, pytest.param(7, marks=pytest.mark.long)])
+@pytest.mark.parametrize("n", [4, 7])
 @pytest.mark.parametrize(
     ("protocol", "strategy"),
     [(protocol, lie) for protocol in ("pbft", "raft") for lie in sorted(LIARS_OF[protocol])],

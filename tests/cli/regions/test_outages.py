@@ -25,6 +25,7 @@ from dwcp.wire.status import StatusView
 from support.cli.continents import ONE_WAY_MS, sites_on
 from support.cli.internet import Host, Internet, internet
 from support.cli.sites import NAMES, agree, local_sites, policy_of
+from support.factor import scaled
 from support.speed import assert_fast
 from support.wait import until
 
@@ -108,12 +109,8 @@ async def cut_off_in_turn(
     return waits_s
 
 
-@pytest.mark.parametrize(
-    "count", [pytest.param(6, marks=pytest.mark.e2e), pytest.param(50, marks=pytest.mark.long)]
-)
-def test_a_follower_votes_soon_after_an_outage_and_the_leader_stays(
-    tmp_path: Path, count: int
-) -> None:
+@pytest.mark.slow
+def test_a_follower_votes_soon_after_an_outage_and_the_leader_stays(tmp_path: Path) -> None:
     with internet(ONE_WAY_MS) as network, sites_on(network, tmp_path) as sites:
         agree(sites, policy_of(sites, mode="Internet"))
         roles = [status_of(host).role for host in network.hosts]
@@ -121,7 +118,7 @@ def test_a_follower_votes_soon_after_an_outage_and_the_leader_stays(
         followers = [number for number in range(len(sites)) if number != leader]
         with network.hosts[leader].visit():
             client = Client.from_directory(sites[leader].root)
-            waits_s = asyncio.run(cut_off_in_turn(network, client, followers, count))
+            waits_s = asyncio.run(cut_off_in_turn(network, client, followers, scaled(6)))
     print(f"median {statistics.median(waits_s):.1f} s, longest {max(waits_s):.1f} s")
     assert_fast(max(waits_s), 5, "seconds until the follower votes")
 

@@ -33,6 +33,7 @@ from dwcp.wire.query import Query, decode_query_body, query_reply_signing_bytes
 from dwcp.wire.records import scope_of
 from support.client.asking import Asking
 from support.client.members import results
+from support.factor import scaled
 
 READ = RangeRequest(b"k")
 OLD_READ = RangeRequest(b"k", serializable=True)
@@ -355,7 +356,7 @@ CONTENTS = [(OLD, 2), (OLD, 3), (NEW, 3), (NEW, 4), (NOTHING, 1), (b"", 9)]
 
 
 @pytest.mark.slow
-@settings(max_examples=200)
+@settings(max_examples=scaled(200))
 @given(data=st.data(), n=st.sampled_from([4, 7]))
 def test_f_liars_never_hide_a_confirmed_write(data: st.DataObject, n: int) -> None:
     """As few honest members as possible have voted to commit the write of revision 3."""

@@ -23,6 +23,7 @@ from dwcp.wire.envelope import Envelope, Rejected, Reply
 from dwcp.wire.operations import EnvelopeFailure, Failure, KeyValue, PutResponse, RangeResponse
 from dwcp.wire.signing import digest
 from support.client.members import OK, Members, results
+from support.factor import scaled
 
 ENVELOPE = Envelope(bytes(32), b"request", bytes(range(64)))
 REQUEST = ENVELOPE.digest()
@@ -346,7 +347,7 @@ CONTENTS = [
 
 
 @pytest.mark.slow
-@settings(max_examples=300)
+@settings(max_examples=scaled(300))
 @given(data=st.data(), n=st.sampled_from([4, 7]))
 def test_f_liars_never_get_a_false_answer_accepted(data: st.DataObject, n: int) -> None:
     """Honest members answer correctly or not at all. Liars send anything, even as other members."""

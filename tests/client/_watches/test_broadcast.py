@@ -26,6 +26,7 @@ from support.client.inside import unread_responses, watches_of
 from support.client.loopback import Loopback
 from support.client.watching import Watching, shown, take
 from support.client_changes import read_write
+from support.factor import scaled
 from support.wait import until
 
 
@@ -192,7 +193,7 @@ INTERVALS = st.one_of(
 
 
 @pytest.mark.slow
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=scaled(300), deadline=None)
 @given(st.lists(INTERVALS, max_size=8), st.lists(KEYS, min_size=1, max_size=5))
 def test_the_subscriber_index_agrees_with_a_linear_search(
     intervals: list[tuple[bytes, bytes]], keys: list[bytes]

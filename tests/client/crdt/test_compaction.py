@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
@@ -33,8 +32,9 @@ from support.crdt.costly import operation as first_operation
 from support.crdt.costly import signed
 from support.crdt.histories import merged, random_edit, typed
 from support.crdt.people import VERIFIER, document, dots, rules, signers
+from support.factor import FACTOR, scaled
 
-CAMPAIGNS = int(os.environ.get("DWCP_CRDT_EXAMPLES", "8"))
+CAMPAIGNS = scaled(8)
 LIAR = 3
 
 
@@ -156,7 +156,7 @@ class Campaign:
 
 
 def campaign(seed: int) -> None:
-    print(f"replay: DWCP_CRDT_EXAMPLES={seed + 1} pytest {__file__} -k 'confirmed and {seed}'")
+    print(f"replay: DWCP_TEST_FACTOR={FACTOR} pytest {__file__} -k 'confirmed and {seed}'")
     one = Campaign(seed)
     one.run()
     one.check()

@@ -29,6 +29,7 @@ from dwcp.crdt.history import HISTORY_MAX, QUEUE_MAX, answer_of
 from dwcp.crdt.merge3 import merge3
 from dwcp.crdt.values import canonical
 from support.crdt.people import document, signers
+from support.factor import scaled
 
 PATH = ("settings", "limits")
 
@@ -231,7 +232,7 @@ JSON = st.recursive(
 class TestMerge3:
     @pytest.mark.slow
     @given(JSON, JSON, JSON)
-    @settings(derandomize=True, max_examples=100)
+    @settings(derandomize=True, max_examples=scaled(100))
     def test_the_merge_is_symmetric_and_keeps_a_one_sided_change(
         self, base: Any, left: Any, right: Any
     ) -> None:

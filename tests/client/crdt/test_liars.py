@@ -7,7 +7,6 @@ tests/client/crdt/test_liars.py -k '[SEED]'.
 
 from __future__ import annotations
 
-import os
 from random import Random
 
 import msgspec
@@ -30,8 +29,9 @@ from dwcp.wire.documents.operations import (
 )
 from support.crdt.histories import random_edit
 from support.crdt.people import GENESIS, document, dots, rules, signers
+from support.factor import scaled
 
-CAMPAIGNS = int(os.environ.get("DWCP_CRDT_EXAMPLES", "8"))
+CAMPAIGNS = scaled(8)
 HONEST, LIARS = 3, 4
 
 

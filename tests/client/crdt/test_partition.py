@@ -16,6 +16,7 @@ from dwcp.crdt.replication.sync import SyncState, generate, is_equal, receive
 from dwcp.wire.documents.gossip import encode_gossip
 from dwcp.wire.documents.operations import decode_sync_message
 from support.crdt.people import document, rules, signers
+from support.factor import scaled
 
 ONE_WAY_MS = 50.0
 LOSS = 0.01
@@ -149,13 +150,12 @@ def test_the_network_loses_messages() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("runs", [1, pytest.param(5, marks=pytest.mark.long)])
 def test_ten_thousand_missing_operations_arrive_in_five_seconds(
-    runs: int, capsys: pytest.CaptureFixture[str]
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     """100 ms round trips, 1% loss, in seeded runs; virtual time, without verification."""
     times = []
-    for seed in range(runs):
+    for seed in range(scaled(1)):
         took_ms, wan = heal(seed, missing=10_000, elsewhere=500)
         assert took_ms < LIMIT_MS, f"seed {seed}: {took_ms:.0f} ms"
         times.append(took_ms)

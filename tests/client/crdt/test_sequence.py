@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from random import Random
@@ -12,8 +11,9 @@ import pytest
 
 from dwcp.crdt import spans
 from dwcp.crdt.sequence import ElementSequence
+from support.factor import scaled
 
-SESSIONS = int(os.environ.get("DWCP_CRDT_EXAMPLES", "60"))
+SESSIONS = scaled(60)
 
 
 @dataclass

@@ -1,12 +1,11 @@
 """With one author, a document behaves like a Python dict, or refuses the edit.
 
-DWCP_CRDT_EXAMPLES=10000 runs the long form. A failure prints its steps.
+A failure prints its steps.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -25,8 +24,8 @@ from dwcp.crdt import BadEdit, BadValue, Document, Resolutions, Strategies, conf
 from dwcp.crdt.conflicts import Custom, LastWriteWins, Manual, MultiValue, Priority, ThreeWayMerge
 from dwcp.wire.documents.operations import Kind
 from support.crdt.people import document, rules, signers
+from support.factor import FACTOR, scaled
 
-EXAMPLES = os.environ.get("DWCP_CRDT_EXAMPLES")
 STRATEGIES = [
     LastWriteWins(),
     MultiValue(),
@@ -229,16 +228,14 @@ class OneAuthor(RuleBasedStateMachine):
                 spoil(shown)
 
 
-@pytest.mark.timeout(36_000 if EXAMPLES else 600)
-@pytest.mark.parametrize(
-    "examples", [6, pytest.param(int(EXAMPLES or 150), marks=pytest.mark.slow)]
-)
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("examples", [6, pytest.param(scaled(150), marks=pytest.mark.slow)])
 def test_with_one_author_a_document_is_a_dict(examples: int) -> None:
     chosen = settings(
         max_examples=examples,
         stateful_step_count=20,
         deadline=None,
-        derandomize=EXAMPLES is None,
+        derandomize=FACTOR == 1,
         suppress_health_check=list(HealthCheck),
     )
     run_state_machine_as_test(OneAuthor, settings=chosen)

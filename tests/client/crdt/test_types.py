@@ -2,13 +2,11 @@
 
 Replicas with equal heads must have equal state, and that state must match the oracle.
 
-DWCP_CRDT_EXAMPLES=10000 pytest tests/client/crdt/test_types.py runs the long form (`make long`). A
-failure prints the steps, and a @reproduce_failure decorator that replays them.
+A failure prints the steps, and a @reproduce_failure decorator that replays them.
 """
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from random import Random
 from typing import Any, ClassVar
@@ -29,13 +27,13 @@ from dwcp.crdt.replication.sync import SyncState, generate, receive
 from dwcp.wire.documents.operations import Kind, Operation
 from support.crdt.oracle import Oracle
 from support.crdt.people import document, rules, signers
+from support.factor import FACTOR, scaled
 
-EXAMPLES = os.environ.get("DWCP_CRDT_EXAMPLES")
 SETTINGS = settings(
-    max_examples=int(EXAMPLES or 20),
+    max_examples=scaled(20),
     stateful_step_count=30,
     deadline=None,
-    derandomize=EXAMPLES is None,
+    derandomize=FACTOR == 1,
     print_blob=True,
     suppress_health_check=list(HealthCheck),
 )
@@ -303,6 +301,6 @@ MACHINES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("machine", MACHINES, ids=lambda machine: machine.kind)
-@pytest.mark.timeout(36_000 if EXAMPLES else 600)
+@pytest.mark.timeout(600)
 def test_each_type_converges_to_the_oracles_value(machine: type[Actors]) -> None:
     run_state_machine_as_test(machine, settings=SETTINGS)

@@ -30,11 +30,12 @@ from dwcp_gateway.grpc.http2_headers import (
 from dwcp_gateway.grpc.rpc import REQUEST_BYTES_MAX
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.inside import open_watches
+from support.factor import FACTOR, scaled
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import PUT, RANGE, RANGE_MESSAGE, RawClient, raw_client
 from support.wait import until
 
-FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
+FRAMES = scaled(1000)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261220"))
 VALUE_BYTES = 1_400_000
 
@@ -175,7 +176,7 @@ async def test_json_and_health_answer_on_the_same_port(gateway: Running) -> None
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 async def test_mutated_frames_never_stop_the_gateway() -> None:
-    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_FUZZ_FRAMES={FRAMES} pytest {__file__}")
+    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__file__}")
     draw = random.Random(SEED)
     problems: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: problems.append(context))

@@ -16,10 +16,11 @@ from dwcp_gateway.proto import auth_pb2, election_pb2, lock_pb2
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services import keys, maintenance
 from dwcp_gateway.services.methods import METHODS, UNARY
+from support.factor import FACTOR, scaled
 from support.gateway.harness import Running
 from support.wait import until
 
-MESSAGES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
+MESSAGES = scaled(1000)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 AT_ONCE = 50
 FINE = {
@@ -135,7 +136,7 @@ async def test_missing_revisions_have_the_same_values_as_in_etcd(gateway: Runnin
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 async def test_mutated_messages_are_never_an_internal_error(channel: grpc.aio.Channel) -> None:
-    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_FUZZ_FRAMES={MESSAGES} pytest {__file__}")
+    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__file__}")
     draw = random.Random(SEED)
 
     def mutated(name: str) -> bytes:

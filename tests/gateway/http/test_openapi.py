@@ -13,10 +13,11 @@ import schemathesis
 from hypothesis import HealthCheck, Phase, given, settings
 
 from dwcp_gateway.http.openapi import document
+from support.factor import scaled
 from support.gateway.harness import running
 
 pytestmark = [pytest.mark.slow]
-EXAMPLES = 12
+EXAMPLES = scaled(12)
 CHECKS = [
     schemathesis.checks.not_a_server_error,
     schemathesis.checks.status_code_conformance,

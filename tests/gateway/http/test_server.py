@@ -19,11 +19,12 @@ from dwcp.driver import driver_of
 from dwcp.wire.codes import Code
 from dwcp_gateway.http.server import BODY_BYTES_MAX
 from support.client.loopback import altered
+from support.factor import FACTOR, scaled
 from support.gateway.harness import Running, running
 from support.gateway.json_api import KV_PATHS, b64
 from support.wait import until
 
-FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "1000"))
+FRAMES = scaled(1000)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 
 TXN = {
@@ -177,7 +178,7 @@ async def test_fast_reads_skip_the_log(caller: Caller) -> None:
 @pytest.mark.slow
 async def test_mutated_bodies_never_cause_a_server_error(caller: Caller) -> None:
     """A mutated body gets an answer or a clear error, and the gateway keeps running."""
-    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_FUZZ_FRAMES={FRAMES} pytest {__name__}")
+    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__name__}")
     draw = random.Random(SEED)
     bodies = [
         b'{"key":"Zm9v","value":"YmFy","lease":"0","prev_kv":true}',

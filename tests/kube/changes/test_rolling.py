@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 
 import pytest
 
+from support.factor import scaled
 from support.kube import reliability
 from support.kube.exits import ExitWatch
 from support.kube.rolling_updates import UPDATE_S_MAX, roll, start
 from support.sandbox.cluster import Sandbox
 
-UPDATES = int(os.environ.get("DWCP_UPDATES", "2"))
+UPDATES = scaled(2)
 PAUSE_MS_MAX = 1000
 
 pytestmark = [
     pytest.mark.kube,
     pytest.mark.e2e,
-    pytest.mark.timeout(300 + UPDATES * UPDATE_S_MAX),
+    pytest.mark.timeout(300 + 2 * UPDATE_S_MAX),
 ]
 
 

@@ -17,7 +17,7 @@ from support.sandbox.cluster import Sandbox
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 WHERE = f"--namespace={SYSTEM}"
-OUTAGE_S = 45 if reliability.MEASURING else DURATION_S + 5
+OUTAGE_S = DURATION_S + 30
 """Longer than the operator's lease, so that the operator exits and must acquire it again."""
 
 

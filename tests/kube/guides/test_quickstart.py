@@ -11,6 +11,7 @@ from playwright.sync_api import Page, expect
 from support import pages
 from support.console import browser as browsing
 from support.console.page import apply, preview, status_of
+from support.factor import scaled
 from support.kube import reliability, victims, web_console
 from support.kube.load import Load
 from support.kube.plugin import shell_environment
@@ -25,7 +26,7 @@ AVAILABLE_S_MAX = SLOWER * 20.0
 CHOSEN_S_MAX = SLOWER * 30.0
 CHANGED_S_MAX = SLOWER * 5.0
 TERM_S_MAX = SLOWER * 5.0
-MODE_CHANGES = 10 if reliability.MEASURING else 2
+MODE_CHANGES = scaled(2)
 
 browser, context, page = browsing.browser, browsing.context, browsing.page
 packages, axe, picture = browsing.packages, browsing.axe, browsing.picture

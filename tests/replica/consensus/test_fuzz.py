@@ -1,7 +1,4 @@
-"""Mutated frames of every kind between members: no crash, no state change, each one counted.
-
-`DWCP_FUZZ_FRAMES` sets how many of each kind; `make long` uses 100,000.
-"""
+"""Mutated frames of every kind between members: no crash, no state change, each one counted."""
 
 from __future__ import annotations
 
@@ -21,9 +18,10 @@ from dwcp_runtime.wire.peer import Append, PeerMessage
 from dwcp_sim.bugs.bug_hunt import Patches
 from dwcp_sim.bugs.raft_bugs import vote_without_log_check
 from support.consensus.interference import KINDS, SCRIPTS, Interference, raft_changes_leaders
+from support.factor import FACTOR, scaled
 from support.replica.mutations import Tally
 
-FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "300"))
+FRAMES = scaled(300)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 
 QUESTIONS = {
@@ -47,7 +45,7 @@ FOLLOWED = {"RecordsPage", "Panics", "SwitchProof"}
 @pytest.mark.slow
 def test_mutated_frames_change_nothing() -> None:
     """Tried at every step of several scenarios, which must continue unharmed."""
-    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_FUZZ_FRAMES={FRAMES} pytest {__name__}")
+    print(f"replay: DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR} pytest {__name__}")
     tally = Tally(FRAMES)
     Interference(tally, Random(SEED)).run()
     print("\n".join(tally.lines()))

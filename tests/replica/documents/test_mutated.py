@@ -16,10 +16,11 @@ from dwcp.wire.documents.operations import decode_sync_message
 from dwcp_replica.documents import Gossip
 from dwcp_runtime.wire.gossip import GossipMessage, decode_frame
 from support.crdt.people import document, rules, signers
+from support.factor import scaled
 from support.gossip.world import World
 from support.replica.mutations import mutated
 
-FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
+FRAMES = scaled(400)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 
 

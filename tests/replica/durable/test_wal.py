@@ -38,6 +38,7 @@ from support.durable.logs import (
     segment,
     write,
 )
+from support.factor import scaled
 
 
 def never_synced(directory: Path) -> None:
@@ -217,7 +218,7 @@ def test_a_flipped_bit_in_the_last_write_is_noticed_without_the_sync_mark(tmp_pa
 
 
 @pytest.mark.slow
-@settings(max_examples=80, suppress_health_check=list(HealthCheck))
+@settings(max_examples=scaled(80), suppress_health_check=list(HealthCheck))
 @given(st.data())
 def test_any_flipped_bit_is_found(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject

@@ -21,13 +21,14 @@ import pytest
 
 from dwcp.client import Client
 from dwcp.wire.records import Protocol, Settings
+from support.factor import scaled
 from support.replica.harness import Http, Operator, Processes
 from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
 
 IS_MEASURED = "DWCP_FLOOD_S" in os.environ
-FLOOD_S = float(os.environ.get("DWCP_FLOOD_S", "4"))
+FLOOD_S = scaled(4)
 GROWTH_MIB_MAX = 256
 WRITERS = 16
 MIB = 1024 * 1024
@@ -72,15 +73,8 @@ class Load:
             self.written += 1
 
 
-@pytest.mark.parametrize(
-    ("strategy", "protocol"),
-    [
-        ("flood-large", "pbft"),
-        ("flood-small", "raft"),
-        pytest.param("flood-large", "raft", marks=pytest.mark.long),
-        pytest.param("flood-small", "pbft", marks=pytest.mark.long),
-    ],
-)
+@pytest.mark.parametrize("protocol", ["pbft", "raft"])
+@pytest.mark.parametrize("strategy", ["flood-large", "flood-small"])
 async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
     tmp_path: Path, strategy: str, protocol: Protocol
 ) -> None:

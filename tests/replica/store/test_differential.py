@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from dwcp_replica.store.checkpoint_store import CheckpointStore
+from support.factor import scaled
 from support.planting import leave_out
 from support.store.differential import compare
 
@@ -16,11 +17,9 @@ def test_a_disturbed_store_equals_an_undisturbed_one() -> None:
     assert compare(seed=1)["revisions"]
 
 
-@pytest.mark.parametrize(
-    "logs", [pytest.param(20, marks=pytest.mark.slow), pytest.param(500, marks=pytest.mark.long)]
-)
-def test_the_stores_stay_equal_with_random_logs(logs: int) -> None:
-    counts = sum((compare(secrets.randbits(32)) for _ in range(logs)), Counter[str]())
+@pytest.mark.slow
+def test_the_stores_stay_equal_with_random_logs() -> None:
+    counts = sum((compare(secrets.randbits(32)) for _ in range(scaled(20))), Counter[str]())
     assert set(counts) == {"revisions", "events", "restarts", "transfers", "interrupted transfers"}
 
 

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from dwcp.wire.constants import RANGE_SIZE_MAX
 from dwcp_replica.consensus.state_ranges import listing_hash, listing_of, record_hash, record_size
 from dwcp_sim.world.memory_records import MemoryRecords
+from support.factor import scaled
 
 
 def key_of(number: int) -> bytes:
@@ -52,7 +53,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=25)
+@settings(max_examples=scaled(25))
 @given(STEPS)
 def test_members_agree_whenever_they_digest_commit_and_restart(
     steps: list[tuple[int, int, int, bool]],

@@ -5,7 +5,6 @@ All honest members execute the same entry, so one that stops the store stops the
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from contextlib import suppress
 from random import Random
@@ -26,9 +25,10 @@ from dwcp.wire.operations import (
     SessionOpened,
 )
 from dwcp_sim.liars.mutation import invented
+from support.factor import scaled
 from support.store.driver import ALICE, BOB, GENESIS, Driver, open_envelope, seal
 
-ENVELOPES = int(os.environ.get("DWCP_INVENTED", "1000"))
+ENVELOPES = scaled(1000)
 KNOWN = (b"", b"a", b"b", b"a\x00", b"\x00", b"\xff", ALICE.public_key, BOB.public_key)
 
 

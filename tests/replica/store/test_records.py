@@ -16,6 +16,7 @@ from dwcp_replica.store.layout import EVENT
 from dwcp_replica.store.records import StateRecords
 from dwcp_sim.world.memory_records import MemoryRecords
 from support.durable.states import read
+from support.factor import scaled
 
 Make = Callable[[], StateRecords]
 
@@ -113,7 +114,7 @@ def taken(step: tuple[object, ...], kinds: list[StateRecords], model: dict[bytes
                 records.commit() if what == "commit" else records.seal(1)
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(STEPS)
 def test_records_in_memory_and_on_disk_behave_like_a_dictionary(
     steps: list[tuple[object, ...]],

@@ -14,6 +14,7 @@ from dwcp_sim.checks.key_histories import key_histories
 from dwcp_sim.run import Simulation
 from dwcp_sim.scenario import derive
 from dwcp_torture.linearizability import Operation
+from support.factor import scaled
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
 
@@ -47,11 +48,11 @@ def porcupine(peer: Callable[[str], Path]) -> Path:
     return peer("porcupine") / "porcupine"
 
 
-@pytest.mark.parametrize("runs", [4, pytest.param(36, marks=pytest.mark.long)])
 def test_histories_under_faults_are_linearizable(
-    runs: int, porcupine: Path, tell: Callable[[str], None]
+    porcupine: Path, tell: Callable[[str], None]
 ) -> None:
     """Our checker verifies each run when it ends. Here Porcupine verifies them all."""
+    runs = scaled(4)
     history: list[str] = []
     for seed in range(runs):
         simulation = Simulation(derive(seed, 4, OPERATIONS))

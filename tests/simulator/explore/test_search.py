@@ -46,6 +46,15 @@ def test_no_scene_violates_an_invariant_within_its_limits(name: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("name", SCENES)
+def test_no_scene_violates_an_invariant_within_its_larger_limits(name: str) -> None:
+    result = explore(name, SCENES[name].long)
+    print(result)
+    assert not result.violation, (result.violation, result.trace)
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["whole-pbft", "whole-raft"])
 def test_an_undisturbed_run_completes_two_epochs(name: str) -> None:
     result = explore(name, runs(0))

@@ -1,18 +1,14 @@
-"""One liar sends sequences of plausible messages (support/replica/sequences.py).
-
-`DWCP_SEQUENCES` sets how many runs; `make long` uses more.
-"""
+"""One liar sends sequences of plausible messages (support/replica/sequences.py)."""
 
 from __future__ import annotations
-
-import os
 
 import pytest
 
 from dwcp_sim.run import Simulation
+from support.factor import scaled
 from support.replica.sequences import replay, scenario_of
 
-RUNS = int(os.environ.get("DWCP_SEQUENCES", "8"))
+RUNS = scaled(8)
 
 
 @pytest.mark.slow

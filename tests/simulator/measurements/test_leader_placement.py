@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from itertools import pairwise
 from math import log2
 from statistics import median
@@ -14,8 +13,9 @@ from dwcp_replica.consensus.modes.predict import Costs, predict
 from dwcp_sim.measurements.latency import wide_area
 from dwcp_sim.measurements.leader_placement import FalseDistances, FixedSites, RandomDistances
 from dwcp_sim.scenario import derive
+from support.factor import FACTOR, scaled
 
-RUNS = int(os.environ.get("DWCP_SIM_PLACING", "5"))
+RUNS = scaled(5)
 CLIENT = "Frankfurt"
 
 
@@ -96,6 +96,6 @@ def test_hand_overs_to_an_idle_liar_back_off() -> None:
 @pytest.mark.parametrize("seed", range(RUNS))
 def test_all_guarantees_hold_with_random_distances(seed: int) -> None:
     """With faults, liars, and leaders that hand over to random members."""
-    print(f"replay: pytest {__file__} -k 'random_distances and {seed}'  # DWCP_SIM_PLACING={RUNS}")
+    print(f"replay: DWCP_TEST_FACTOR={FACTOR} pytest {__file__} -k 'random_distances and {seed}'")
     sim = RandomDistances(derive(seed))
     sim.run()

@@ -10,13 +10,9 @@ from dwcp.wire.quorum import faults
 from dwcp.wire.records import ModePolicy
 from dwcp_replica.consensus.modes.decide import Mode
 from dwcp_sim.measurements.mode_simulation import LIES, ModeSimulation, scenario
+from support.factor import scaled
 
 JOURNEY = ((1, Mode.DATACENTER), (25, Mode.HYBRID), (120, Mode.INTERNET), (1, Mode.DATACENTER))
-FEW = [(4, 0), (7, 7)]
-MORE = [
-    pytest.param(n, seed, marks=pytest.mark.long)
-    for n, seed in ((4, 1), (4, 2), (10, 10), (13, 13))
-]
 
 
 def lies_of(n: int, seed: int) -> dict[int, str]:
@@ -25,7 +21,10 @@ def lies_of(n: int, seed: int) -> dict[int, str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("n", "seed"), [*FEW, *MORE])
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    ("n", "seed"), [*((4, seed) for seed in range(scaled(1))), (7, 7), (10, 10), (13, 13)]
+)
 def test_modes_settle_under_load_despite_f_false_reports(n: int, seed: int) -> None:
     """Round trips of 1, 25, 120 and 1 ms cause one switch each, and every invariant holds."""
     lies = lies_of(n, seed)
@@ -47,13 +46,14 @@ def test_modes_settle_under_load_despite_f_false_reports(n: int, seed: int) -> N
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("n", "threshold_ms", "rounds"),
     [
         (4, 50, 50),
         (4, 10, 50),
-        pytest.param(13, 50, 20, marks=pytest.mark.long),
-        pytest.param(13, 10, 10, marks=pytest.mark.long),
+        (13, 50, 20),
+        (13, 10, 10),
     ],
 )
 def test_noise_at_a_threshold_makes_no_mode_flap(n: int, threshold_ms: int, rounds: int) -> None:

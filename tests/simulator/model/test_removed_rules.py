@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 
 import dwcp_model
+from dwcp_model.__main__ import CHECKS
 from dwcp_model.bounds import Bounds
 from dwcp_model.epoch import Epoch
 from dwcp_model.handover import HandOver
 from dwcp_model.record import Record
 from dwcp_model.removed_rules import REMOVED, without
 from dwcp_model.search import Model, search
-from dwcp_model.sites import Approvals, Eviction, Lists
+from dwcp_model.sites import Approvals
 from dwcp_model.slot import Slot
 
 SOURCES = Path(dwcp_model.__file__).parent
@@ -29,31 +30,21 @@ SMALL: list[Model[Any]] = [
     Record(entries=1),
     HandOver("ABCD", "EFGH", "ABCD"),
     Approvals(4),
-    Lists(),
-    Eviction(),
 ]
-LONG = {
-    "prepared-in-current-term",
-    "cert-ack-needs-own-ack",
-    "cert-acks-of-one-term",
-    "new-view-takes-highest",
-    "recover-term-before-prepared",
-}
-"""Rules whose counterexample takes ten seconds or more to find."""
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("small", SMALL, ids=str)
-def test_the_rules_hold(small: Model[Any]) -> None:
-    result = search(small)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("model", [*SMALL, *CHECKS], ids=str)
+def test_the_rules_hold(model: Model[Any]) -> None:
+    result = search(model)
     assert result.violation is None, result
     assert result.exhausted
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "rule", [pytest.param(r, marks=[pytest.mark.long] if r in LONG else []) for r in REMOVED]
-)
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("rule", REMOVED)
 def test_every_removed_rule_has_a_counterexample(rule: str) -> None:
     result = search(without(rule))
     assert result.violation is not None, f"nothing breaks without {rule}: {result}"

@@ -1,4 +1,4 @@
-"""Runs the fuzzer: `make fuzz`."""
+"""Runs the fuzzer: `PYTHONPATH=tests python -m support.fuzzer`."""
 
 from __future__ import annotations
 

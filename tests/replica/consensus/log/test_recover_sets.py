@@ -21,6 +21,7 @@ from dwcp.wire.signing import digest
 from dwcp_replica.consensus.log import recover_rule
 from dwcp_replica.consensus.log.chain import LogBranch, Point
 from dwcp_replica.consensus.log.recover_rule import Statement, recover
+from support.factor import scaled
 
 START = Point(0, digest("start"), 0)
 EMPTY = LogBranch.of(START, ())
@@ -162,14 +163,14 @@ def lost(model: Model) -> list[Point]:
 
 
 @pytest.mark.slow
-@settings(max_examples=150)
+@settings(max_examples=scaled(150))
 @given(histories(4))
 def test_every_quorum_of_seals_keeps_committed_entries_with_4_members(model: Model) -> None:
     assert not lost(model)
 
 
 @pytest.mark.slow
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(histories(7))
 def test_every_quorum_of_seals_keeps_committed_entries_with_7_members(model: Model) -> None:
     assert not lost(model)

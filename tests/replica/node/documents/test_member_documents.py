@@ -47,10 +47,11 @@ from dwcp_runtime.wire.gossip import Receipts, decode_frame
 from support.client.inside import offline_synchronizer
 from support.client.members import Members, signer
 from support.client_changes import with_client
+from support.factor import scaled
 from support.replica.mutations import mutated
 from support.wait import until
 
-FRAMES = int(os.environ.get("DWCP_FUZZ_FRAMES", "400"))
+FRAMES = scaled(400)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
 MEMBERS = Members()
 

@@ -29,6 +29,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store import failures
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits
+from support.factor import scaled
 from support.store.key_store import START_MS, make, run
 
 NAMES = st.lists(st.sampled_from([b"a", b"/", b"0", b"\0", b"\xff"]), max_size=4).map(b"".join)
@@ -42,7 +43,7 @@ def cost_of(store: KeyStore, operation: Any) -> tuple[Any, int]:
     return run(store, operation), store.meter.used - before
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(st.sets(NAMES.filter(bool), min_size=5), NAMES, st.integers(1, 4), st.booleans())
 def test_the_pages_of_a_folder_cover_each_key_once(
     names: set[bytes], prefix: bytes, limit: int, folders: bool
@@ -64,7 +65,7 @@ def test_the_pages_of_a_folder_cover_each_key_once(
     assert all(len(page.entries) == limit for page in pages[:-1])
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(st.lists(st.one_of(CHANGES, CHANGES, st.integers(0, 3)), min_size=4), st.booleans())
 def test_a_history_has_every_version_that_can_be_read(steps: list[Any], collects: bool) -> None:
     store, _ = make()

@@ -36,6 +36,7 @@ from dwcp.wire.operations import (
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import DEAD, after
+from support.factor import scaled
 from support.store.etcd_twin import Twin
 from support.store.key_store import (
     START_MS,
@@ -51,7 +52,7 @@ ALL = (b"\0", b"\0")
 
 @pytest.mark.slow
 @pytest.mark.parametrize("counted_max", [0, 2, 2000])
-@settings(max_examples=100)
+@settings(max_examples=scaled(100))
 @given(STEPS, st.integers(0, 2), st.integers(100, 2000))
 @example([LeaseGrantRequest(5, 1), 1, LeaseTimeToLiveRequest(1)], 0, 2000)
 def test_all_operations_give_the_same_answers_as_the_model(
