@@ -166,6 +166,9 @@ bench: setup-dev ## compare with etcd, about ten minutes; writes docs/reference/
 bench-regions: setup-dev ## compare with etcd across regions, about five minutes; needs root; writes docs/reference/regions.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare regions --write
 
+bench-limits: setup-dev ## check the limits on pauses and other times, or ONLY=cli; needs an idle Debian, as root
+	@PYTHONPATH=tests $(BIN)/python benchmarks/speed_limits.py $(ONLY)
+
 bench-all: bench ## bench, and the other measurements of speed, about half an hour; writes benchmarks/results and the pages
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare lists python cometbft --write
 	@$(BIN)/python benchmarks/targets.py --write
@@ -202,4 +205,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint check test test-all test-kube e2e-all long fuzz sim model bench bench-regions bench-all docs generate reference release
+.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint check test test-all test-kube e2e-all long fuzz sim model bench bench-regions bench-limits bench-all docs generate reference release

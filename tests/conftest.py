@@ -16,7 +16,6 @@ from hypothesis import HealthCheck, settings
 
 from dwcp import system
 from dwcp_runtime.garbage_collection import collect_rarely
-from support import speed
 from support.factor import FACTOR, scaled
 from support.faults import AccusationHandler, FaultHandler, accusations_in, faults_in
 from support.peers.build import ensure
@@ -73,10 +72,6 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
                 vars(sys).pop(name, None)
             gc.collect()
     return result
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    speed.markers = {marker.name for marker in item.iter_markers()}
 
 
 @pytest.fixture(autouse=True)

@@ -34,7 +34,7 @@ from dwcp.wire.operations import (
 from support.client.inside import queue_of, session_core_of
 from support.client.loopback import Loopback, altered
 from support.client.members import Members, results, signer
-from support.speed import assert_fast
+from support.speed import record_speed
 from support.wait import until
 
 QUICK_RETRIES = Limits(retry_ms=200)
@@ -105,7 +105,7 @@ async def test_a_member_is_reached_after_its_dns_name_gets_a_new_address(
         place[0] = "127.0.0.1"
         moved_s = time.monotonic()
         await client.put("colour", "blue")
-        assert_fast(time.monotonic() - moved_s, 5, "seconds until the new address is used")
+        record_speed(time.monotonic() - moved_s, "seconds until the new address is used")
 
 
 async def test_a_refused_call_raises_but_execute_returns_failures(client: Client) -> None:
@@ -167,7 +167,7 @@ async def test_a_primary_that_ignores_a_request_delays_it_by_one_retry(
     await client.put("a", "2")
     took_s = time.monotonic() - started
     assert took_s > 0.15
-    assert_fast(took_s, 5, "seconds for a write with one retry")
+    record_speed(took_s, "seconds for a write with one retry")
 
 
 @pytest.mark.slow

@@ -21,9 +21,7 @@ from support.kube.product import Cluster, Make
 from support.sandbox import bring_up
 from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import SandboxError
-from support.speed import assert_fast
-
-RECOVERED_S_MAX = 10.0
+from support.speed import record_speed
 
 
 @pytest.fixture(scope="session")
@@ -75,7 +73,7 @@ def conditions_recover(request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     began = time.monotonic()
     sandbox.wait_until(lambda: "; ".join(product.unhealthy(sandbox, name)), 60)
-    assert_fast(time.monotonic() - began, RECOVERED_S_MAX, "seconds until all are healthy")
+    record_speed(time.monotonic() - began, "seconds until all are healthy")
 
 
 def _fail_for(unplanned: list[Exit]) -> None:

@@ -14,7 +14,7 @@ from dwcp.client import Client
 from dwcp.wire.records import ModePolicy, Protocol, Settings
 from support.cli.full_load import FullLoad, busy_processors
 from support.replica.harness import Http, Operator, Processes, Tasks
-from support.speed import assert_fast
+from support.speed import record_speed
 from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.processes]
 BUSY_S = 5.0
 """How long the members must keep their leader."""
 STALL_S = 1.0
-PAUSE_S_MAX = 5.0
 
 
 @pytest.mark.timed
@@ -70,7 +69,7 @@ async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
             assert await http.metric(follower, name) == status["leaderChanges"][reason] > 0
             assert '"leader-changed"' in processes.log(follower).read_text()
         tell(f"busy machine, {protocol}: {pause_s:.1f} s without a primary")
-        assert_fast(pause_s, PAUSE_S_MAX, "seconds without a primary")
+        record_speed(pause_s, "seconds without a primary")
 
 
 async def test_a_slow_start_does_not_prolong_the_next_fail_over(tmp_path: Path) -> None:

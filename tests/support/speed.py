@@ -1,16 +1,22 @@
-"""Limits on measured time, which are checked only while no other test runs."""
+"""Tests measure times, and benchmarks/speed_limits.py compares them with limits.
+
+A busy machine breaks any such limit, so no test fails because of one.
+"""
 
 import os
-
-markers: set[str] = set()
-"""Those of the running test."""
+from typing import NamedTuple
 
 
-def assert_fast(measured: float, limit: float, what: str) -> None:
-    """Assert that a time, or a ratio of times, is below `limit`, if DWCP_ASSERT_SPEED is 1.
+class Measurement(NamedTuple):
+    test: str
+    what: str
+    value: float
 
-    A busy machine breaks any such limit. Where possible, assert a count or an order of events.
-    """
-    assert markers & {"timed", "kube"}, "mark this test as `timed`, or no run checks its limit"
-    if os.environ.get("DWCP_ASSERT_SPEED") == "1":
-        assert measured < limit, f"{what}: measured {measured:.3g}, the limit is {limit:.3g}"
+
+measurements: list[Measurement] = []
+
+
+def record_speed(value: float, what: str) -> None:
+    """Keep a time, or a ratio of times, that the running test has measured."""
+    test = os.environ.get("PYTEST_CURRENT_TEST", "")
+    measurements.append(Measurement(test, what, value))

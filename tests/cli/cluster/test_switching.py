@@ -12,15 +12,10 @@ import pytest
 from dwcp.client import Client
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S, Steady
-from support.speed import assert_fast
+from support.speed import record_speed
 from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(120)]
-
-PAUSE_S_MAX = 5.0
-"""Far above the measured values (docs/reference/switching.md), because the machine may be busy."""
-HUNG_PAUSE_S_MAX = 4.5
-"""Up to a second is usual. A client that waits for the hung member pauses for at least 5 s."""
 
 
 @pytest.mark.timed
@@ -40,7 +35,7 @@ async def under_load(cluster: Local) -> None:
             began_s = time.monotonic()
             output = await asyncio.to_thread(cluster.ok, "mode", mode)
             print(f"`dwcp mode {mode}` took {(taken_s := time.monotonic() - began_s):.2f} s")
-            assert_fast(taken_s, 5.0, "seconds for the whole command")
+            record_speed(taken_s, "seconds for the whole command")
             assert f"{mode}: set by spec.mode" in output
             assert (await asyncio.to_thread(cluster.status))["mode"] == mode
         await until(lambda: load.operations > 100, what="writes", timeout_s=30)
@@ -48,7 +43,7 @@ async def under_load(cluster: Local) -> None:
         assert not load.errors
         assert await load.lost_and_repeated() == (0, 0)
         pause_s = load.pause_s(load.answers[0], load.answers[-1])
-        assert_fast(pause_s, PAUSE_S_MAX, "seconds without an answer")
+        record_speed(pause_s, "seconds without an answer")
 
 
 @pytest.mark.timed
@@ -83,6 +78,6 @@ async def one_hung(cluster: Local) -> None:
             pause_s = load.pause_s(began_s, time.monotonic())
             print(f"to {mode}: {pause_s:.2f} s without an answer")
             assert client.record.epoch > epoch
-            assert_fast(pause_s, HUNG_PAUSE_S_MAX, "seconds without an answer")
+            record_speed(pause_s, "seconds without an answer, if a member hangs")
         await load.end()
         assert await load.lost_and_repeated() == (0, 0)

@@ -35,7 +35,7 @@ from dwcp_operator.local.supervisor import Supervisor
 from dwcp_operator.resource.cluster import ClusterStatus
 from support.cli.local import MANIFEST, QUICKSTART, Local, left_running
 from support.replica.ports import free_port
-from support.speed import assert_fast
+from support.speed import record_speed
 from support.wait import until_sync
 
 pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
@@ -106,7 +106,7 @@ def test_down_and_up_again_keeps_the_data(shared: Local, tmp_path: Path) -> None
     began = time.monotonic()
     try:
         stopped = shared.here("down")
-        assert_fast(time.monotonic() - began, 30, "seconds for `dwcp down`")
+        record_speed(time.monotonic() - began, "seconds for `dwcp down`")
         assert len(pids) == 4
         assert all(f"(pid {pid}) stopped" in stopped for pid in pids)
         assert not any(alive(pid) for pid in pids)

@@ -14,7 +14,7 @@ import yaml
 
 from dwcp.client import Client
 from support.cli.local import QUICKSTART, Local
-from support.speed import assert_fast
+from support.speed import record_speed
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(240)]
 
@@ -59,7 +59,7 @@ async def freeze_and_use(cluster: Local, pids: list[int]) -> None:
         await client.put("key", "after")
         pause_s = time.monotonic() - began_s
         print(f"{len(pids)} frozen members paused writes for {pause_s:.1f} s")
-        assert_fast(pause_s, 4, "the pause")
+        record_speed(pause_s, "seconds without an answer")
         assert (await client.get("key")).value == b"after"
 
         lease = await client.lease_grant(3)

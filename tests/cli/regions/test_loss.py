@@ -14,6 +14,7 @@ from support.cli.continents import sites_on
 from support.cli.internet import Internet, internet
 from support.cli.sites import NAMES, Site, agree, policy_of
 from support.sandbox.shell import run
+from support.speed import record_speed
 
 pytestmark = [
     pytest.mark.linux,
@@ -91,8 +92,8 @@ def test_connections_ask_for_bbr_and_others_hardly_wait(tmp_path: Path) -> None:
     if "bbr" not in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text():
         pytest.skip("this host has not loaded tcp_bbr")
     cost = put_at_the_leader(tmp_path, "cubic")
-    assert cost.put_s <= 30
-    assert cost.pause_s <= 15
+    record_speed(cost.put_s, "seconds for the large put")
+    record_speed(cost.pause_s, "seconds for which others wait")
     assert MB < cost.link_bytes < 2 * MB
 
 

@@ -26,7 +26,7 @@ from support.cli.continents import ONE_WAY_MS, sites_on
 from support.cli.internet import Host, Internet, internet
 from support.cli.sites import NAMES, agree, local_sites, policy_of
 from support.factor import scaled
-from support.speed import assert_fast
+from support.speed import record_speed
 from support.wait import until
 
 pytestmark = [
@@ -120,7 +120,7 @@ def test_a_follower_votes_soon_after_an_outage_and_the_leader_stays(tmp_path: Pa
             client = Client.from_directory(sites[leader].root)
             waits_s = asyncio.run(cut_off_in_turn(network, client, followers, scaled(6)))
     print(f"median {statistics.median(waits_s):.1f} s, longest {max(waits_s):.1f} s")
-    assert_fast(max(waits_s), 5, "seconds until the follower votes")
+    record_speed(max(waits_s), "seconds until the follower votes")
 
 
 @contextmanager
@@ -178,4 +178,4 @@ def test_members_reconnect_while_the_first_name_server_is_silent(tmp_path: Path)
             contact_s = time.monotonic() - healed_s
             print(f"contact after {contact_s:.1f} s")
             sites.all[1].ok("put", "shared/key", "value")
-    assert_fast(contact_s, 5, "seconds until all members are connected")
+    record_speed(contact_s, "seconds until all members are connected")

@@ -18,7 +18,7 @@ from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components import storage
 from support.sandbox.shell import wait_until
-from support.speed import assert_fast
+from support.speed import record_speed
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.faults, pytest.mark.timeout(1200)]
 
@@ -146,7 +146,7 @@ def test_all_nodes_of_a_pool_are_drained_and_removed(
         for node in old.values():
             began_s = time.monotonic()
             sandbox.kubectl("drain", node, timeout_s=300)
-            assert_fast(time.monotonic() - began_s, 135, "seconds for which a drain was blocked")
+            record_speed(time.monotonic() - began_s, "seconds for which a drain was blocked")
             sandbox.stop_node(node)
             sandbox.kubectl("delete", "node", node)
             if removed is not None:

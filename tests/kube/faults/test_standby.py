@@ -15,6 +15,7 @@ from support.kube import product
 from support.kube.pool import Pool
 from support.kube.product import RELEASE, ROOT, SYSTEM, Make
 from support.sandbox.cluster import Sandbox
+from support.speed import record_speed
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
@@ -89,7 +90,7 @@ def test_the_standby_acts_within_a_minute_after_the_operators_node_dies(
         sandbox.wait_until(lambda: "" if len(cluster.pods()) == 4 else "new Pods", TAKEOVER_S_MAX)
         takeover_s = time.monotonic() - began_s
         print(f"the standby acted after {takeover_s:.0f} s")
-        assert takeover_s < TAKEOVER_S_MAX
+        record_speed(takeover_s, "seconds until the standby acts")
         sandbox.wait("pods", "--all", "--for=condition=Ready", cluster.where, timeout_s=120)
         cluster.wait_all_ready()
     finally:

@@ -17,15 +17,10 @@ from support.kube.load import Load
 from support.kube.plugin import shell_environment
 from support.kube.product import HEALTHY, ROOT, Cluster
 from support.sandbox.cluster import Sandbox
+from support.speed import record_speed
 
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
-SLOWER = 1 if reliability.MEASURING else 2
-"""`make e2e-all` checks the promised times. Other runs may share their machine."""
-AVAILABLE_S_MAX = SLOWER * 20.0
-CHOSEN_S_MAX = SLOWER * 30.0
-CHANGED_S_MAX = SLOWER * 5.0
-TERM_S_MAX = SLOWER * 5.0
 MODE_CHANGES = scaled(2)
 
 browser, context, page = browsing.browser, browsing.context, browsing.page
@@ -47,12 +42,12 @@ def cluster(sandbox: Sandbox, namespace: str, image: str, readme: pages.Page) ->
     cluster = Cluster(sandbox, namespace, "quickstart")
     cluster.wait_available(60)
     took_s = time.monotonic() - began
-    assert took_s <= AVAILABLE_S_MAX, f"available after {took_s:.1f} s"
+    record_speed(took_s, "seconds until it is available")
     cluster.wait_all_ready()
     cluster.start_client(image)
     cluster.wait_mode("Datacenter", 60)
     took_s = time.monotonic() - began
-    assert took_s <= CHOSEN_S_MAX, f"Raft after {took_s:.1f} s"
+    record_speed(took_s, "seconds until Raft runs")
     return cluster
 
 
@@ -89,7 +84,7 @@ def test_the_mode_follows_the_resource(cluster: Cluster) -> None:
         f"`spec.mode` changed and changed back {MODE_CHANGES} times", load.result, slowest
     )
     assert load.result.lost == 0
-    assert max(took_s) <= CHANGED_S_MAX, slowest
+    record_speed(max(took_s), "seconds for a switch")
 
 
 def test_all_conditions_are_of_this_generation(cluster: Cluster) -> None:
@@ -136,7 +131,7 @@ def test_a_killed_leader_is_replaced_and_comes_back(cluster: Cluster) -> None:
     victims.replica(cluster.namespace, leader).kill()
     cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
     took_s = time.monotonic() - began
-    assert took_s <= TERM_S_MAX, f"a new term after {took_s:.1f} s"
+    record_speed(took_s, "seconds until a new term")
     cluster.put("colour", "green")
     assert cluster.get("colour") == "green"
 
@@ -160,7 +155,7 @@ def test_a_deleted_pod_comes_back_on_its_volume_and_catches_up(cluster: Cluster)
     cluster.sandbox.kubectl("delete", "pod", leader, cluster.where, "--wait=false")
     cluster.sandbox.wait_until(lambda: cluster.lead_changed(term), 30)
     took_s = time.monotonic() - began
-    assert took_s <= TERM_S_MAX, f"a new term after {took_s:.1f} s"
+    record_speed(took_s, "seconds until a new term")
     cluster.put("colour", "red")
     cluster.wait_all_ready(60)
     assert cluster.pods()[leader]["metadata"]["uid"] != uid

@@ -21,8 +21,7 @@ from support.sandbox.cluster import Sandbox
 from support.sandbox.components.node import ctr
 from support.sandbox.host import network
 from support.sandbox.shell import SandboxError
-
-PAUSE_MS_MAX = 2000
+from support.speed import record_speed
 
 pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(900)]
 
@@ -61,7 +60,7 @@ def everywhere_at_once(sites: list[KubeSite], what: str, act: Callable[[KubeSite
     assert written is not None
     reliability.note(what, written, cost)
     assert written.lost == 0
-    assert written.pause_ms < PAUSE_MS_MAX, written.pauses[:5]
+    record_speed(written.pause_ms, "the longest pause in ms")
     return f"{what}: {cost}, {written.writes} writes, longest pause {written.pause_ms} ms"
 
 

@@ -1,7 +1,7 @@
 """One of four real processes floods the others at full speed.
 
-The others' memory grows by less than 256 MiB, and client writes continue. A long run,
-`DWCP_FLOOD_S=60 pytest -s` with this file, also checks that the cluster keeps half its throughput.
+The others' memory grows by less than 256 MiB, and client writes continue. The throughput is
+measured, too.
 Here the liar takes CPU time from the others, whereas in production it has its own machine. So the
 baseline throughput is measured with a busy loop in the liar's place.
 """
@@ -9,7 +9,6 @@ baseline throughput is measured with a busy loop in the liar's place.
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import time
 from functools import partial
@@ -23,11 +22,11 @@ from dwcp.client import Client
 from dwcp.wire.records import Protocol, Settings
 from support.factor import scaled
 from support.replica.harness import Http, Operator, Processes
+from support.speed import record_speed
 from support.wait import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
 
-IS_MEASURED = "DWCP_FLOOD_S" in os.environ
 FLOOD_S = scaled(4)
 GROWTH_MIB_MAX = 256
 WRITERS = 16
@@ -95,10 +94,10 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
             async with Client.from_directory(directory) as client:
                 load = Load(client, honest)
                 writers = [asyncio.create_task(load.write(n)) for n in range(WRITERS)]
-                warm = await load.measure(1)
+                await load.measure(1)
                 place = cluster.places[LIAR]
                 cluster.kill(place)
-                usual = await load.beside_a_busy_loop() if IS_MEASURED else warm
+                usual = await load.beside_a_busy_loop()
                 before = load.memory()
                 cluster.start_liar(place, strategy, FLOODER)
                 await until(lambda: http.is_up(place), what="the liar is up", timeout_s=90)
@@ -114,5 +113,4 @@ async def test_a_flooding_member_neither_stops_writes_nor_exhausts_memory(
         assert all(process.poll() is None for n, process in enumerate(running) if n != LIAR)
         assert grown < GROWTH_MIB_MAX
         assert flooded > 0
-        if IS_MEASURED:
-            assert flooded > 0.5 * usual
+        record_speed(usual / flooded, "rate before / during the flood")

@@ -19,7 +19,7 @@ from support.sandbox import record
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components.node import MACHINE_LABEL, ZONE_LABEL
 from support.sandbox.shell import CommandError, wait_until
-from support.speed import assert_fast
+from support.speed import record_speed
 
 HOME = "node-1"
 SIZE = 6
@@ -27,7 +27,6 @@ KARPENTER = "karpenter.sh/disrupted:NoSchedule"
 CLUSTER_AUTOSCALER = "ToBeDeletedByClusterAutoscaler=1:NoSchedule"
 OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 EVICTION_S_MAX = 300
-PAUSE_MS_MAX = 5000
 
 
 class Pool:
@@ -155,4 +154,4 @@ def under_load(cluster: Cluster, image: str, what: str) -> Iterator[None]:
     print(f"{what}: {result.writes} writes, {result.lost} lost, longest pause {result.pause_ms} ms")
     reliability.note(f"{what}, under load", result, f"{time.monotonic() - began_s:.0f} s")
     assert result.lost == 0
-    assert_fast(result.pause_ms, PAUSE_MS_MAX, f"the longest pause in ms, of {result.pauses[:5]}")
+    record_speed(result.pause_ms, "the longest pause in ms")

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import os
-
 from support.kube.load import Written
 from support.kube.product import ROOT
 
 REPORT = ROOT / "build" / "faults.txt"
-MEASURING = os.environ.get("DWCP_RELIABILITY") == "write"
-"""True in `make e2e-all`, which repeats faults more often and checks the promised times."""
 _HEAD = "| what happened | writes | lost | pause | besides |\n|---|---|---|---|---|\n"
 
 _rows: list[str] = []
@@ -28,6 +24,6 @@ def write() -> None:
 
 
 def finish() -> None:
-    """Write the report if that was requested."""
-    if _rows and MEASURING:
+    """Write the report if any test has a result."""
+    if _rows:
         write()
