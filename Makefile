@@ -8,12 +8,6 @@ PIP := $(BIN)/pip --quiet --disable-pip-version-check
 LOCK := $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-header --upgrade
 # Many tests wait for timers, so one extra worker keeps the cores busy. Each imports all tests.
 WORKERS = $(shell expr $$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN) + 1)
-PLAIN := not programs and not kube and not e2e and not long and not lint
-PYTEST = $(BIN)/pytest -q -n $(WORKERS) --maxprocesses 8 --dist worksteal --durations=10
-# Importing aiohttp parses the system's CA file twice, in every process. Most tests don't need it.
-OFFLINE := SSL_CERT_FILE=/dev/null
-# The tests in these folders only compute: they never wait, and no result depends on the clock.
-COMPUTING := $(addprefix tests/,simulator replica/consensus replica/documents client/crdt operator/plan)
 export PYTHONUTF8 := 1
 # With this variable set, every process would compile our modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -87,78 +81,21 @@ lint: setup-dev ## check the repository: format, types, imports, links and gener
 	@$(BIN)/ruff format --check --quiet . || { echo "not formatted: run  $(BIN)/ruff format ."; exit 1; }
 	@$(BIN)/ruff check --quiet .
 	@$(BIN)/mypy
-	@$(BIN)/pytest -q -m "lint and not programs"
+	@$(BIN)/pytest -q -m lint
 
-check: setup-dev ## the tests of `make test` that start no cluster of processes
-	@$(OFFLINE) $(PYTEST) -m "$(PLAIN) and not slow and not processes"
-
+# Importing aiohttp parses the system's CA file twice, in every process. These tests don't need it.
 test: setup-dev ## every feature once, also on real processes; needs no root
-	@$(OFFLINE) $(PYTEST)
+	@SSL_CERT_FILE=/dev/null $(BIN)/pytest -q -n $(WORKERS) --maxprocesses 8 --dist worksteal --durations=10
 
-planted: setup-dev ## plant known bugs, and check that each one is caught
-	@$(OFFLINE) $(PYTEST) -m planted
+test-slow: setup-dev ## planted bugs, campaigns, fuzzers and other programs, or one JOB=planted (Debian, as root)
+	@PYTHONPATH=tests $(BIN)/python -m support.jobs slow $(JOB)
 
-ci: lint planted ## lint, planted, and the main paths on processes and real Kubernetes (Debian, as root)
-	@$(BIN)/pytest -q --durations=10 -m main_path
-
-nightly: ## test-all and test-kube, with the limits on speed checked (an idle Debian, as root)
-	@$(MAKE) --no-print-directory --keep-going -j 1 test-all test-timed test-kube PLAIN="$(PLAIN) and not timed"
-
-# One test at a time, because a limit on speed means nothing beside other work.
-test-timed: setup-dev
-	@DWCP_ASSERT_SPEED=1 $(OFFLINE) $(BIN)/pytest -q -m "timed and not e2e and not long"
-
-test-all: test ## test and lint, plus planted bugs, simulated campaigns and wide variations
-	@$(MAKE) --no-print-directory -j 2 WORKERS=logical test-waiting test-computing
-
-.PHONY: planted ci nightly test-timed test-waiting test-computing
-test-waiting: setup-dev
-	@$(OFFLINE) $(PYTEST) -m "$(PLAIN) and slow" $(addprefix --ignore=,$(COMPUTING))
-
-# At low priority, these use the processor while the others wait. They report when they are done.
-test-computing: setup-dev
-	@output=$$(nice $(MAKE) --no-print-directory lint 2>&1 && \
-		nice $(PYTEST) -m "$(PLAIN) and slow" --timeout 600 $(COMPUTING) 2>&1); \
-		code=$$?; printf '\n%s\n' "$$output"; exit $$code
-
-test-kube: ## the tests with etcd, other programs and Kubernetes, which it installs (Debian, as root)
-	@$(MAKE) --no-print-directory -j 1 test-programs test-sandbox
-
-.PHONY: test-programs test-sandbox
-test-programs: setup-dev
-	@$(BIN)/pytest -q --durations=15 -m "programs and not kube and not e2e and not long"
-
-test-sandbox: setup-dev
-	@DWCP_ASSERT_SPEED=1 $(BIN)/pytest -q --durations=15 -m "kube and not e2e"
-
-e2e-all: setup-dev ## every test on real Kubernetes, as root, and longer ones on processes; writes build/faults.txt
-	@DWCP_ASSERT_SPEED=1 DWCP_RELIABILITY=write DWCP_UPDATES=20 PYTHONPATH=tests $(BIN)/pytest -q --durations=15 -m "kube or e2e"
-
-long: lint ## larger counts: mutated frames, document histories, the fuzzer, simulated runs (about two hours)
-	@$(BIN)/pytest -q -n $(WORKERS) --timeout 600 -m long
-	@PYTHONPATH=tests $(BIN)/python -m support.replica.fuzz --frames 100000
-	@DWCP_FUZZ_FRAMES=100000 $(BIN)/pytest -q --timeout 36000 tests/gateway/grpc/test_rpc.py tests/gateway/http/test_server.py -k 'mutated or never'
-	@DWCP_CRDT_EXAMPLES=10000 $(BIN)/pytest -q --timeout 36000 tests/client/crdt
-	@$(MAKE) --no-print-directory fuzz
-	@$(BIN)/dwcp sim campaign --seconds 1500
-	@$(BIN)/dwcp sim campaign --sites --seconds 600
-	@$(BIN)/dwcp sim explore --long
-	@DWCP_SIM_DIRECTED=100 $(BIN)/pytest -q --timeout 36000 tests/simulator/test_directed_scenarios.py
-	@DWCP_SEQUENCES=2000 $(BIN)/pytest -q --timeout 36000 tests/simulator/liars/test_sequences.py
+test-kube: setup-dev ## the tests on real Kubernetes, which it installs, or one JOB=main (Debian, as root)
+	@PYTHONPATH=tests $(BIN)/python -m support.jobs kube $(JOB)
 
 .PHONY: rehearsal
 rehearsal: setup-dev ## an hour of production on real Kubernetes, as root; or only STEPS="upgrade restore"; writes build/rehearsal
 	@PYTHONPATH=tests $(BIN)/python -m support.rehearsal --steps $(STEPS)
-
-FUZZ_SECONDS := 1800
-fuzz: setup-dev ## send extreme operations for 30 minutes (FUZZ_SECONDS), and compare with etcd, which it builds
-	@PYTHONPATH=tests $(BIN)/python -m support.fuzzer --seconds $(FUZZ_SECONDS)
-
-sim: setup ## run the simulator with new seeds for a minute
-	@$(BIN)/dwcp sim campaign --seconds 60
-
-model: ## search the switching protocol for mistakes, about four minutes (docs/design/epochs.md)
-	@PYTHONPATH=tests/packages $(PYTHON) -m dwcp_model
 
 bench: setup-dev ## compare with etcd, about ten minutes; writes docs/reference/performance.md
 	@PYTHONPATH=tests:benchmarks $(BIN)/python -m compare etcd --write
@@ -205,4 +142,4 @@ generate: reference ## regenerate CRDs, reference pages, traces and latency tabl
 	@$(BIN)/pytest -q tests/replica/consensus/test_traces.py --rewrite
 	@$(BIN)/dwcp sim latency --write docs/reference
 
-.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint check test test-all test-kube e2e-all long fuzz sim model bench bench-regions bench-limits bench-all docs generate reference release
+.PHONY: console picture help setup setup-dev lock demo kube-demo kube-down lint test test-slow test-kube bench bench-regions bench-limits bench-all docs generate reference release

@@ -18,12 +18,14 @@ from dwcp import system
 from dwcp_runtime.garbage_collection import collect_rarely
 from support.factor import FACTOR, scaled
 from support.faults import AccusationHandler, FaultHandler, accusations_in, faults_in
+from support.jobs import JOBS, job_of
 from support.peers.build import ensure
 from support.repository import CASES, NO_CASES
 from support.sandbox.shell import SandboxError
 
 TESTS = Path(__file__).resolve().parent
-DEFAULT_SELECTION = "not (programs or kube or e2e or long or lint or slow)"
+SET_MARKERS = {"slow", "kube", "lint"}
+DEFAULT_SELECTION = "not (slow or kube or lint)"
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
 
@@ -41,6 +43,7 @@ settings.load_profile("dwcp")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--rewrite", action="store_true", help="rewrite the expected traces")
+    parser.addoption("--job", help="run one job of tests/support/jobs.py; use with -m")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -144,11 +147,24 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.timeout(timeout_s * FACTOR), append=False)
 
 
+def is_selected(item: pytest.Item, job: str | None) -> bool:
+    markers = {marker.name for marker in item.iter_markers()}
+    sets = markers & SET_MARKERS
+    if len(sets) > 1:
+        raise pytest.UsageError(f"{item.nodeid} has the markers {sorted(sets)}. Keep only one")
+    if "linux" in markers and not system.IS_LINUX:
+        return False
+    if job is None:
+        return True
+    return any(job_of(test_set, item.nodeid) == job for test_set in sets & JOBS.keys())
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out the tests that need Linux on other systems. A skip would fail in CI."""
-    if not system.IS_LINUX:
-        config.hook.pytest_deselected(items=[i for i in items if i.get_closest_marker("linux")])
-        items[:] = [item for item in items if not item.get_closest_marker("linux")]
+    """Leave out the tests of other jobs and for other systems. A skip would fail in CI."""
+    job = config.getoption("--job")
+    left_out = {item for item in items if not is_selected(item, job)}
+    config.hook.pytest_deselected(items=list(left_out))
+    items[:] = [item for item in items if item not in left_out]
 
 
 def lacks_conformance_cases(report: pytest.TestReport) -> bool:

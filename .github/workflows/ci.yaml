@@ -6,18 +6,20 @@ on:
   pull_request:
   schedule:
     - cron: "17 2 * * *"
+    - cron: "17 8 * * 6"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event.schedule || github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 25
     container:
       # The tests need Debian and micromamba. Those on Kubernetes create namespaces and mounts.
       image: mambaorg/micromamba:debian12-slim
@@ -32,9 +34,40 @@ jobs:
         run: git config --global --add safe.directory "$PWD" && .ci/run
 
   nightly:
-    if: github.event_name == 'schedule'
+    if: github.event.schedule == '17 2 * * *' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        job:
+          - test-slow main
+          - test-slow planted
+          - test-slow simulator
+          - test-slow model
+          - test-slow fuzzers
+          - test-slow replica
+          - test-slow client
+          - test-slow operator
+          - test-slow cli
+          - test-slow sites
+          - test-slow regions
+          - test-slow gateway
+          - test-slow guides
+          - test-slow release
+          - test-slow other
+          - test-kube main
+          - test-kube install
+          - test-kube changes
+          - test-kube updates
+          - test-kube faults
+          - test-kube operator
+          - test-kube nodes
+          - test-kube churn
+          - test-kube sites
+          - test-kube guides
+          - test-kube release
+          - test-kube other
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 45
     container:
       image: mambaorg/micromamba:debian12-slim
       options: --privileged --init --user root
@@ -44,8 +77,43 @@ jobs:
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
         with:
           persist-credentials: false
-      - name: Run the nightly tests
-        run: git config --global --add safe.directory "$PWD" && .ci/run nightly
+          fetch-depth: 0 # the upgrade test starts from an earlier commit
+      - name: Run the job
+        run: git config --global --add safe.directory "$PWD" && .ci/run ${{ matrix.job }}
+
+  weekly:
+    if: github.event.schedule == '17 8 * * 6'
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {job: test, factor: 25}
+          - {job: test-slow fuzzers, factor: 100}
+          - {job: test-slow simulator, factor: 25}
+          - {job: test-slow replica, factor: 25}
+          - {job: test-slow client, factor: 25}
+          - {job: test-slow operator, factor: 25}
+          - {job: test-slow gateway, factor: 10}
+          - {job: test-slow regions, factor: 10}
+          - {job: test-kube updates, factor: 10}
+          - {job: bench-limits, factor: 5}
+    env:
+      DWCP_TEST_FACTOR: ${{ matrix.factor }}
+      DWCP_FUZZ_SEED: ${{ github.run_id }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: mambaorg/micromamba:debian12-slim
+      options: --privileged --init --user root
+    steps:
+      - name: Install git, so that the checkout is a repository
+        run: apt-get update -qq && apt-get install -y -qq git ca-certificates
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8 # v5.0.0
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # the upgrade test starts from an earlier commit
+      - name: Run the job
+        run: git config --global --add safe.directory "$PWD" && .ci/run ${{ matrix.job }}
 
   python:
     strategy:

@@ -241,7 +241,6 @@ def _elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_advice_about_a_running_cluster_works(shared: Local) -> None:
     user = User(shared.root)
@@ -266,7 +265,6 @@ def test_advice_about_a_running_cluster_works(shared: Local) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.timeout(300)
 def test_advice_leads_from_no_cluster_to_a_first_key(tmp_path: Path) -> None:
     user, port = User(Path("my cluster")), free_port()

@@ -83,7 +83,6 @@ async def test_put_get_range_and_delete_return_etcds_results(
     assert not driver_of(client).refused
 
 
-@pytest.mark.timed
 @pytest.mark.linux
 async def test_a_member_is_reached_after_its_dns_name_gets_a_new_address(
     monkeypatch: pytest.MonkeyPatch,
@@ -157,7 +156,6 @@ async def test_a_liar_changes_nothing_and_is_named(
     assert "member test-0 lied" in caplog.text
 
 
-@pytest.mark.timed
 async def test_a_primary_that_ignores_a_request_delays_it_by_one_retry(
     loopback: Loopback, client: Client
 ) -> None:

@@ -25,7 +25,7 @@ from support.pages import BLOCK, DOCS
 from support.replica.harness import QUICK
 from tools.python_reference import CLASSES, FUNCTIONS, members_of, sections_of
 
-pytestmark = [pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 DOCUMENTED = {
     **{one.__name__: one for one in (*CLASSES, *FUNCTIONS)},

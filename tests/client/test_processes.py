@@ -18,9 +18,6 @@ from support.client.processes import dwcp, process_cluster
 from support.replica.harness import Place, Processes
 from support.wait import until
 
-pytestmark = [pytest.mark.processes]
-
-
 LOADED = """
 import sys
 from dwcp_cli import main

@@ -244,7 +244,7 @@ dwcp.Clinet  # type: ignore[attr-defined]
 """
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_type_checker_knows_the_types(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "mypy", "--strict", "--cache-dir", ".", "-c", TYPED]
     paths = {"MYPYPATH": str(Path(dwcp.__file__).parents[1])}

@@ -12,8 +12,6 @@ import pytest
 from dwcp_console.guard import HEADER
 from support.gateway.json_api import b64
 
-pytestmark = [pytest.mark.processes]
-
 
 @pytest.fixture
 async def http(console: str) -> AsyncIterator[aiohttp.ClientSession]:

@@ -15,7 +15,7 @@ BUILT = ROOT / "operator" / "dwcp_console" / "static"
 BYTES_MAX = 300_000
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 def test_the_built_page_is_current(packages: Path, tmp_path: Path) -> None:
     subprocess.run(["node", "build.mjs", str(tmp_path)], cwd=SOURCES, check=True, timeout=60)
     built = {file.name: file.read_bytes() for file in BUILT.iterdir()}
@@ -24,7 +24,7 @@ def test_the_built_page_is_current(packages: Path, tmp_path: Path) -> None:
     assert built == fresh, "run `make console`, and commit operator/dwcp_console/static"
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 def test_the_typescript_has_no_type_errors(packages: Path) -> None:
     tsc = packages / ".bin" / "tsc"
     subprocess.run([str(tsc), "--noEmit"], cwd=SOURCES, check=True, timeout=60)

@@ -18,12 +18,7 @@ from support.console.crawl import crawl
 from support.console.page import apply, preview, status_of
 from support.gateway.json_api import b64
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.programs,
-    pytest.mark.processes,
-    pytest.mark.timeout(240),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 Check = Callable[[Page], None]
 Keep = Callable[[Page, str], None]
@@ -441,7 +436,6 @@ def test_actions_are_previewed_and_change_the_manifest(
     expect(health).to_have_text(re.compile(rf"Leader(?!{leader})quickstart"))
 
 
-@pytest.mark.e2e
 def test_the_console_scales_a_cluster_and_shows_a_lost_quorum(page: Page, tmp_path: Path) -> None:
     with running(tmp_path / "d", "tests/support/cli/pbft.yaml") as cluster:
         page.goto(f"{cluster.console}#/actions")

@@ -13,12 +13,7 @@ from dwcp_operator.local.gateway import answers
 from support.cli.sites import NAMES, agree, local_sites, policy_of
 from support.replica.ports import free_port
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.programs,
-    pytest.mark.processes,
-    pytest.mark.timeout(240),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 def test_sites_their_distances_and_a_pending_policy_are_shown(

@@ -16,7 +16,7 @@ from support.console.cluster import Cluster
 from support.console.crawl import crawl
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 IDLE_PERCENT = 25
 WITHOUT_LINK = ("#/data?flat=1", "#/data?prefix=flat/04", "#/data?key=")

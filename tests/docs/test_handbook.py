@@ -33,8 +33,7 @@ def test_the_metrics_exist() -> None:
     assert not [m for m in re.findall(r"`dwcp_\w+`", PAGE.read_text()) if m not in reference]
 
 
-@pytest.mark.e2e
-@pytest.mark.processes
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_the_commands_work(tmp_path: Path) -> None:
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}

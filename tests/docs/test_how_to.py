@@ -24,7 +24,7 @@ from support.replica.authority import Authority
 from support.replica.ports import free_port
 from support.wait import until_sync
 
-pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 Peer = Callable[[str], Path]
 
@@ -191,7 +191,6 @@ def test_the_members_guide_works(here: Path) -> None:
         assert "warning" not in page.run("dwcp admin anchor", "dwcp admin verify-chain")
 
 
-@pytest.mark.programs
 def test_the_gateway_guide_works(here: Path, peer: Peer) -> None:
     Authority(here).issue("tls")
     with Page("how-to/gateway.md", here) as page:
@@ -233,7 +232,6 @@ def test_keys_are_copied_to_a_second_cluster(here: Path) -> None:
         assert page.sh("dwcp get a --data new").split() == ["a", "1"]
 
 
-@pytest.mark.programs
 def test_the_migrate_guide_works(here: Path, peer: Peer) -> None:
     authority = Authority(here)
     authority.issue("etcd")
@@ -268,7 +266,6 @@ def test_the_migrate_guide_works(here: Path, peer: Peer) -> None:
         assert page.sh("dwcp get --prefix ''").split() == ["a", "1", "b", "2"]
 
 
-@pytest.mark.programs
 def test_an_etcd_snapshot_is_named_and_restored(here: Path, peer: Peer) -> None:
     programs = peer("etcd")
     gateway_port = free_port()
@@ -306,7 +303,6 @@ def test_the_backup_guide_works(here: Path) -> None:
         assert page.sh("dwcp get a --data restored").split() == ["a", "1"]
 
 
-@pytest.mark.programs
 def test_the_guide_to_backups_on_s3_works(here: Path) -> None:
     (here / "s3").mkdir()
     with s3_server(here / "s3") as login, Page("how-to/backup.md", here, login) as page:

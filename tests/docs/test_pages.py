@@ -90,7 +90,7 @@ def test_a_command_without_a_test_is_reported(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_commands_and_options_exist(name: str) -> None:
-    """Includes inline commands. Most pages run only in `make e2e-all`."""
+    """Includes inline commands. Most pages run only in the nightly jobs."""
     page = pages.DOCS / name
     programs = ("dwcp ", "kubectl dwcp ")
     lines = [step.command for step in pages.steps(page) if step.command.startswith(programs)]

@@ -18,7 +18,7 @@ from playwright.sync_api import Page, expect
 
 from support.console import browser as browsing
 
-pytestmark = [pytest.mark.lint, pytest.mark.timeout(600)]  # it runs at low priority
+pytestmark = pytest.mark.timeout(600)
 
 ROOT = Path(__file__).resolve().parents[2]
 OTHER_HOST = re.compile(r"(?i)(?:^|[\s,])(?:https?:)?//\S+")
@@ -64,6 +64,7 @@ class ForeignResources(HTMLParser):
                 self.urls += OTHER_HOST.findall(value or "")
 
 
+@pytest.mark.lint
 def test_no_file_refers_to_a_resource_on_another_host(site: Path) -> None:
     files = [file for file in site.rglob("*") if file.suffix in {".html", ".css", ".svg"}]
     assert site / "index.html" in files
@@ -73,7 +74,7 @@ def test_no_file_refers_to_a_resource_on_another_host(site: Path) -> None:
     assert not foreign
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 def test_the_front_page_has_the_logo_and_the_colours_of_the_console(
     page: Page, address: str
 ) -> None:
@@ -90,7 +91,7 @@ def test_the_front_page_has_the_logo_and_the_colours_of_the_console(
     expect(start).to_have_css("color", f"rgb{tuple(bytes.fromhex(accent[1]))}")
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 def test_every_diagram_is_drawn_without_another_host(site: Path, page: Page, address: str) -> None:
     """The fixture `page` also sees the requests of scripts, which no file shows."""
     counts = {

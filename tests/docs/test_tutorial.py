@@ -14,9 +14,8 @@ from support import pages
 ROOT = Path(__file__).resolve().parents[2]
 
 
-@pytest.mark.processes
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("name", ["local.md", pytest.param("sites.md", marks=pytest.mark.e2e)])
+@pytest.mark.parametrize("name", ["local.md", pytest.param("sites.md", marks=pytest.mark.slow)])
 def test_the_commands_of_the_tutorial_print_what_it_shows(tmp_path: Path, name: str) -> None:
     shutil.copytree(ROOT / "examples", tmp_path / "examples")
     programs = Path(sys.executable).parent

@@ -23,7 +23,7 @@ from support.pages import BLOCK, DOCS
 from support.replica.harness import Processes
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 on_the_cluster = pytest.mark.asyncio(loop_scope="module")
 
 EXAMPLES = {
@@ -96,7 +96,7 @@ async def test_the_code_in_the_guide_runs(client: dwcp.Client) -> None:
     assert [kv.key for kv in await client.get(prefix="")] == [b"paid/order-17", b"report", b"sales"]
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 @on_the_cluster
 async def test_one_of_three_workers_runs_the_job(cluster: Cluster, client: dwcp.Client) -> None:
     lines: list[str] = []
@@ -169,14 +169,14 @@ async def test_a_paused_holder_cannot_write_after_its_successor(cluster: Cluster
     assert len(set(trial.tokens["paused"]) & set(trial.tokens["refused"])) == 1
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 @on_the_cluster
 async def test_without_the_guard_a_paused_holder_is_caught_writing(cluster: Cluster) -> None:
     _, problems = await lock_trial.run(cluster, [None], holders=2, acquisitions=4, mode="unguarded")
     assert {"a former holder has written", "the tokens of the writes do not rise"} <= set(problems)
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("protocol", ["raft", "pbft"])
 async def test_ten_processes_take_one_lock_a_thousand_times(

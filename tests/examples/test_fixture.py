@@ -16,8 +16,6 @@ from dwcp_operator.local.control import wait_gone
 from support.cli.local import QUICKSTART
 from support.pages import BLOCK, DOCS
 
-pytestmark = pytest.mark.processes
-
 EXAMPLES = QUICKSTART.parent
 EMPTY_EACH_TIME = """
 import os, dwcp, pytest
@@ -105,7 +103,6 @@ def write_project(folder: Path, machine: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.main_path
 def test_the_shops_own_tests_pass(tmp_path: Path) -> None:
     folder = shutil.copytree(EXAMPLES / "shop", tmp_path / "shop")
     assert "= 3 passed in" in (output := run_pytest(folder, "-W", "error")), output

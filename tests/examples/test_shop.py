@@ -26,7 +26,7 @@ from dwcp_operator.local import ports
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.peers.packages import python_with
 
-pytestmark = [pytest.mark.programs, pytest.mark.linux, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(300)]
 
 ROOT = Path(__file__).parents[2]
 SHOP = ROOT / "examples/shop"

@@ -154,7 +154,7 @@ def test_the_allowed_differences_are_those_on_the_page() -> None:
     assert health.startswith("`NOT_SERVING` while")  # the fuzzer sends only etcd's own services
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_etcd_gives_the_same_answers(peer: Callable[[str], Path]) -> None:
     peer("patched-etcd")

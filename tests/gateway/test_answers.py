@@ -21,7 +21,7 @@ from support.gateway.harness import running
 from support.gateway.json_api import KV_PATHS, b64
 from support.repository import CASES, NO_CASES
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 Json = Any

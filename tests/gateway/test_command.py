@@ -25,8 +25,6 @@ from support.gateway.process import gateway_process, get, post
 from support.replica.authority import Authority
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.processes]
-
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def directory(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Path]:

@@ -18,7 +18,7 @@ from support.gateway.harness import Running, running
 from support.peers.build import ensure
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")

@@ -13,7 +13,7 @@ from support.gateway.etcd import etcd_server
 from support.gateway.harness import running
 from support.peers.build import ensure
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 CASES = 145
 FAILING = {

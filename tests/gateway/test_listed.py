@@ -53,7 +53,7 @@ def test_the_page_says_of_each_call_whether_it_works() -> None:
     assert listed_calls() == {name: "refused" if name in refused else "works" for name in SERVED}
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_all_that_a_real_etcd_serves_is_served_or_listed(
     tmp_path: Path, peer: Callable[[str], Path], gateway: Running
@@ -80,7 +80,7 @@ async def test_all_that_a_real_etcd_serves_is_served_or_listed(
         assert any(path.startswith(start) and state != "same" for start, state in rows), path
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_no_error_adds_to_a_text_of_etcd(peer: Callable[[str], Path]) -> None:
     """Go's `errors.Is` compares whole texts. etcd's are all in its program."""

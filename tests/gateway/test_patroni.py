@@ -14,7 +14,7 @@ from support.gateway.process import gateway_process
 from support.peers.packages import python_with
 from support.replica.harness import Processes
 
-pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 TTL_S = 30
 """Patroni's default: a dead leader loses its lock after this long."""

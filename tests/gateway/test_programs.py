@@ -27,7 +27,7 @@ from support.replica.ports import free_port
 from support.sandbox.shell import tail, wait_until
 from support.wait import until_sync
 
-pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PROGRAMS = Path(__file__).parents[1] / "support" / "peers" / "programs"
 READY = "ready"
@@ -421,7 +421,6 @@ def test_etcdctl_mirrors_a_prefix(endpoint: Endpoint) -> None:
                 pass
 
 
-@pytest.mark.e2e
 @pytest.mark.usefixtures("degraded")
 @pytest.mark.parametrize("name", ["perf", "datascale"])
 def test_etcdctls_checks_pass(endpoint: Endpoint, name: str) -> None:

@@ -186,7 +186,7 @@ http {{
 }
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", PROXIES)
 async def test_grpc_and_json_work_through_a_proxy(tmp_path: Path, name: str) -> None:

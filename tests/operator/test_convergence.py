@@ -259,7 +259,6 @@ def test_random_histories_converge() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.planted
 def test_a_zone_that_follows_from_the_number_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def by_number(
         desired: Desired, observed: Observed, voters: tuple[str, ...], name: str
@@ -276,7 +275,6 @@ def test_a_zone_that_follows_from_the_number_is_found(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.slow
-@pytest.mark.planted
 def test_a_claim_that_keeps_its_wrong_class_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def except_for_the_class(snapshot: Any, name: str, claim: Object) -> bool:
         return claim["spec"]["storageClassName"] != "typo" and is_wrong(snapshot, name, claim)

@@ -252,7 +252,6 @@ def test_random_changes_of_nodes_cost_only_local_volumes(volumes: str, seed: int
 
 
 @slow
-@pytest.mark.planted
 def test_a_disk_that_counts_as_local_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KubeVolume, "is_local", lambda *_: True)
     with pytest.raises(AssertionError, match="replacements"):

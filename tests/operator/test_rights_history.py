@@ -14,7 +14,7 @@ from support.cli.sites import Sites, local_sites
 from support.rights import bugs
 from support.rights.history import History, Step
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 @pytest.fixture
@@ -32,7 +32,6 @@ def test_no_key_exceeds_the_manifests_in_a_random_history(
     History(sites, Random(seed), has_sites=has_sites).run()
 
 
-@pytest.mark.main_path
 def test_a_recovery_finishes_a_rotation_that_was_asked_for(sites: Sites) -> None:
     History(sites, Random(0), has_sites=False).take(Step("rotate and widen", "recover"))
 

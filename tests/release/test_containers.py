@@ -23,7 +23,7 @@ from support.sandbox.images import Images
 from support.sandbox.shell import CommandError, run
 from support.wait import until_sync
 
-pytestmark = [pytest.mark.e2e, pytest.mark.programs, pytest.mark.timeout(2400)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(2400)]
 
 REQUEST = """
 import sys, urllib.request as http

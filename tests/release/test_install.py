@@ -22,7 +22,7 @@ from support.sandbox.layout import default_cache
 from support.venvs import install, pip, run_in
 from tools import commands, image
 
-pytestmark = [pytest.mark.e2e, pytest.mark.programs, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(3600)]
 
 VERSION = version("dwcp")
 ARCHIVE = f"dwcp-image-{VERSION}.oci.tar"

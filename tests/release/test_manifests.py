@@ -17,7 +17,7 @@ from support.sandbox.layout import default_cache
 from tools import manifest, olm
 from tools.commands import ROOT, run
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(1800)]  # the first run builds Go programs
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]  # the first run builds Go programs
 
 
 @pytest.fixture(autouse=True)
@@ -90,7 +90,6 @@ def test_the_bundle_deploys_the_operator(kubeconform: Callable[[str], str], tmp_
     assert {"leases", "dwcpclusters"} <= {name for rule in rules for name in rule["resources"]}
 
 
-@pytest.mark.e2e
 def test_the_operator_framework_accepts_the_bundle(
     peer: Callable[[str], Path], tmp_path: Path
 ) -> None:

@@ -138,7 +138,6 @@ def test_backups_are_refused() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_a_new_cluster_with_the_same_name_keeps_the_old_backups(tmp_path: Path) -> None:
     location = shutil.copytree("backups", tmp_path / "backups")
     before = content_of(location)

@@ -135,8 +135,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installed]:
         run_in(folder, dwcp, "down")
 
 
-@pytest.mark.programs
-@pytest.mark.processes
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_the_wheel_runs_in_an_empty_environment(installed: Installed) -> None:
     folder, dwcp, port = installed
@@ -147,8 +146,7 @@ def test_the_wheel_runs_in_an_empty_environment(installed: Installed) -> None:
     assert run_in(folder, dwcp, "bench", "write", "--seconds", "1")
 
 
-@pytest.mark.programs
-@pytest.mark.processes
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("versions", ["oldest", "newest"])
 def test_the_client_alone_runs_the_example_of_the_readme(

@@ -69,7 +69,6 @@ def test_a_released_version_has_stored_its_data() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.timeout(600)
 def test_the_data_of_this_version_and_of_all_releases_is_read(
     tmp_path_factory: pytest.TempPathFactory,

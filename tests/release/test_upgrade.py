@@ -27,7 +27,7 @@ from support.replica.ports import free_port
 from support.stored_data import KEYS, UNREADABLE, unpacked
 from tools.commands import ROOT, run
 
-pytestmark = [pytest.mark.e2e, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PREVIOUS = "HEAD"
 """The last release. Until there is one, today's code is updated to a copy with a new setting."""

@@ -17,14 +17,13 @@ from support.replica.harness import Http, Operator, Processes, Tasks
 from support.speed import record_speed
 from support.wait import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 BUSY_S = 5.0
 """How long the members must keep their leader."""
 STALL_S = 1.0
 
 
-@pytest.mark.timed
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
 async def test_a_busy_leader_stays_and_a_dead_one_is_replaced(
     tmp_path: Path, protocol: Protocol, tell: Callable[[str], None]

@@ -15,7 +15,7 @@ from dwcp.wire.records import ModePolicy, Settings
 from support.replica.harness import Http, Operator, Place, Processes, proxied
 from support.wait import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 MODES = ModePolicy(
     detect=True,

@@ -9,7 +9,7 @@ import pytest
 from support.peers.packages import conda_with
 from tools.commands import ROOT
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 WORKFLOW = (ROOT / ".github" / "workflows" / "ci.yaml").read_text()
 
 

@@ -92,7 +92,6 @@ def test_invalid_faults_and_liars_are_refused_with_advice(words: list[str], says
     assert says in " ".join(result.stderr.split())
 
 
-@pytest.mark.timed
 @pytest.mark.slow
 def test_a_campaign_stops_at_its_time_limit() -> None:
     result = run("campaign", "--seconds", "1", "--seed", "50", "-o", "json")

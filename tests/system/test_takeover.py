@@ -1,6 +1,6 @@
 """An attacker has everything of one of four sites, and cannot take over the cluster.
 
-Run it with `-m e2e -s` to see the figures. All sites and the attacker share this machine.
+Run it with `-s` to see the figures. All sites and the attacker share this machine.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from support.cli.sites import local_sites
 from support.cli.takeover import attack
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 @pytest.mark.linux
 @pytest.mark.liars

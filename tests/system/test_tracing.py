@@ -101,10 +101,8 @@ def check_gateway(collector: Collector, port: int) -> None:
     assert "prepare" in names
 
 
-@pytest.mark.processes
 @pytest.mark.timeout(300)
 @pytest.mark.slow
-@pytest.mark.main_path
 def test_a_request_is_traced_from_client_to_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -55,7 +55,6 @@ async def write(client: Client, name: str, stop: asyncio.Event) -> list[Written]
 @pytest.mark.slow
 @pytest.mark.linux
 @pytest.mark.liars
-@pytest.mark.processes
 @pytest.mark.timeout(400)
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running")  # it is detached on purpose
 async def test_the_audit_matches_the_acknowledged_writes(

@@ -13,7 +13,7 @@ import pytest
 
 from support.cli.local import left_running
 
-pytestmark = [pytest.mark.linux, pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.linux, pytest.mark.timeout(300)]
 
 COMMAND = [sys.executable, "-c", "from dwcp_cli import main; main()", "torture"]
 

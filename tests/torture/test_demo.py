@@ -12,7 +12,7 @@ import pytest
 from support.cli.local import left_running
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(330)]
+pytestmark = pytest.mark.timeout(330)
 
 ROOT = Path(__file__).parents[2]
 MAIN = "from dwcp_cli import main; main()"
@@ -50,7 +50,6 @@ def run_demo(
     )
 
 
-@pytest.mark.timed
 @pytest.mark.slow  # CI runs `make demo` itself
 @pytest.mark.parametrize("program", [MAIN, SLOW_TO_RECONNECT], ids=["plain", "slow client"])
 @pytest.mark.liars

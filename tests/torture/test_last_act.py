@@ -12,7 +12,7 @@ from dwcp_operator.local.layout import Layout
 from dwcp_torture import last_act
 from support.cli.local import local_cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("seed", [1, 0, 5], ids=["two", "three", "all"])

@@ -33,8 +33,6 @@ from support.cli.local import Local, local_cluster
 from support.client_specs import AT_THE_LIMITS, default_and_web, with_all_rights
 from support.faults import accusations_in, faults_in
 
-pytestmark = pytest.mark.processes
-
 FOUR_MEMBERS = {"mode": "Internet", "logRetention": "128Mi", "appendOnly": ["invoices/"]}
 ONE_MEMBER = {"trust": "Crash", "replicas": 1}
 ALARMS = ("NOSPACE", "CORRUPT")

@@ -9,7 +9,7 @@ import pytest
 
 from support.cli.local import Local
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_orders_start_epochs_that_verify_chain_shows(shared: Local, tmp_path: Path) -> None:

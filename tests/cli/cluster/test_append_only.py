@@ -18,7 +18,7 @@ from support.cli.local import local_cluster
 from support.gateway.json_api import b64
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 REFUSED = '"log/" is append-only'
 

@@ -21,7 +21,7 @@ from support.audit import audit, audited
 from support.backups.history import run as backup
 from support.cli.local import MANIFEST, Local, local_cluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

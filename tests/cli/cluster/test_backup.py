@@ -29,7 +29,7 @@ from dwcp_operator.local.actions import LocalActions
 from support.cli.local import Local, local_cluster
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.timeout(240)
 
 SETTINGS = DocumentSettings(author_bytes=123_456)
 PREFIXES = ("after", "documents/", "k")

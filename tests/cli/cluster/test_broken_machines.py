@@ -15,7 +15,7 @@ from dwcp_replica.node.watchdog import STUCK_S
 from support.cli.local import Local, local_cluster
 from support.store import unsteady
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.faults, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.faults, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(autouse=True)

@@ -19,7 +19,7 @@ from dwcp_cli.group import dwcp
 from support.cli.local import MANIFEST, Local
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 async def put(files: Path, key: str) -> str:

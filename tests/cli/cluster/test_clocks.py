@@ -10,7 +10,7 @@ import pytest
 from dwcp_torture.wall_clocks import WallClocks
 from support.cli.local import Local
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 TTL_S = 2
 

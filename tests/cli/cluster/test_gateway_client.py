@@ -24,8 +24,6 @@ from support.client_specs import with_all_rights
 from support.gateway.json_api import b64
 from support.replica.ports import free_port
 
-pytestmark = pytest.mark.processes
-
 LIMITED = {
     "clients": [
         {"name": "default", "read": [""], "write": [""], "admin": True, "audit": True},

@@ -15,8 +15,6 @@ from dwcp_replica.durable.datadir import DataDirectory
 from support.cli.local import QUICKSTART, Local, local_cluster
 from support.cli.sites import local_sites
 
-pytestmark = pytest.mark.processes
-
 
 def staged(project: Path) -> set[str]:
     # Without the developer's own settings, which may ignore keys, or name another repository.

@@ -21,7 +21,7 @@ from support.cli.local import Local, local_cluster
 from support.cli.sites import local_sites
 from support.client_specs import with_all_rights
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 NAMES = [f"demo-{number}" for number in range(4)]
 

@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-
 from dwcp_operator.local.supervisor import LOG_BYTES_MAX
 from support.cli.local import Local
-
-pytestmark = pytest.mark.processes
 
 
 def test_logs_are_rotated_while_the_cluster_runs(shared: Local) -> None:

@@ -13,7 +13,7 @@ from dwcp import SyncClient
 from support.cli.local import MANIFEST, Local, local_cluster
 from support.cli.sites import NAMES, agree, local_sites, policy_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.faults, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.faults, pytest.mark.timeout(400)]
 
 CODE = """
 from dwcp.machine import Machine

@@ -28,7 +28,7 @@ from dwcp_sim.clients.admin import NEVER_MS
 from support.cli.local import MANIFEST, Local
 from support.cli.steady import REST_S
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 WRITERS = 8
 

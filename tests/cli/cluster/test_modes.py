@@ -13,7 +13,7 @@ from support.cli.local import QUICKSTART, Local
 from support.cli.steady import REST_S, Steady
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 CHOSEN_S_MAX = 30.0
 SLOWER = 3.0
@@ -26,7 +26,6 @@ def manifest(directory: Path, mode: str) -> str:
     return str(path)
 
 
-@pytest.mark.timed
 def test_a_new_cluster_chooses_raft_on_a_local_network(cluster: Local) -> None:
     def chosen() -> bool:
         status = cluster.status()
@@ -55,7 +54,6 @@ async def switch_under_load(cluster: Local, tmp_path: Path) -> None:
         assert await load.lost_and_repeated() == (0, 0)
 
 
-@pytest.mark.timed
 def test_mode_and_settings_follow_the_manifest(cluster: Local, tmp_path: Path) -> None:
     cluster.ok("up", "-f", manifest(tmp_path, "Internet"), "--detach")
 

@@ -53,7 +53,6 @@ def python(platform: str, *arguments: str) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 def test_a_cluster_on_macos_serves_a_client_on_windows_and_restarts(tmp_path: Path) -> None:
     log = tmp_path / "syncs"
     with local_cluster(tmp_path / "cluster") as cluster:

@@ -14,7 +14,7 @@ from support.cli.local import local_cluster
 MIB = 1024**2
 VALUE = bytes(100_000)
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 def manifest(file: Path, quota: str, **more: object) -> Path:

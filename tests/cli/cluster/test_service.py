@@ -27,8 +27,7 @@ def unit_in(home: Path) -> str:
     return re.sub(paths, lambda path: f'"{own[path[1]]}{path[2]}"', UNIT.read_text())
 
 
-@pytest.mark.e2e
-@pytest.mark.programs
+@pytest.mark.slow
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:
         packages.install(["systemd"])
@@ -38,7 +37,6 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.timeout(240)
 def test_an_upgrade_lets_the_service_start_the_new_supervisor(tmp_path: Path) -> None:
     unit, local = ConfigParser(), Local(tmp_path / ".dwcp")

@@ -20,7 +20,7 @@ from support.cli.sites import NAMES, Site, Sites, Tree, agree, free_address, loc
 from support.cli.steady import REST_S, Steady
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.timeout(400)
 
 
 @pytest.fixture
@@ -67,7 +67,6 @@ def test_mistakes_are_refused_before_anything_starts(sites: Sites) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.main_path
 def test_four_sites_found_a_cluster_and_evict_one_that_hangs(sites: Sites, tmp_path: Path) -> None:
     paris, ohio, tokyo, perth = sites.found()
     paris.here("put", "shared/a", "hello")
@@ -136,7 +135,7 @@ def check_that_an_old_backup_is_refused(site: Site, old: Tree) -> None:
     assert (new / "site.key").exists()
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_the_founding_waits_until_mistakes_are_corrected(sites: Sites) -> None:
     paris, ohio, _ = three = [sites.add(name) for name in NAMES[:3]]
     policy = policy_of(three, allowVeto=True)
@@ -182,7 +181,7 @@ def test_a_site_manages_its_own_members_and_clients(sites: Sites, tmp_path: Path
     assert "TO OHIO" in Local(tmp_path / "default").here("status")
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_sites_join_grow_and_get_new_keys(sites: Sites) -> None:
     paris, ohio, tokyo, perth = sites.found()
     paris.here("put", "shared/a", "hello")
@@ -207,7 +206,7 @@ def test_sites_join_grow_and_get_new_keys(sites: Sites) -> None:
     lima.wait("it knows", lambda: lima.status()["summary"] == "Evicted")
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_site_returns_after_all_other_members_were_replaced(sites: Sites) -> None:
     *others, perth = sites.found()
     perth.here("down")
@@ -218,7 +217,7 @@ def test_a_site_returns_after_all_other_members_were_replaced(sites: Sites) -> N
     perth.wait("all vote", lambda: perth.status()["ready"] == "4/4", 120)
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 async def test_all_sites_restart_at_once(sites: Sites, tell: Callable[[str], None]) -> None:
     four = await asyncio.to_thread(sites.found)
 
@@ -252,7 +251,7 @@ async def test_a_cluster_grows_to_four_sites(sites: Sites, tell: Callable[[str],
     tell(f"a cluster grows to four sites: {await under_load(paris, grow)}")
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_sites_recover_from_a_lost_quorum(sites: Sites, tmp_path: Path) -> None:
     prefixes = [
         {"prefix": p, "quota": "8Mi", "write": ["paris"]} for p in ("shared/", "documents/")

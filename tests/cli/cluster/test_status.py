@@ -30,8 +30,6 @@ from dwcp_operator.plan.observation import RequestResult
 from support.cli.local import Local
 from support.speed import record_speed
 
-pytestmark = pytest.mark.processes
-
 
 @contextmanager
 def frozen(*pids: int | None) -> Iterator[None]:
@@ -50,7 +48,6 @@ def wait_for_reason(local: Local, reason: str) -> float:
     return time.monotonic() - began
 
 
-@pytest.mark.timed
 def test_a_lost_quorum_shows_at_once_and_makes_the_command_fail(shared: Local) -> None:
     wait_for_reason(shared, "RequestsSucceed")
     with frozen(*list(shared.pids().values())[:2]):

@@ -15,10 +15,9 @@ from support.cli.steady import REST_S, Steady
 from support.speed import record_speed
 from support.wait import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 
-@pytest.mark.timed
 def test_the_mode_is_changed_and_rolled_back_under_load(shared: Local) -> None:
     status = shared.status()
     assert status["mode"] == "Internet"
@@ -46,7 +45,6 @@ async def under_load(cluster: Local) -> None:
         record_speed(pause_s, "seconds without an answer")
 
 
-@pytest.mark.timed
 @pytest.mark.parametrize("number", [0, 2], ids=["follower", "next leader"])
 def test_a_hung_member_stops_no_writes_when_an_epoch_ends(
     cluster: Local,

@@ -15,7 +15,7 @@ from dwcp.driver import driver_of
 from support.cli.local import QUICKSTART, Local
 from support.cli.steady import REST_S, Steady
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 TRUSTING = QUICKSTART.parent / "trusting.yaml"

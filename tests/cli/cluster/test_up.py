@@ -38,7 +38,7 @@ from support.replica.ports import free_port
 from support.speed import record_speed
 from support.wait import until_sync
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 MEMBER_KEYS = {"name", "role", "endpoint", "pid", "appliedIndex", "ready"}
 
@@ -98,7 +98,6 @@ def test_yaml_and_json_show_the_same_result(shared: Local, command: str) -> None
     assert yaml.safe_load(as_yaml) == json.loads(as_json)
 
 
-@pytest.mark.timed
 def test_down_and_up_again_keeps_the_data(shared: Local, tmp_path: Path) -> None:
     shared.here("put", "kept", "blue")
     pids = [pid for pid in shared.pids().values() if pid is not None]
@@ -268,7 +267,7 @@ def test_up_in_the_foreground_stops_its_members_on_a_signal(
         process.wait(10)
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_a_start_in_the_foreground_ignores_the_status_of_the_last_run(cluster: Local) -> None:
     cluster.start()
     available = (cluster.root / "status.json").read_bytes()

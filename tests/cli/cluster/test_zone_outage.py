@@ -16,10 +16,9 @@ from dwcp.client import Client
 from support.cli.local import QUICKSTART, Local
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
-@pytest.mark.timed
 @pytest.mark.parametrize(
     ("n", "mode", "next_mode"), [(6, "Datacenter", "Internet"), (9, "Internet", "Datacenter")]
 )

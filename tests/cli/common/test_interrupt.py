@@ -55,8 +55,7 @@ def test_an_interrupted_migration_says_that_the_copy_is_incomplete() -> None:
     assert "The copy is not complete" in errors
 
 
-@pytest.mark.e2e
-@pytest.mark.processes
+@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_interrupted_changes_are_completed_or_undone(cluster: Local, tmp_path: Path) -> None:
     def when(holds: Callable[[], bool], *words: str) -> str:

@@ -22,7 +22,7 @@ from dwcp_torture.supervisor import make_room_for_proxies, with_faults
 from support.cli.local import MANIFEST, Local
 from support.wait import until_sync
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.timeout(120)
 
 CUT_S = 3.0
 
@@ -80,7 +80,7 @@ def links(cluster: Local) -> Iterator[Links]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("cut_s", [CUT_S, pytest.param(20.0, marks=pytest.mark.e2e)])
+@pytest.mark.parametrize("cut_s", [CUT_S, pytest.param(20.0, marks=pytest.mark.slow)])
 @pytest.mark.linux
 def test_two_sessions_edit_one_text_while_two_replicas_are_cut_off(
     cluster: Local, links: Links, tmp_path: Path, cut_s: float

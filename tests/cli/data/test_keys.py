@@ -12,8 +12,6 @@ import pytest
 from dwcp import Put, SyncClient
 from support.cli.local import QUICKSTART, Local
 
-pytestmark = pytest.mark.processes
-
 
 def result(cluster: Local, *words: str) -> Any:
     return json.loads(cluster.here(*words, "-o", "json"))

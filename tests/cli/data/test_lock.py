@@ -18,7 +18,7 @@ from dwcp import Client
 from support.client.loopback import Loopback
 from support.wait import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes]
+pytestmark = pytest.mark.slow
 
 Process = asyncio.subprocess.Process
 Start = Callable[..., Awaitable[Process]]

@@ -77,7 +77,6 @@ def test_a_mistake_is_explained_before_anything_is_sent(text: str, words: str) -
     assert words in result.stderr
 
 
-@pytest.mark.processes
 def test_one_branch_runs(shared: Local, tmp_path: Path) -> None:
     file = tmp_path / "txn"
     file.write_text('version("txn/a") = "0"\n\nput txn/a 1\ndel txn/b\n\nget txn/a\n')

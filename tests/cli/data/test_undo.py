@@ -26,7 +26,7 @@ from dwcp_operator.undo.plan import State, open_plan
 from dwcp_operator.undo.sources import Revisions, find_target
 from support.cli.local import MANIFEST, Local
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.fixture(autouse=True)

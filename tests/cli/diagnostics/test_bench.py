@@ -8,7 +8,7 @@ import pytest
 
 from support.cli.local import Local
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_a_short_run_reports_operations_and_latencies(shared: Local) -> None:

@@ -223,7 +223,6 @@ def test_a_missing_genesis_says_what_to_do(tmp_path: Path) -> None:
     assert "--data" in result.output
 
 
-@pytest.mark.processes
 def test_an_honest_cluster_has_no_proofs_to_export(shared: Local, tmp_path: Path) -> None:
     file = tmp_path / "proofs.json"
     assert shared.here("evidence", "--export", str(file)) == "no member is proven to have lied\n"

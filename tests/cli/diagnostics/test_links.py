@@ -8,7 +8,7 @@ from dwcp.wire.status import ModesView, NetworkView, StatusView
 from dwcp_cli.diagnostics.links import describe_modes
 from support.cli.local import Local
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 def test_every_member_has_a_row_a_column_and_two_predictions(shared: Local) -> None:

@@ -98,7 +98,6 @@ def test_an_archive_of_a_stopped_cluster_holds_logs_and_no_keys(tmp_path: Path) 
     assert not any("admin.key" in text for text in files.values())
 
 
-@pytest.mark.processes
 def test_an_archive_of_a_running_cluster_holds_its_status(shared: Local, tmp_path: Path) -> None:
     shared.here("report", "--to", str(tmp_path / "r.tar.gz"))
     files = texts(tmp_path / "r.tar.gz")

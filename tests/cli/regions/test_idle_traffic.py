@@ -22,8 +22,7 @@ from support.speed import record_speed
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.e2e,
-    pytest.mark.processes,
+    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]

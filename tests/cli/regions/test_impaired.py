@@ -15,8 +15,7 @@ from support.cli.sites import NAMES, Site, agree, policy_of
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.e2e,
-    pytest.mark.processes,
+    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]

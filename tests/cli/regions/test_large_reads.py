@@ -18,8 +18,7 @@ from support.cli.sites import agree, local_sites, policy_of
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.e2e,
-    pytest.mark.processes,
+    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]

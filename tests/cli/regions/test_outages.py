@@ -31,8 +31,6 @@ from support.wait import until
 
 pytestmark = [
     pytest.mark.linux,
-    pytest.mark.processes,
-    pytest.mark.timed,
     pytest.mark.timeout(1800),
     pytest.mark.skipif(os.geteuid() != 0, reason="network namespaces need root"),
 ]
@@ -150,7 +148,7 @@ def name_server(host: Host, addresses: dict[str, str]) -> Iterator[None]:
             server.shutdown()
 
 
-@pytest.mark.e2e
+@pytest.mark.slow
 def test_members_reconnect_while_the_first_name_server_is_silent(tmp_path: Path) -> None:
     resolv_conf = tmp_path / "resolv.conf"
     script = 'mount --bind "$0" /etc/resolv.conf && exec "$@"'

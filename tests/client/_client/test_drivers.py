@@ -37,7 +37,6 @@ def run(program: str, directory: Path, folder: Path) -> None:
 
 
 @pytest.mark.linux
-@pytest.mark.processes
 @pytest.mark.parametrize(
     "program",
     [
@@ -55,7 +54,6 @@ def test_a_program_ends_without_errors(program: str, directory: Path, tmp_path: 
 
 @pytest.mark.slow
 @pytest.mark.linux
-@pytest.mark.processes
 @pytest.mark.parametrize(
     ("program", "key"), [("never_closes", "last words"), ("dies_before_its_child", "heir")]
 )

@@ -20,7 +20,6 @@ AT_ONCE = 50
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.timeout(900)
 async def test_5000_killed_clients_lock_nobody_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -184,7 +184,6 @@ BUGS: dict[str, tuple[object, str, Callable[..., Any]]] = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", BUGS)
-@pytest.mark.planted
 def test_the_campaign_catches_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*BUGS[bug])
     with pytest.raises(AssertionError, match="lost|twice|differ"):  # noqa: PT012, RUF043

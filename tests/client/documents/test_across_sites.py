@@ -66,7 +66,6 @@ async def found(tasks: Tasks) -> EpochRecord:
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.timeout(90)
 async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path) -> None:
     limits = NodeLimits(frontier_check_s=0.2)
@@ -106,7 +105,6 @@ async def test_edits_receipts_and_compaction_go_on_after_a_flood(tmp_path: Path)
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 async def test_a_site_deletes_only_documents_that_it_may_edit(tmp_path: Path) -> None:
     async with Tasks(tmp_path) as tasks:
         here = Cluster(tasks, await found(tasks), [key(site) for site in SITES])

@@ -19,7 +19,7 @@ from dwcp_operator.cluster.document_settings import AgreedSettings
 from support.client.documents import Cluster, cluster
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.timeout(60)
 
 LARGEST = "values.filter(v, values.all(w, v >= w))[0]"
 

@@ -23,7 +23,7 @@ from support.client.documents import Cluster, cluster, shows, typed
 from support.client.inside import synchronizer_of
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.timeout(60)
 
 frequent_checks = partial(NodeLimits, frontier_check_s=0.1)
 EDITS = 30

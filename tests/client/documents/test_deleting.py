@@ -27,7 +27,7 @@ from support.client.inside import synchronizer_of
 from support.replica.backups import from_backup
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(90)]
+pytestmark = pytest.mark.timeout(90)
 
 
 async def write(client: Client, name: str, text: str) -> None:

@@ -22,7 +22,7 @@ from support.client.documents import cluster, shows, typed
 from support.client.inside import is_sending_to_log, synchronizer_of
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.timeout(60)
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from dwcp.wire.documents.operations import STAMP_MAX
 from support.client.documents import Cluster, cluster, shows, typed
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -173,7 +173,6 @@ for number in range(100_000):
 """
 
 
-@pytest.mark.processes
 @pytest.mark.slow
 def test_a_killed_writer_loses_nothing_that_it_acknowledged(tmp_path: Path) -> None:
     path = tmp_path / "documents.db"

@@ -19,7 +19,7 @@ from dwcp_replica.limits import NodeLimits
 from support.client.documents import cluster, shows, typed
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.timeout(60)
 
 FAILURES = "dwcp_internal_errors_total"
 

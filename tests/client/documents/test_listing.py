@@ -12,7 +12,6 @@ from support.client.documents import cluster, typed
 from support.wait import until
 
 
-@pytest.mark.processes
 @pytest.mark.slow
 async def test_members_list_what_the_client_may_read(tmp_path: Path) -> None:
     names = ("a/1", "a/2", "a/é", "b")

@@ -11,7 +11,7 @@ from support.client.documents import cluster, shows, typed
 from support.replica.membership import catch_up, swap
 from support.wait import until
 
-pytestmark = [pytest.mark.processes, pytest.mark.timeout(60), pytest.mark.slow]
+pytestmark = [pytest.mark.timeout(60), pytest.mark.slow]
 
 
 async def test_removed_members_hand_their_edits_over_and_get_no_new_ones(tmp_path: Path) -> None:

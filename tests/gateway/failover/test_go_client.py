@@ -12,7 +12,7 @@ import pytest
 from dwcp.wire.rights import ALL_RIGHTS
 from support.gateway.guarded import cluster
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 async def test_watches_and_leases_continue_on_a_gateway_that_refuses_the_token(

@@ -14,7 +14,7 @@ from support.client.processes import failed_member, process_cluster
 from support.gateway.json_api import b64
 from support.gateway.process import gateway_process, post
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])

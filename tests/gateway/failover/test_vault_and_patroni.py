@@ -26,7 +26,7 @@ from support.sandbox.host.packages import install
 from support.sandbox.shell import run, wait_until
 from support.wait import until
 
-pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PORTS = (12379, 22379)
 """Each gateway runs with its port as its group id, by which the firewall knows its packets."""

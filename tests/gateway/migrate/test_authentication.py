@@ -81,7 +81,7 @@ async def migration(place: Path) -> AsyncIterator[Migration]:
             yield Migration(members, proxy, etcd, dwcp, Etcdctl(program, f"127.0.0.1:{port}"))
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_cut_over_and_roll_back_refuse_to_drop_authentication(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -26,7 +26,7 @@ from support.migrate.etcd import write
 from support.peers.build import ensure
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.programs, pytest.mark.processes, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 async def test_all_steps_of_a_migration_work_from_the_command_line(tmp_path: Path) -> None:
@@ -71,7 +71,6 @@ async def test_a_proxy_on_all_addresses_names_the_dialed_one_and_reports_a_lost_
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.e2e
 async def test_a_copy_continues_after_crashes(tmp_path: Path) -> None:
     """The command, etcd and all replicas are killed in turn, each in the middle of the copy."""
     count = 12_000

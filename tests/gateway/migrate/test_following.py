@@ -17,7 +17,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from support.migrate.etcd import Both, both, read, write
 from support.wait import until
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 WAIT_S = 30
 
 

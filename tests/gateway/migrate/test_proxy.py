@@ -21,7 +21,7 @@ from support.migrate.load import Load
 from support.speed import record_speed
 from support.wait import until
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 WAIT_S = 30
 
 

@@ -17,7 +17,7 @@ from support.sandbox import binaries
 from support.sandbox.cluster import Sandbox
 from support.sandbox.shell import run
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
 
 MODULE = "github.com/cert-manager/cert-manager@v1.19.1"
 DEFINITION = "cert-manager.io_certificates.yaml"

@@ -191,14 +191,12 @@ def test_backup_and_hand_over(admin: User, cluster: Cluster) -> None:
     assert "Mode Internet: set by spec.mode" in admin.run("mode demo Internet")
 
 
-@pytest.mark.e2e
 def test_restart_returns_when_all_members_have_restarted(admin: User, cluster: Cluster) -> None:
     before = set(cluster.containers().values())
     assert "All 4 members were restarted" in admin.run("restart demo")
     assert not before & set(cluster.containers().values())
 
 
-@pytest.mark.e2e
 def test_a_watch_outlives_the_members_that_it_began_with(admin: User, cluster: Cluster) -> None:
     revision = json.loads(admin.run("put demo moved before -o json"))["header"]["revision"]
     with admin.running(f"watch demo moved --rev {revision}") as watch:
@@ -216,7 +214,6 @@ def test_a_watch_outlives_the_members_that_it_began_with(admin: User, cluster: C
     cluster.wait_condition("Degraded", "AllMembersReady")
 
 
-@pytest.mark.e2e
 def test_certificates_of_the_users_authority(admin: User, make: Make, cluster: Cluster) -> None:
     now, names = datetime.now(UTC), [f"*.own-members.{cluster.namespace}.svc"]
     files = authority(None, "ca", now).issue("own", names, now)

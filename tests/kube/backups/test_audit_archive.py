@@ -112,7 +112,6 @@ def test_an_archive_outlives_a_key_a_gap_and_its_cluster(
         offline.wait_for("k/after-the-backup")
 
 
-@pytest.mark.e2e
 def test_a_site_archives_the_rows_of_the_others(
     sandbox: Sandbox, image: str, tmp_path: Path
 ) -> None:

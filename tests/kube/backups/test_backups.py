@@ -18,7 +18,6 @@ from support.sandbox.cluster import Sandbox
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(300)]
 
 
-@pytest.mark.main_path
 def test_a_backup_taken_under_load_restores_into_a_new_cluster(
     make: Make, sandbox: Sandbox, namespace: str, image: str
 ) -> None:

@@ -11,7 +11,7 @@ from support.kube.backups import claim, last_of, take
 from support.kube.product import Make
 from support.sandbox.cluster import Sandbox
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(400)]
 
 LOSS = "what was acknowledged after the last entry that source-0 and source-1 can prove"
 

@@ -85,7 +85,6 @@ def template(image: str) -> dict[str, Any]:
     }
 
 
-@pytest.mark.main_path
 def test_an_image_is_rolled_under_load_without_losing_a_write(
     cluster: Cluster, image: str, tell: Callable[[str], None]
 ) -> None:

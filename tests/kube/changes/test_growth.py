@@ -13,7 +13,7 @@ from support.sandbox.cluster import Sandbox
 from support.sandbox.components import disks
 from support.sandbox.shell import CommandError
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(400)]
 
 SIZED = "sandbox-sized"
 MIB, GROWN_MIB, LARGE_MIB = 320, 400, 480

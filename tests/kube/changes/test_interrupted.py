@@ -15,7 +15,7 @@ from support.sandbox import bring_up
 from support.sandbox.cluster import Sandbox
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 AWAY_S = 25.0
 """Longer than the operator's lease, so the lease expires and another operator takes over."""

@@ -28,7 +28,6 @@ def named(*numbers: int) -> list[str]:
     return [f"moving-{number}" for number in numbers]
 
 
-@pytest.mark.main_path
 def test_a_cluster_scales_to_seven_and_back_under_load(cluster: Cluster) -> None:
     with Load(cluster) as load:
         cluster.scale(7)
@@ -47,7 +46,6 @@ def test_a_cluster_scales_to_seven_and_back_under_load(cluster: Cluster) -> None
     assert membership["epoch"] == 2
 
 
-@pytest.mark.main_path
 def test_a_lost_member_is_replaced_under_another_name(cluster: Cluster, sandbox: Sandbox) -> None:
     claim = f"moving-2-{cluster.status()['clusterId'][:8]}"
     with Load(cluster) as load:
@@ -69,7 +67,6 @@ def keys(cluster: Cluster) -> set[bytes]:
     return {member.identity for member in newest.members}
 
 
-@pytest.mark.e2e
 def test_every_member_gets_a_new_key_under_load(cluster: Cluster, sandbox: Sandbox) -> None:
     before, pods = keys(cluster), set(cluster.pods())
 
@@ -91,7 +88,6 @@ def test_every_member_gets_a_new_key_under_load(cluster: Cluster, sandbox: Sandb
     reliability.note("new keys for 4 members under load", load.result, f"{seconds:.0f} s")
 
 
-@pytest.mark.e2e
 def test_a_cluster_is_adopted_after_its_members_and_keys_have_changed(
     cluster: Cluster, make: Make, sandbox: Sandbox, image: str
 ) -> None:

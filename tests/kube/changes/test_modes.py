@@ -16,7 +16,7 @@ from support.sandbox.host.delay import delayed
 from support.sandbox.shell import wait_until
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(900)]
 
 SWITCH_S_MAX = 60
 JITTER_S = 600

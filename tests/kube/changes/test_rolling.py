@@ -15,11 +15,7 @@ from support.speed import record_speed
 
 UPDATES = scaled(2)
 
-pytestmark = [
-    pytest.mark.kube,
-    pytest.mark.e2e,
-    pytest.mark.timeout(300 + 2 * UPDATE_S_MAX),
-]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(300 + 2 * UPDATE_S_MAX)]
 
 
 def test_updates_of_seven_members_crash_nobody_and_lose_nothing(

@@ -15,7 +15,7 @@ from support.kube.product import ROOT, Cluster
 from support.sandbox.cluster import Sandbox
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 CHART = ROOT / "charts" / "dwcp-cluster"
 REPORTED_S_MAX = 60

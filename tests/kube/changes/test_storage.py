@@ -12,7 +12,7 @@ from support.kube.product import Cluster, Make
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components import disks, storage
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(400)]
 
 
 def test_another_storage_class_replaces_every_member_under_load(

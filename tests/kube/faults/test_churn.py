@@ -11,7 +11,7 @@ from dwcp_operator.plan.departures import STRANDED_MS
 from support.kube.pool import CLUSTER_AUTOSCALER, KARPENTER, Pool, under_load
 from support.kube.product import Cluster, Make
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(1800)]
 
 LATE_S = 15
 VERY_LATE_S = STRANDED_MS / 1000 + 30

@@ -13,7 +13,7 @@ from support.kube.product import Cluster, Make
 from support.sandbox.components import storage
 from support.sandbox.shell import wait_until
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.faults, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.kube, pytest.mark.faults, pytest.mark.timeout(900)]
 
 
 def places(cluster: Cluster) -> dict[str, str]:

@@ -13,7 +13,7 @@ from support.kube.product import SYSTEM, Cluster, Make
 from support.sandbox.cluster import Sandbox
 from support.sandbox.components import storage
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 NODES = 4
 

@@ -20,7 +20,7 @@ from support.sandbox.components import storage
 from support.sandbox.shell import wait_until
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.faults, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.kube, pytest.mark.faults, pytest.mark.timeout(1200)]
 
 LOCAL = {"storageClassName": storage.CLASS_NAME}
 

@@ -175,7 +175,6 @@ def unrelated_pods(numbers: range) -> str:
     return json.dumps({"apiVersion": "v1", "kind": "List", "items": items})
 
 
-@pytest.mark.e2e
 def test_unrelated_pods_cost_the_operator_no_memory(sandbox: Sandbox) -> None:
     """Neither the events of 5,000 Pods, nor the list of them when the operator starts."""
 

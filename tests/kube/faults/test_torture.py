@@ -11,7 +11,7 @@ import pytest
 
 from support.sandbox.cluster import Sandbox
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(900)]
 
 
 def test_a_short_run_passes_and_leaves_nothing(sandbox: Sandbox, tmp_path: Path) -> None:

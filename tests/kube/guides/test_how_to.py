@@ -21,7 +21,7 @@ from support.peers.build import ensure
 from support.sandbox.cluster import Sandbox
 from support.wait import until_sync
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(1200)]
 
 
 @pytest.fixture

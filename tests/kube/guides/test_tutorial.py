@@ -12,7 +12,7 @@ from support.kube.plugin import shell_environment
 from support.kube.product import ROOT
 from support.sandbox.cluster import Sandbox
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 
 def test_the_commands_of_the_kubernetes_tutorial_work(

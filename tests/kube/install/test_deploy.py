@@ -80,7 +80,6 @@ def operators(sandbox: Sandbox) -> set[str]:
     return {pod["name"] for pod in pods if "deletionTimestamp" not in pod}
 
 
-@pytest.mark.main_path
 def test_nothing_is_built_or_installed_until_all_checks_pass(
     sandbox: Sandbox, readme: Page
 ) -> None:
@@ -98,7 +97,6 @@ def test_nothing_is_built_or_installed_until_all_checks_pass(
     assert not operators(sandbox)
 
 
-@pytest.mark.main_path
 def test_the_readme_leads_to_a_cluster_and_undeploy_keeps_its_data(
     sandbox: Sandbox, namespace: str, readme: Page
 ) -> None:

@@ -18,7 +18,7 @@ from support.sandbox.cluster import Sandbox
 from support.sandbox.layout import default_state
 from support.sandbox.shell import run
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(600)]
 
 
 def create(sandbox: Sandbox, name: str, **spec: object) -> Cluster:

@@ -47,7 +47,6 @@ def reinstalled(sandbox: Sandbox, image: str) -> Iterator[None]:
     product.install(sandbox, image)
 
 
-@pytest.mark.e2e
 def test_helm_uninstall_keeps_clusters_and_the_release_file_installs_everything(
     sandbox: Sandbox, make: Make, image: str, reinstalled: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

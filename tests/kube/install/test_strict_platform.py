@@ -122,7 +122,6 @@ def test_a_rolling_update_works_with_a_new_password_and_a_new_user_id(
     assert cluster.get("colour") == "blue"
 
 
-@pytest.mark.e2e
 def test_a_backup_of_another_user_id_is_restored(
     cluster: Cluster, sandbox: Sandbox, make: Make, image: str
 ) -> None:

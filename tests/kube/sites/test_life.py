@@ -15,7 +15,7 @@ from support.kube.plugin import User
 from support.kube.sites import KubeSite, kube_sites
 from support.sandbox.cluster import Sandbox
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -23,7 +23,7 @@ from support.sandbox.host import network
 from support.sandbox.shell import SandboxError
 from support.speed import record_speed
 
-pytestmark = [pytest.mark.kube, pytest.mark.e2e, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.kube, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

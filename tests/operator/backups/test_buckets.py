@@ -34,7 +34,7 @@ from support.kube.subjects import resource, subject
 from support.replica.backups import from_backup, keys
 from support.replica.ports import free_port
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
 LOGINS = ["s3-key", "az-key", "irsa", "eks", "gke", "aks"]

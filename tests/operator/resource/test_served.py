@@ -20,7 +20,7 @@ from support.sandbox.layout import default_cache
 from support.wait import until
 from tools import crds
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 DEFINITIONS = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
 CLUSTERS = "/apis/dwcp.dev/v1alpha1/namespaces/default/dwcpclusters"

@@ -218,7 +218,7 @@ def lua(value: Any) -> str:
     return "{" + ",".join(map(lua, value)) + "}" if isinstance(value, list) else json.dumps(value)
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 def test_the_health_check_for_argo_cd_agrees_with_the_conditions() -> None:
     if shutil.which("lua5.1") is None:  # the version that Argo CD implements
         packages.install(["lua5.1"])

@@ -316,8 +316,7 @@ async def test_a_notice_names_the_first_gateways_of_its_group(shared_cluster: Ta
         assert await introduce(ws, 1, "last") == urls[:-1]
 
 
-@pytest.mark.timed
-@pytest.mark.e2e
+@pytest.mark.slow
 @pytest.mark.linux
 async def test_thousands_of_idle_gateways_do_not_stall_a_member(tmp_path: Path) -> None:
     count = min(3000, system.raise_file_limit(65_536) // 2)

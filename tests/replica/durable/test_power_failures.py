@@ -30,7 +30,7 @@ def test_no_power_failure_breaks_a_promise(scenario: str) -> None:
     assert cut_at_every_step(scenario, secrets.randbits(32)) > 30
 
 
-@pytest.mark.programs
+@pytest.mark.slow
 @pytest.mark.linux
 def test_documents_and_state_survive_with_the_syncs_of_sqlite_and_lmdb(tmp_path: Path) -> None:
     if shutil.which("gcc") is None:
@@ -68,7 +68,6 @@ BUGS = {
 
 
 @pytest.mark.slow
-@pytest.mark.planted
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_missing_sync_is_caught(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     place, (scenario, symptom) = BUGS[bug]

@@ -25,7 +25,7 @@ from support.replica.harness import Http, Operator, Processes
 from support.speed import record_speed
 from support.wait import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.processes, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 FLOOD_S = scaled(4)
 GROWTH_MIB_MAX = 256

@@ -56,7 +56,6 @@ async def update(
 
 
 @pytest.mark.slow
-@pytest.mark.processes
 @pytest.mark.faults
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGKILL])
 async def test_missing_or_changed_code_loses_no_acknowledged_command(

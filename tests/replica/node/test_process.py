@@ -22,8 +22,6 @@ from support.replica.harness import PATIENT, Http, Operator, Place, Processes, R
 from support.speed import record_speed
 from support.wait import until
 
-pytestmark = pytest.mark.processes
-
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Processes]:
@@ -78,7 +76,6 @@ async def test_no_write_is_lost_when_one_or_all_members_are_killed(cluster: Proc
         assert states == {16}
 
 
-@pytest.mark.timed
 @pytest.mark.slow
 async def test_on_sigterm_the_leader_hands_over_and_exits_in_time(cluster: Processes) -> None:
     async with Http() as http:
@@ -107,7 +104,6 @@ async def test_on_sigterm_the_leader_hands_over_and_exits_in_time(cluster: Proce
         )
 
 
-@pytest.mark.timed
 @pytest.mark.slow
 async def test_a_replica_without_peers_exits_in_time_and_refuses_another_members_directory(
     cluster: Processes,
@@ -126,7 +122,6 @@ async def test_a_replica_without_peers_exits_in_time_and_refuses_another_members
 
 
 @pytest.mark.slow
-@pytest.mark.main_path
 async def test_a_killed_primary_is_replaced_and_catches_up(cluster: Processes) -> None:
     async with Http() as http:
         client = await _bootstrap(http, cluster, Settings(10, 300))

@@ -19,7 +19,6 @@ def cluster(directory: Path, trust: Trust) -> Tasks:
     return tasks
 
 
-@pytest.mark.processes
 @pytest.mark.parametrize("trust", ["Byzantine", "Crash"])
 async def test_a_stopped_raft_leader_is_replaced_and_catches_up(
     tmp_path: Path, trust: Trust
@@ -43,7 +42,6 @@ async def test_a_stopped_raft_leader_is_replaced_and_catches_up(
         client.agreed(third)
 
 
-@pytest.mark.processes
 async def test_under_crash_trust_an_answer_carries_its_certificate(tmp_path: Path) -> None:
     async with cluster(tmp_path, "Crash") as tasks:
         client = await tasks.bootstrap()

@@ -24,7 +24,6 @@ def test_the_stores_stay_equal_with_random_logs() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.planted
 def test_checkpoint_counters_that_survive_a_transfer_are_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -91,7 +91,6 @@ def test_digest_does_not_depend_on_how_python_is_run(name: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", DEPENDENCIES)
-@pytest.mark.planted
 def test_a_planted_dependency_on_the_environment_is_detected(name: str) -> None:
     """Plant a dependency in the digest, and compare the matching variants with a baseline."""
     program = ("-c", PLANTED.format(dependency=DEPENDENCIES[name]))

@@ -28,7 +28,6 @@ def recorded_seed(name: str) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.planted
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_planted_bug_is_caught(name: str) -> None:

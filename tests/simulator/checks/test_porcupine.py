@@ -16,7 +16,7 @@ from dwcp_sim.scenario import derive
 from dwcp_torture.linearizability import Operation
 from support.factor import scaled
 
-pytestmark = [pytest.mark.programs, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 OPERATIONS = 300
 """Per run, from three concurrent clients."""

@@ -80,7 +80,6 @@ def test_runs_with_one_disturbance_violate_no_invariant() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("bug", "scene", "bound"), FOUND)
-@pytest.mark.planted
 def test_a_planted_bug_is_found(bug: str, scene: str, bound: Bound | None) -> None:
     with planted(PLANTED[bug]):
         result = explore(scene, bound)

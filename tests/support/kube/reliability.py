@@ -24,6 +24,8 @@ def write() -> None:
 
 
 def finish() -> None:
-    """Write the report if any test has a result."""
+    """Add this job's results to REPORT, which may have those of other jobs."""
     if _rows:
-        write()
+        REPORT.parent.mkdir(exist_ok=True)
+        with REPORT.open("a") as report:
+            report.write(_HEAD + "".join(sorted(_rows)) + "\n")

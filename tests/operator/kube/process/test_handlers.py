@@ -99,7 +99,6 @@ async def test_a_standby_only_watches_and_a_holder_that_loses_the_lease_exits(
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
 async def test_definitions_that_are_installed_later_are_watched(server: WatchedApiServer) -> None:
     late = {POD_MONITOR, *RESOURCES}
     server.kinds -= late
@@ -112,7 +111,6 @@ async def test_definitions_that_are_installed_later_are_watched(server: WatchedA
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
 async def test_an_operator_that_starts_during_an_outage_is_alive_and_recovers(
     server: WatchedApiServer,
 ) -> None:
