@@ -1,4 +1,4 @@
-"""The digest of a fixed history is the same for any Python interpreter and options.
+"""The recorded logs have the same results and digests for any Python interpreter and options.
 
 Replicas of one cluster run on different machines. A digest that depends on the hash seed, asserts,
 the locale, the time zone or the build would halt them. Each variant runs in its own process, and
@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from support.store.history import GOLDEN
+pytestmark = pytest.mark.timeout(600)
 
 PROJECT = Path(__file__).resolve().parents[3]
 PATHS = [
@@ -61,24 +61,27 @@ import locale, time
 from dwcp_replica.consensus import state_ranges as digest
 proper = digest.state_digest
 digest.state_digest = lambda root: proper(root + {dependency})
-from support.store.driver import Driver
-from support.store.history import scenario
-driver = Driver()
-scenario(driver)
-print(driver.store.digest().hex())
+from support.logs.log import files_in, load, replay
+print(next(replay(load(files_in()[0]))))
+"""
+DIFFERENCES = """
+from support.logs.log import files_in, first_difference, load
+for path in files_in():
+    if difference := first_difference(load(path)):
+        print(path, difference)
 """
 
 
-def digest_in(python: str, way: Way, *program: str, more_paths: tuple[str, ...] = ()) -> str:
-    """The digest of the fixed history, computed by another process."""
+def output_of(python: str, way: Way, *program: str, more_paths: tuple[str, ...] = ()) -> str:
+    """What a program prints in another process: by default, the differences from the logs."""
     path = os.pathsep.join((*PATHS, *more_paths))
     done = subprocess.run(
-        [python, *way.options, *(program or ("-m", "support.store.history"))],
+        [python, *way.options, *(program or ("-c", DIFFERENCES))],
         env=os.environ | {"PYTHONPATH": path} | way.environment,
         check=True,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=240,
     )
     return done.stdout.strip()
 
@@ -86,7 +89,7 @@ def digest_in(python: str, way: Way, *program: str, more_paths: tuple[str, ...] 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", WAYS)
 def test_digest_does_not_depend_on_how_python_is_run(name: str) -> None:
-    assert digest_in(sys.executable, WAYS[name]) == GOLDEN
+    assert output_of(sys.executable, WAYS[name]) == ""
 
 
 @pytest.mark.slow
@@ -95,7 +98,7 @@ def test_a_planted_dependency_on_the_environment_is_detected(name: str) -> None:
     """Plant a dependency in the digest, and compare the matching variants with a baseline."""
     program = ("-c", PLANTED.format(dependency=DEPENDENCIES[name]))
     ways = [way for known, way in WAYS.items() if known.startswith(name)][:2]
-    digests = {digest_in(sys.executable, way, *program) for way in (*ways, WAYS["hash seed 0"])}
+    digests = {output_of(sys.executable, way, *program) for way in (*ways, WAYS["hash seed 0"])}
     assert len(digests) > 1, "all agree, though they must not"
 
 
@@ -127,5 +130,5 @@ def test_digest_does_not_depend_on_the_interpreter(tell: Callable[[str], None]) 
     more. If there are none, only the variants above are checked."""
     able = interpreters()
     for python, libraries in able:
-        assert digest_in(python, Way(), more_paths=libraries) == GOLDEN, python
+        assert output_of(python, Way(), more_paths=libraries) == "", python
     tell(f"state digest: equal in {len(able)} interpreters besides this one, and {len(WAYS)} ways")

@@ -41,7 +41,7 @@ from support.store.driver import (
     results_of,
     seal,
 )
-from support.store.history import GOLDEN, scenario
+from support.store.history import scenario
 
 PUT = PutRequest(b"k", b"v")
 OPEN = OpenSession(bytes(16), NOW_MS)
@@ -63,16 +63,6 @@ def from_scratch(store: Store) -> bytes:
     scratch = MemoryRecords()
     scratch.update(dict(store.records()))
     return scratch.digest()
-
-
-def test_the_digest_of_a_fixed_history_never_changes() -> None:
-    """The digest of a fixed history is the same on every platform, version and hash seed.
-
-    If this value changes, old and new replicas no longer agree: see docs/design/versions.md.
-    """
-    driver = Driver()
-    scenario(driver)
-    assert driver.store.digest().hex() == GOLDEN
 
 
 def test_the_digest_covers_every_kind_of_record() -> None:

@@ -1,4 +1,4 @@
-"""A fixed history. When run as a module, it prints the digest of the final state."""
+"""A short history that creates the usual kinds of records."""
 
 from __future__ import annotations
 
@@ -19,8 +19,6 @@ from dwcp.wire.reports import LeaseVote
 from support.store.driver import BOB, GENESIS, Driver, envelope
 
 PUT = PutRequest(b"k", b"v")
-GOLDEN = "845585e6dd3439ad361f7e66217d485100733fc07a6080acf25eeec1ede36e47"
-"""The digest of the state after `scenario`."""
 
 
 def scenario(driver: Driver) -> None:
@@ -45,9 +43,3 @@ def scenario(driver: Driver) -> None:
     for member in GENESIS.members[:2]:
         driver.one(Envelope(member.identity, msgspec.msgpack.encode(votes), bytes(64)))
     driver.one(envelope(bob, 3, CloseSession(), signer=BOB))
-
-
-if __name__ == "__main__":
-    driver = Driver()
-    scenario(driver)
-    print(driver.store.digest().hex())

@@ -1,0 +1,40 @@
+"""This code computes the same results and digests as the code that recorded the logs.
+
+If a test here fails, old and new members would diverge: see docs/design/versions.md.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import get_args
+
+import pytest
+
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp.wire.operations import Operation, Result
+from dwcp.wire.reasons import ADMISSION_ONLY, Reason
+from support.logs.log import FOLDER, SUFFIX, files_in, first_difference, load
+from support.logs.recorder import name_of
+from support.logs.scenarios import SCENARIOS, random_log
+
+CURRENT = files_in(FOLDER / str(CLUSTER_VERSION))
+
+
+@pytest.mark.parametrize("path", files_in(), ids=lambda path: f"{path.parent.name}/{path.name}")
+def test_each_entry_has_its_recorded_results_and_digest(path: Path) -> None:
+    assert first_difference(load(path)) is None, "see docs/design/versions.md"
+
+
+def test_the_logs_have_every_operation_result_and_reason() -> None:
+    assert {path.name.removesuffix(SUFFIX) for path in CURRENT} == SCENARIOS.keys()
+    recorded = {name for path in CURRENT for names in load(path).contents for name in names}
+    existing = {name_of(kind, "operation") for kind in get_args(Operation)}
+    existing |= {name_of(kind, "result") for kind in get_args(Result)}
+    existing |= {f"reason {reason}" for reason in set(Reason) - ADMISSION_ONLY}
+    assert recorded == existing, "add a scenario to tests/support/logs"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_restarts_change_nothing_in_a_new_log(name: str) -> None:
+    assert first_difference(random_log(1, name)) is None
