@@ -10,6 +10,7 @@ from typing import get_args
 
 import pytest
 
+from dwcp.wire.audit import Detail
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.operations import Operation, Result
 from dwcp.wire.reasons import ADMISSION_ONLY, Reason
@@ -31,6 +32,7 @@ def test_the_logs_have_every_operation_result_and_reason() -> None:
     existing = {name_of(kind, "operation") for kind in get_args(Operation)}
     existing |= {name_of(kind, "result") for kind in get_args(Result)}
     existing |= {f"reason {reason}" for reason in set(Reason) - ADMISSION_ONLY}
+    existing |= {f"detail {detail}" for detail in Detail}
     assert recorded == existing, "add a scenario to tests/support/logs"
 
 

@@ -93,6 +93,13 @@ def many_keys(log: Recorder) -> None:
     compact(log)
 
 
+def large_delete(log: Recorder) -> None:
+    """Finishing it makes a checkpoint due."""
+    log.send_all(puts(b"a", log.draw.randrange(19_000, 19_500)))
+    log.send(delete(b"a"))
+    compact(log)
+
+
 def tombstones(log: Recorder) -> None:
     """Reads of the past, with few and with many later events."""
     log.send_all(puts(b"a/", log.draw.randrange(280, 320)))

@@ -11,6 +11,7 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 from dwcp.wire.records import EpochRecord
+from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.store import Outcome, Store
 from dwcp_runtime.wire.log import decode_batch
 from dwcp_sim.world.memory_records import MemoryRecords
@@ -30,6 +31,7 @@ class Entry(Struct, frozen=True, array_like=True):
 
     - `record`: the encoded record of the epoch that begins with this entry, if any.
     - `ahead`: the next Batch, if the member has seen its failure reports already.
+    - `is_checkpoint`: make a checkpoint even if none is due.
     """
 
     batch: bytes
@@ -39,7 +41,7 @@ class Entry(Struct, frozen=True, array_like=True):
 
 
 class Log(Struct):
-    """`contents` names each entry's executed operations, its kinds of results and its reasons."""
+    """`contents` names each entry's executed operations, results, reasons and audit details."""
 
     genesis: bytes
     entries: list[Entry] = []
@@ -74,12 +76,15 @@ class Player:
             place = (outcome.session, outcome.sequence, outcome.index, outcome.revision)
             results.update(msgpack.encode((outcome.request, place)))
             results.update(outcome.results)
-        digest = store.seal() if entry.is_checkpoint else store.digest()
+        sealed = self.checkpoints.executed(len(entry.batch))
+        results.update(sealed or b"")  # members must agree on when a checkpoint is due
+        digest = self.checkpoints.checkpoint() if entry.is_checkpoint else store.digest()
         return outcomes, (results.digest()[:_HASH_BYTES], digest[:_HASH_BYTES])
 
     def _load(self, records: MemoryRecords) -> None:
         self._records = records
         self.store = Store(self._genesis, records=records)
+        self.checkpoints = CheckpointStore(self.store)
         self.store.on_error(_raise_unless_deliberate)
 
 
@@ -94,7 +99,7 @@ def replay(log: Log) -> Iterator[Hashes]:
     for entry in log.entries:
         _, hashes = player.execute(entry)
         yield hashes
-        if entry.is_checkpoint:
+        if player.checkpoints.newest == player.store.applied_index:
             player.restart()
 
 

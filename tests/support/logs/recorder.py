@@ -33,7 +33,6 @@ RIGHTS: Final = {
     "narrow": ClientRights(read=("a", "b"), write=_PREFIXES[:31], audit=True),
     "nobody": NO_RIGHTS,
 }
-_CHECKPOINT_ENTRIES: Final = 40
 _REFUSED: Final = wire.Failure | wire.EnvelopeFailure
 
 
@@ -71,10 +70,10 @@ class Recorder:
         batch = Batch(self.stamp_ms, envelopes, switch, NOW_MS + self.stamp_ms)
         if self.record != self.store.record:
             fields["record"] = msgpack.encode(self.record)
-        fields.setdefault("is_checkpoint", len(self.log.entries) % _CHECKPOINT_ENTRIES == 0)
         entry = Entry(msgpack.encode(batch), **fields)
         outcomes, hashes = self._player.execute(entry)
-        contents: set[str] = set()
+        rows = self.store.trail.noted if envelopes else ()
+        contents = {f"detail {row.detail[0]}" for row in rows if row.detail}
         results: Sequence[Any] = ()
         for request, outcome in zip(envelopes, outcomes, strict=True):
             results = decode_results(outcome.results)

@@ -66,6 +66,7 @@ SCENARIOS: Final[dict[str, Callable[[Recorder], None]]] = {
     for scenario in (
         keys.refusals,
         keys.many_keys,
+        keys.large_delete,
         keys.tombstones,
         keys.long_keys,
         keys.large_values,
