@@ -14,6 +14,7 @@ from typing import Final
 import click
 
 from dwcp.wire.constants import CLUSTER_VERSION
+from support import pinned_numbers
 from support.logs import log
 from support.logs.scenarios import SCENARIOS, random_log
 
@@ -30,6 +31,7 @@ def record_logs(folder: Path) -> None:
 
 PARTS: Final = {
     "logs": (log.FOLDER / str(CLUSTER_VERSION), record_logs),
+    "numbers": (pinned_numbers.FILE.parent, pinned_numbers.record),
 }
 
 

@@ -5,7 +5,7 @@ compute the same results and digests. Even a batch size matters: it decides whic
 record. So a value here can change only with a new cluster version (docs/design/versions.md).
 
 A number that a process may tune, such as a timeout or the size of a cache, is defined where it is
-used. So is an encoding: the width, the bounds and the default of a field are part of its type.
+used. So is an encoding: the width and the bounds of a field are part of its type.
 
 A name that ends in PART is a divisor: 8 means an eighth.
 """
@@ -123,6 +123,7 @@ RANGE_SIZE_MAX: Final = 1024 * 1024
 RECORD_EXTRA_BYTES: Final = 2048
 """What each record adds to a range's size besides its bytes. It limits a range to 512 records."""
 PAGE_RANGES: Final = 32
+"""The digest hashes its ranges in groups of this many."""
 MERGED_RANGE_PART: Final = 2
 """Two neighbors are merged if they fit into this part of a full range."""
 SPLIT_RANGE_SIXTEENTHS: Final = 12
@@ -137,6 +138,7 @@ VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 # --- Budgets, in units of work (store/meter.py, store/limits.py) ----------------------------------
 
 OPERATION_BUDGET: Final = 150_000
+"""An operation that needs more work is undone and refused."""
 VOTE_BUDGET: Final = 65_536
 """After this much work to delete keys, the rest of a vote is ignored. The member repeats it."""
 ENVELOPE_BUDGET: Final = 70_000
@@ -222,6 +224,7 @@ SESSION_PROTECTED_MS: Final = 60 * 1000
 """A session is not evicted for this long after a request."""
 SESSION_IDLE_MS: Final = 60 * 60 * 1000
 SESSIONS_PER_CLIENT: Final = 1024
+"""From this many sessions on, a new one replaces one that is not protected."""
 SESSION_REPLY_BYTES: Final = 1024 * 1024
 SHORT_REPLY_PART: Final = 8
 """A shortened answer keeps at most this fraction of a session's limit."""
@@ -288,6 +291,7 @@ COMPACT_AHEAD_PART: Final = 64
 COMPACT_AHEAD_BYTES_MAX: Final = 32 * 1024
 """A request frees a little more than it must, so that most small ones need not compact."""
 RETENTION_STEPS: Final = 16
+"""A retention period is compacted in this many steps."""
 RETENTION_MARKS_MAX: Final = 2 * RETENTION_STEPS
 """After a change of the period, the marks of the old one remain for a while."""
 COMPACT_BYTES_MAX: Final = 8 * 1024**2
@@ -306,7 +310,7 @@ PENDING_LIST_KEYS_MAX: Final = 128
 PENDING_LIST_BYTES_MAX: Final = 16 * 1024
 """A list ends once its keys have this size, because finishing one key writes the whole list."""
 COUNTED_LISTS_MAX: Final = 16_384
-"""More than one delete of `pending_keys_max` short keys has."""
+"""More than one delete of PENDING_KEYS_MAX short keys has."""
 KEY_OVERHEAD_BYTES: Final = 48
 """The size of a pending key or of a gap's edge, besides its length."""
 DELETE_SLICE_KEYS_MAX: Final = 2048
@@ -330,6 +334,7 @@ CREDITS_PER_VOTE: Final = 32
 RENEWALS_PER_VOTE: Final = 1024
 LEASES_MAX: Final = 131_072
 LEASES_RESERVED_PART: Final = 8
+"""This part of all leases is reserved, so that one owner cannot take them all."""
 QUOTA_BYTES_PER_LEASE: Final = 16 * 640
 """Sixteen times the size of a lease, rounded up."""
 
@@ -391,6 +396,7 @@ MAX_DEPTH: Final = 32
 AMOUNT_MAX: Final = 2**53
 NAME_MAX: Final = 256
 KEY_MAX: Final = 256
+"""The lengths of a document's name, and of a key in a document."""
 OPERATION_STEPS_MAX: Final = 400_000
 CONTAINER_STEPS: Final = 3
 """For an array or a map in the body. Every other MessagePack item is one step."""
