@@ -23,6 +23,7 @@ from dwcp_gateway.grpc.http2_headers import (
     Http2Error,
     frame,
 )
+from support.factor import FACTOR, scaled
 from support.gateway.harness import Running, running
 from support.gateway.raw_http2 import RANGE, RANGE_MESSAGE, raw_client
 
@@ -147,10 +148,10 @@ async def test_a_mutated_block_is_refused_or_means_the_same_as_to_another_decode
     is_client: bool,
 ) -> None:
     """This fuzzes ngh2 directly. A mutated frame may be refused before it gets there."""
-    print(f"replay with DWCP_FUZZ_SEED={SEED}")
+    print(f"replay with DWCP_FUZZ_SEED={SEED} DWCP_TEST_FACTOR={FACTOR}")
     draw = random.Random(SEED)
     outcomes: Counter[str] = Counter()
-    for _ in range(600):
+    for _ in range(scaled(600)):
         fuzz_connection(draw, outcomes, is_client=is_client)
     print(outcomes)
     assert outcomes.keys() == {"headers", "trailers", "forbidden", "closed"}
