@@ -10,6 +10,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
+from importlib.metadata import entry_points
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -116,7 +117,7 @@ def _empty_cluster(config: pytest.Config) -> Path:
 def _start(config: pytest.Config) -> subprocess.Popen[bytes]:
     if not has_server_extra():
         raise pytest.UsageError(SERVER_EXTRA_MISSING)
-    module = "dwcp_operator.local.fixture_process"
+    module = entry_points(group="dwcp.testing")["cluster"].module
     # Older versions of pytest have not added `pythonpath` to sys.path yet.
     paths = [*map(str, config.getini("pythonpath")), *sys.path]
     process = subprocess.Popen(  # noqa: S603 - our own interpreter and module
