@@ -1,6 +1,7 @@
 """A cluster of the previous version is upgraded while clients of both versions write.
 
-The previous version comes from git, so this test needs a checkout with history.
+The previous version is the commit of the newest freeze, so this test needs a checkout with history.
+It is updated to the working tree, and then to a copy of that with the next cluster version.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import pytest
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import OTHER_FORMAT
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
+from support.freeze import FROZEN
 from support.pages import Page
 from support.replica.next_version import with_new_setting, with_next_version
 from support.replica.ports import free_port
@@ -29,10 +31,10 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PREVIOUS = "HEAD"
-"""The last release. Until there is one, today's code is updated to a copy with a new setting."""
-NEW_VERSION = CLUSTER_VERSION + (PREVIOUS == "HEAD")
+PREVIOUS_VERSION, PREVIOUS = max(FROZEN.items(), default=(CLUSTER_VERSION, "HEAD"))
+NEW_VERSION = CLUSTER_VERSION + 1
 FOLDERS = ("cli", "client", "gateway", "operator", "replica", "runtime")
+WORKING_TREE = ":".join(str(ROOT / name) for name in FOLDERS)
 WRITER = """
 import asyncio, json, sys, time
 from dwcp import Client
@@ -77,9 +79,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def newer(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The PYTHONPATH of the version after the update."""
-    if PREVIOUS != "HEAD":
-        return ""
+    """The PYTHONPATH of the working tree with a new setting and the next cluster version."""
     folder = tmp_path_factory.mktemp("newer")
     records = shutil.copytree(ROOT / "client/dwcp", folder / "dwcp") / "wire/records.py"
     records.write_text(with_new_setting(records.read_text()))
@@ -102,17 +102,37 @@ def writing(root: Path, name: str, python_path: str) -> Iterator[dict[str, Any]]
     assert result["problems"] == [0, 0, {}, []], "lost, repeated, errors, liars"
 
 
-def runs_previous(local: Local, previous: str) -> list[bool]:
-    """For the members, the supervisor and the gateway: whether they run the previous version."""
+def python_paths(local: Local) -> list[str | None]:
+    """Which code the members, the supervisor and the gateway run."""
     files = (local.root / name for name in ("supervisor.json", "gateway.json"))
     pids = [*local.pids().values(), *(json.loads(file.read_text())["pid"] for file in files)]
-    return [psutil.Process(pid).environ().get("PYTHONPATH") == previous for pid in pids]
+    return [psutil.Process(pid).environ().get("PYTHONPATH") for pid in pids]
+
+
+def restart_with(root: Path, python_path: str) -> None:
+    """Update a cluster to this code, one member at a time."""
+    local = Local(root)
+    local.command = ["env", f"PYTHONPATH={python_path}", *local.command]
+    local.ok("restart")
+    assert python_paths(local) == [python_path] * 6
 
 
 def cluster_versions(local: Local) -> set[int]:
     """The cluster versions that the members have noted on their volumes."""
     markers = (local.root.glob(f"*/{name}/cluster-version-*[0-9]") for name in local.pids())
     return {max(int(path.name.rpartition("-")[2]) for path in paths) for paths in markers}
+
+
+def test_nothing_that_was_frozen_has_been_recorded_again() -> None:
+    for commit in FROZEN.values():
+        changes = ("diff", "--exit-code", "--stat", "--no-renames", "--diff-filter=MD", commit)
+        run("git", *changes, "--", "tests/release/logs", "tests/release/fixtures")
+
+
+def test_the_previous_code_hides_the_installed_code(previous: str) -> None:
+    program = "import dwcp, dwcp_replica; print(*dwcp.__path__, *dwcp_replica.__path__, sep=':')"
+    output = run("env", f"PYTHONPATH={previous}", sys.executable, "-P", "-c", program)
+    assert {str(Path(path).parent) for path in output.split(":")} < set(previous.split(":"))
 
 
 def test_a_cluster_with_another_format_is_refused_and_left_as_it_is(
@@ -198,18 +218,19 @@ def test_a_rolling_upgrade_loses_nothing(
     old.ok("doc edit", "notes", "--append", "body=Hello")
     members = old.pids().keys()
 
-    assert runs_previous(cluster, previous) == [True] * 6
+    assert python_paths(cluster) == [previous] * 6
     assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
     with writing(old.root, "old", previous) as before, writing(old.root, "new", newer) as after:
-        cluster.ok("restart")
-        old.ok("restart")
-        assert runs_previous(cluster, previous) == [True] * 6, "the update can be rolled back"
-        assert cluster_versions(cluster) == {NEW_VERSION - 1}
-        cluster.ok("restart")
+        for code in (WORKING_TREE, newer):
+            restart_with(cluster.root, code)
+            restart_with(cluster.root, previous)  # the update can be rolled back
+        assert cluster_versions(cluster) == {PREVIOUS_VERSION}
+        restart_with(cluster.root, WORKING_TREE)
+        restart_with(cluster.root, newer)
         cluster.wait("the version rises", lambda: cluster_versions(cluster) == {NEW_VERSION}, 180)
         old.ok("put", "older-client", "works")
     assert f"the cluster version is {NEW_VERSION}" in old.dwcp("restart").stderr
-    assert runs_previous(cluster, previous) == [False] * 6
+    assert python_paths(cluster) == [newer] * 6
 
     assert cluster.pids().keys() == members, "no member was replaced"
     assert cluster.status()["mode"] == mode
