@@ -127,6 +127,10 @@ picture: setup-dev ## take the README's picture of the console, about five minut
 release: setup ## build the wheel, image, charts, manifest, OLM bundle, SBOM, notes and checksums into dist
 	@$(BIN)/python -m tools.release $(or $(IMAGE),dwcp)
 
+.PHONY: record
+record: setup-dev ## record the logs, formats and data that later versions must keep; or only PARTS="logs shapes"
+	@PYTHONPATH=tests $(BIN)/python -m support.freeze $(PARTS)
+
 reference: setup-dev ## write the reference pages for commands, metrics and errors
 	@$(BIN)/python -m tools.reference
 

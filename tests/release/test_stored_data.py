@@ -1,6 +1,6 @@
 """This version reads its own data, and that of every release since 0.2.0.
 
-If a test here fails, never change its fixture.
+If a test here fails, never change a frozen fixture: see docs/design/versions.md.
 """
 
 from __future__ import annotations
@@ -11,11 +11,19 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
 from dwcp import Client, ClientRights
+from dwcp.wire.constants import CLUSTER_VERSION
+from dwcp_cli.group import dwcp
 from dwcp_gateway.auth.account_store import read_accounts
 from dwcp_gateway.auth.passwords import matches
+from dwcp_operator.backups.catalog import Catalog
+from dwcp_operator.backups.chain_tip import TipFile
+from dwcp_operator.backups.encryption import read_key
+from dwcp_operator.backups.storage import DirectoryStorage
 from support.cli.local import Local, local_cluster
+from support.freeze import FROZEN
 from support.stored_data import FOLDER, GRANT, KEYS, SETTINGS, UNREADABLE, store, unpacked
 from tools.commands import ROOT
 
@@ -49,11 +57,11 @@ def check_content(cluster: Local) -> None:
 
 def check_stored(release: Path, scratch: Path) -> None:
     with local_cluster(unpacked(release, scratch)) as old:
-        assert "put 'colour' = 'blue'" in old.here("verify", str(release / "colour.receipt"))
         old.ok("up", "--detach")
         old.settle()
         rows = old.here("audit", "--key=deleted")
         assert rows.index(" put ") < rows.index(" delete ")
+        assert Local(scratch / "client").here("get", "ledger/007") == "ledger/007\n7\n"
         check_content(old)
         assert old.names() == [f"quickstart-{number}" for number in range(4)]
     with local_cluster(scratch / "new") as new:
@@ -64,8 +72,50 @@ def check_stored(release: Path, scratch: Path) -> None:
 @pytest.mark.lint
 def test_a_released_version_has_stored_its_data() -> None:
     is_released = f"\n## {version('dwcp')}" in (ROOT / "CHANGELOG.md").read_text()
-    is_stored = FOLDER / version("dwcp") in RELEASES
-    assert is_stored == is_released, "see 'Make a release' in CONTRIBUTING.md"
+    is_frozen = FOLDER / version("dwcp") in RELEASES and CLUSTER_VERSION in FROZEN
+    assert is_frozen or not is_released, "see 'Make a release' in CONTRIBUTING.md"
+
+
+@pytest.fixture(params=RELEASES, ids=lambda release: release.name)
+def release(request: pytest.FixtureRequest) -> Path:
+    return request.param
+
+
+@pytest.fixture
+def client(release: Path, tmp_path: Path) -> Local:
+    """Runs commands with the stored directory of a client. No member runs."""
+    return Local(unpacked(release, tmp_path).with_name("client"))
+
+
+def test_a_stored_receipt_is_proven_by_a_client_directory_and_by_an_anchor(
+    release: Path, client: Local
+) -> None:
+    receipt = str(release / "colour.receipt")
+    assert "put 'colour' = 'blue'" in client.here("verify", receipt)
+    anchored = CliRunner().invoke(dwcp, ["verify", receipt, "--anchor", f"{release}/anchor.json"])
+    assert anchored.exit_code == 0, anchored.output
+
+
+def test_stored_backups_pass_a_trial_restore(release: Path, client: Local) -> None:
+    client.here("backup verify", *backups(release))
+    client.here("backup verify", str(release / "plain"))
+
+
+def test_a_stored_tip_names_the_last_backup(release: Path) -> None:
+    catalog = Catalog(DirectoryStorage(release / "backups"), read_key(release / "backup.key"))
+    tip = TipFile(catalog, "quickstart").load()
+    assert tip is not None
+    assert tip.matches(catalog)
+
+
+def test_a_stored_audit_archive_is_proven(release: Path, client: Local) -> None:
+    key = ("--key-file", str(release / "backup.key"))
+    client.here("archive verify", str(release / "archive"), "--offline", *key)
+
+
+def test_the_stored_volumes_of_members_are_read(release: Path, tmp_path: Path) -> None:
+    stopped = Local(unpacked(release, tmp_path))
+    stopped.here("backup create", "--volumes", str(stopped.root / "members"), "--to", str(tmp_path))
 
 
 @pytest.mark.slow

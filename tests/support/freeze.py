@@ -1,6 +1,6 @@
 """Record the formats that later code must keep (docs/design/versions.md).
 
-    PYTHONPATH=tests python -m support.freeze [PART ...]
+    make record [PARTS="logs numbers shapes data"]
 
 For a frozen cluster version, this only adds what is missing.
 """
@@ -8,30 +8,66 @@ For a frozen cluster version, this only adds what is missing.
 from __future__ import annotations
 
 import shutil
+import tempfile
+from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
 import click
 
 from dwcp.wire.constants import CLUSTER_VERSION
-from support import pinned_numbers
-from support.logs import log
+from support import pinned_numbers, shapes, stored_data
+from support.logs import images, log
 from support.logs.scenarios import SCENARIOS, random_log
 
 FROZEN: Final[dict[int, str]] = {}
 """The frozen cluster versions, each with the commit that froze it."""
 
 
-def record_logs(folder: Path) -> None:
+def _may_write(path: Path, *, is_frozen: bool) -> bool:
+    if is_frozen and path.exists():
+        click.echo(f"frozen, and not replaced: {path}")
+        return False
+    return True
+
+
+def record_logs() -> None:
+    folder = log.FOLDER / str(CLUSTER_VERSION)
+    is_frozen = CLUSTER_VERSION in FROZEN
     for name in SCENARIOS:
         path = folder / f"{name}{log.SUFFIX}"
-        if not path.exists():
+        if _may_write(path, is_frozen=is_frozen):
             log.save(random_log(0, name), path)
+    if _may_write(folder / images.FILE_NAME, is_frozen=is_frozen):
+        images.record(folder / images.FILE_NAME)
+
+
+def record_numbers() -> None:
+    if _may_write(pinned_numbers.FILE, is_frozen=CLUSTER_VERSION in FROZEN):
+        pinned_numbers.record()
+
+
+def record_shapes() -> None:
+    if _may_write(shapes.FILE, is_frozen=CLUSTER_VERSION in FROZEN):
+        shapes.record()
+
+
+def record_data() -> None:
+    folder = stored_data.FOLDER / version("dwcp")
+    # It is named after a release, and stays frozen while the next cluster version is developed.
+    if not _may_write(folder, is_frozen=bool(FROZEN)):
+        return
+    with tempfile.TemporaryDirectory() as scratch:
+        stored = stored_data.store(Path(scratch), reserves_ports=True)
+        shutil.rmtree(folder, ignore_errors=True)
+        shutil.copytree(stored, folder)
 
 
 PARTS: Final = {
-    "logs": (log.FOLDER / str(CLUSTER_VERSION), record_logs),
-    "numbers": (pinned_numbers.FILE.parent, pinned_numbers.record),
+    "logs": record_logs,
+    "numbers": record_numbers,
+    "shapes": record_shapes,
+    "data": record_data,
 }
 
 
@@ -39,14 +75,7 @@ PARTS: Final = {
 @click.argument("parts", nargs=-1, type=click.Choice(list(PARTS)))
 def main(parts: tuple[str, ...]) -> None:
     for part in parts or PARTS:
-        folder, record = PARTS[part]
-        if CLUSTER_VERSION in FROZEN:
-            click.echo(
-                f"cluster version {CLUSTER_VERSION} is frozen: replacing nothing in {folder}"
-            )
-        elif folder.exists():
-            shutil.rmtree(folder)
-        record(folder)
+        PARTS[part]()
 
 
 if __name__ == "__main__":

@@ -1,17 +1,12 @@
-"""Store a data directory, backups and a receipt that every later version must read.
+"""Run a cluster, and keep its files. Every later version must read them, see freeze.py.
 
-    PYTHONPATH=tests python -m support.stored_data
-
-Run it once for each release. Its private keys belong to this throw-away cluster only.
+The private keys belong to this throw-away cluster only.
 """
 
 from __future__ import annotations
 
 import asyncio
-import shutil
 import tarfile
-import tempfile
-from importlib.metadata import version
 from pathlib import Path
 from typing import Final
 
@@ -56,21 +51,27 @@ async def _write_settings_and_keys(directory: Path) -> None:
 
 
 def _fill(cluster: Local, folder: Path) -> None:
-    backup = ("--to", str(folder / "backups"), "--incremental", "1")
-    backup += ("--key-file", str(folder / "backup.key"))
-    cluster.ok("admin client add", "reader", "--read", "ledger/")
-    cluster.ok("put", "deleted", "soon")
-    cluster.ok("doc edit", "notes", "--append", "body=Hello", "--increment", "visits=2")
+    key = ("--key-file", str(folder / "backup.key"))
+    backup = ("--to", str(folder / "backups"), "--incremental", "5", *key)
+    archive = ("--to", str(folder / "archive"), *key)
+    cluster.here("admin client add", "reader", "--read", "ledger/")
+    cluster.here("put", "deleted", "soon")
+    cluster.here("doc edit", "notes", "--append", "body=Hello", "--increment", "visits=2")
     asyncio.run(_write_settings_and_keys(cluster.root))
-    cluster.ok("backup create", *backup)
-    cluster.ok("mode", "Datacenter")
-    cluster.ok("admin rotate-key", "quickstart-1")
-    lease = cluster.ok("lease grant", str(_CENTURY_S)).split()[1]
-    cluster.ok("put", "leased", "yes", "--lease", lease)
-    cluster.ok("del", "deleted")
-    cluster.ok("doc edit", "notes", "--append", "body= again")
-    cluster.ok("put", "colour", "blue", "--receipt", str(folder / "colour.receipt"))
-    cluster.ok("backup create", *backup)
+    cluster.here("backup create", *backup)
+    cluster.here("archive create", *archive)
+    cluster.here("mode", "Datacenter")
+    cluster.here("admin rotate-key", "quickstart-1")
+    lease = cluster.here("lease grant", str(_CENTURY_S)).split()[1]
+    cluster.here("put", "leased", "yes", "--lease", lease)
+    cluster.here("del", "deleted")
+    cluster.here("doc edit", "notes", "--append", "body= again")
+    cluster.here("put", "colour", "blue", "--receipt", str(folder / "colour.receipt"))
+    cluster.here("backup create", *backup)
+    cluster.here("archive create", *archive)
+    cluster.here("backup create", "--to", str(folder / "plain"))
+    cluster.here("admin client export", "reader", str(cluster.root.with_name("client")))
+    (folder / "anchor.json").write_text(cluster.here("admin anchor"))
 
 
 def _without_logs(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
@@ -81,31 +82,24 @@ def _without_logs(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
 def store(scratch: Path, *, reserves_ports: bool = False) -> Path:
     """Write this version's data to a new folder in `scratch`, and return that folder."""
     folder = scratch / "stored"
-    (folder / "backups").mkdir(parents=True)
+    for name in ("backups", "plain", "archive"):
+        (folder / name).mkdir(parents=True)
     manifest = scratch / "cluster.yaml"
     manifest.write_text(f"{QUICKSTART.read_text()}  mode: Internet\n  appendOnly: [ledger/]\n")
     with local_cluster(scratch / "data") as cluster:
         run(*cluster.command, "backup", "keygen", folder / "backup.key")
+        (folder / ".gitignore").unlink()  # this key must be committed
         if reserves_ports:
             cluster.command[-1] = _RESERVED_PORTS + cluster.command[-1]
         cluster.ok("up", "-f", str(manifest), "--detach", "--gateway", "off")
         _fill(cluster, folder)
     with tarfile.open(folder / "data.tar.xz", "w:xz") as archive:
         archive.add(cluster.root, "data", filter=_without_logs)
+        archive.add(scratch / "client", "client", filter=_without_logs)
     return folder
 
 
 def unpacked(stored: Path, folder: Path) -> Path:
-    """Unpack the stored data directory into `folder`, and return it."""
+    """Unpack the stored data directory into `folder`, and return it. `client` is beside it."""
     run("tar", "-C", folder, "-xf", stored / "data.tar.xz")
     return folder / "data"
-
-
-def main() -> None:
-    with tempfile.TemporaryDirectory() as scratch:
-        folder = store(Path(scratch), reserves_ports=True)
-        shutil.copytree(folder, FOLDER / version("dwcp"))  # fails rather than replace old data
-
-
-if __name__ == "__main__":
-    main()

@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import get_args
 
 import pytest
+from msgspec import msgpack
 
 from dwcp.wire.audit import Detail
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.operations import Operation, Result
 from dwcp.wire.reasons import ADMISSION_ONLY, Reason
+from support.logs import images
 from support.logs.log import FOLDER, SUFFIX, files_in, first_difference, load
 from support.logs.recorder import name_of
 from support.logs.scenarios import SCENARIOS, random_log
@@ -24,6 +26,13 @@ CURRENT = files_in(FOLDER / str(CLUSTER_VERSION))
 @pytest.mark.parametrize("path", files_in(), ids=lambda path: f"{path.parent.name}/{path.name}")
 def test_each_entry_has_its_recorded_results_and_digest(path: Path) -> None:
     assert first_difference(load(path)) is None, "see docs/design/versions.md"
+
+
+@pytest.mark.parametrize("version", range(1, CLUSTER_VERSION + 1))
+def test_the_edits_of_a_document_give_the_recorded_images(version: int) -> None:
+    path = FOLDER / str(version) / images.FILE_NAME
+    edits = msgpack.decode(path.read_bytes(), type=images.Edits)
+    assert list(images.replay(edits.rounds)) == edits.expected
 
 
 def test_the_logs_have_every_operation_result_and_reason() -> None:

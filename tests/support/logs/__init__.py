@@ -7,4 +7,5 @@ data: a change to the scenarios that wrote them does not change them.
     log.py        the file, and how it is replayed
     recorder.py   builds a log, one request at a time
     scenarios.py  lists the logs. A new seed gives new ones
+    images.py     the same for the edits of a document, which need not go through the log
 """

@@ -1,0 +1,47 @@
+"""Recorded edits of a document. Members vote on its images, so they must compute the same ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from random import Random
+from typing import Final
+
+from msgspec import Struct, msgpack
+
+from dwcp.wire.documents.frontiers import image_digest
+from dwcp.wire.documents.operations import Operation
+from support.crdt.histories import random_edit
+from support.crdt.people import document
+
+FILE_NAME: Final = "images.msgpack"
+
+
+class Edits(Struct, frozen=True):
+    """Rounds of concurrent edits, with the image's digest and the content after each round."""
+
+    rounds: list[list[Operation]]
+    expected: list[tuple[bytes, bytes]]
+
+
+def replay(rounds: Iterable[list[Operation]]) -> Iterator[tuple[bytes, bytes]]:
+    member = document()
+    for number, operations in enumerate(rounds, 1):
+        for operation in operations:
+            assert member.receive(operation).outcome == "applied"
+        image = member.image_input(member.heads).image(forgets=number % 3 == 0)
+        member.adopt(image)
+        yield image_digest(image), msgpack.encode(member.view(), order="sorted")
+
+
+def record(path: Path) -> None:
+    draw = Random(0)
+    replicas = [document() for _ in range(3)]
+    rounds = []
+    for _ in range(6):
+        authors = draw.choices(range(len(replicas)), k=12)
+        rounds.append([random_edit(replicas[author], author, draw) for author in authors])
+        for replica in replicas:
+            for operation in rounds[-1]:
+                replica.receive(operation)
+    path.write_bytes(msgpack.encode(Edits(rounds, list(replay(rounds)))))

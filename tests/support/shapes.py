@@ -1,0 +1,136 @@
+"""Describes all types that are sent or stored: their tags, fields, bounds and defaults.
+
+The description names no modules, so moving a type does not change it.
+"""
+
+from __future__ import annotations
+
+import difflib
+import pkgutil
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+from types import ModuleType, UnionType
+from typing import Any, Final, get_args
+
+from msgspec import NODEFAULT, Struct, inspect, structs
+
+from dwcp.wire.constants import CLUSTER_VERSION
+
+FILE: Final = Path(__file__).parents[1] / f"release/shapes/{CLUSTER_VERSION}.txt"
+_PACKAGES: Final = (
+    "dwcp.wire",
+    "dwcp.crdt",
+    "dwcp_runtime.wire",
+    "dwcp_replica.store",
+    "dwcp_replica.durable",
+    "dwcp_replica.net",
+)
+"""Their structs and unions of structs are described, with all that these contain."""
+_ONLY_IN_MEMORY: Final = frozenset({"Outcome", "Refusal"})
+_ELSEWHERE: Final = (
+    "dwcp.net.connection:Incoming",
+    "dwcp_gateway.auth.accounts:Accounts",
+    "dwcp_gateway.migrate.follower:Position",
+    "dwcp_gateway.migrate.roles:LeaderRecord",
+    "dwcp_operator.backups.chain_tip:ChainTip",
+    "dwcp_operator.local.layout:ClusterFile",
+    "dwcp_operator.local.layout:SupervisorFile",
+    "dwcp_operator.plan.history:VerifiedHistory",
+    "dwcp_replica.consensus.effects:Record",
+)
+_OPTIONS: Final = ("array_like", "omit_defaults", "forbid_unknown_fields", "tag_field", "tag")
+
+
+def _modules() -> Iterator[ModuleType]:
+    for package in _PACKAGES:
+        for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}."):
+            yield import_module(module.name)
+
+
+def _is_struct(value: object) -> bool:
+    return isinstance(value, type) and issubclass(value, Struct)
+
+
+def _is_union_of_structs(value: object) -> bool:
+    return isinstance(value, UnionType) and all(map(_is_struct, get_args(value)))
+
+
+def _roots() -> Iterator[tuple[str, Any]]:
+    for path in _ELSEWHERE:
+        yield path.partition(":")[2], pkgutil.resolve_name(path)
+    for module in _modules():
+        for name, value in vars(module).items():
+            if _is_struct(value):
+                is_root = value.__module__ == module.__name__ and name not in _ONLY_IN_MEMORY
+            else:
+                is_public_wire = ".wire." in module.__name__ and not name.startswith("_")
+                is_root = is_public_wire and _is_union_of_structs(value)
+            if is_root:
+                yield name, value
+
+
+class _Description:
+    def __init__(self) -> None:
+        self.paragraphs: set[str] = set()
+        self._seen: set[type] = set()
+
+    def text_of(self, part: Any) -> str:
+        """Describe a type, or a part of one. Each struct gets a paragraph of its own."""
+        match part:
+            case inspect.StructType() | inspect.DataclassType() | inspect.NamedTupleType():
+                self._add(part)
+                return part.cls.__name__
+            case inspect.UnionType():
+                return " | ".join(sorted(map(self.text_of, part.types)))
+            case inspect.EnumType():
+                return f"Enum{sorted(member.value for member in part.cls)}"
+            case inspect.Type():
+                kind = type(part).__name__.removesuffix("Type")
+                given = [
+                    f"{name}={self.text_of(value)}"
+                    for name, value in structs.asdict(part).items()
+                    if value is not None
+                ]
+                return f"{kind}({', '.join(given)})" if given else kind
+            case tuple():
+                return f"[{', '.join(map(self.text_of, part))}]"
+        return repr(part)
+
+    def _add(self, struct: Any) -> None:
+        if struct.cls in self._seen:
+            return
+        self._seen.add(struct.cls)
+        config = getattr(struct.cls, "__struct_config__", None)
+        options = [f"{name}={value}" for name in _OPTIONS if (value := getattr(config, name, None))]
+        lines = [f"{struct.cls.__name__}({', '.join(options)})"]
+        for field in struct.fields:
+            line = f"    {field.encode_name}: {self.text_of(field.type)}"
+            if field.default_factory is not NODEFAULT:
+                line += f" = {field.default_factory()!r}"
+            elif field.default is not NODEFAULT:
+                line += f" = {field.default!r}"
+            lines.append(line)
+        self.paragraphs.add("\n".join(lines))
+
+
+def current() -> str:
+    """A paragraph for each type, sorted by name."""
+    description = _Description()
+    for name, root in set(_roots()):
+        parts = map(inspect.type_info, get_args(root) or (root,))
+        names = sorted(map(description.text_of, parts))
+        if isinstance(root, UnionType):
+            description.paragraphs.add("\n    | ".join([f"{name} =", *names]))
+    return "\n\n".join(sorted(description.paragraphs)) + "\n"
+
+
+def differences() -> list[str]:
+    """How this code differs from the file of its cluster version, as the lines of a diff."""
+    recorded = FILE.read_text().splitlines()
+    return list(difflib.unified_diff(recorded, current().splitlines(), str(FILE), lineterm=""))
+
+
+def record() -> None:
+    FILE.parent.mkdir(exist_ok=True)
+    FILE.write_text(current())
