@@ -477,7 +477,7 @@ def serve(
         compared = dataclasses.replace(sources, accepts_unproven=True)  # their data is not used
         for name in compare:
             verified.check_contains(compared.assemble([name], Path(scratch, "own")))
-        origin = replace(verified.origin, loss=verified.loss)
+        origin = replace(verified.origin, loss=verified.accepted_loss)
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
         asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
 

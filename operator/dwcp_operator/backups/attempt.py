@@ -49,7 +49,7 @@ from dwcp_operator.backups.errors import BackupError
 from dwcp_operator.backups.replay import Replay, Verified
 from dwcp_operator.backups.volumes import Volumes
 from dwcp_operator.resource.sites import inside_url
-from dwcp_replica.store.backup.documents import LOST
+from dwcp_replica.store.backup.documents import LOST_DOCUMENTS
 from dwcp_runtime.expiry import time_text
 from dwcp_runtime.files import pieces_of, replace_file
 from dwcp_runtime.wire.backup import PART_BYTES_MAX, Permit, ResultMarks, Versions, framed
@@ -282,7 +282,8 @@ class Attempt:
         """Download a full backup, or the next one of a chain."""
         verified = self._fetch_once(chain)
         # Members may have compacted a document at different times during the downloads.
-        return self._fetch_once(chain) if LOST in verified.warning else verified
+        lacks_documents = any(loss.reason == LOST_DOCUMENTS for loss in verified.losses)
+        return self._fetch_once(chain) if lacks_documents else verified
 
     def _fetch_once(self, chain: Chain | None) -> Verified:
         """Get the documents from all members, and then the state from one after the other.

@@ -99,7 +99,7 @@ def prepare_recovery(
             trusted,
             _manifest(data_dir, has_sites=has_sites),
             manifest,
-            verified.loss,
+            verified.accepted_loss,
         )
     return verified, manifest
 

@@ -33,6 +33,7 @@ from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.durable.lmdb_records import LmdbRecords
 from dwcp_replica.store.backup.documents import holdings_of, time_of
 from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
+from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.backup.state import Importer, batch_of
 from dwcp_runtime.wire.backup import (
     BackupDamagedError,
@@ -50,7 +51,6 @@ from dwcp_runtime.wire.backup import (
 )
 from dwcp_runtime.wire.log import Batch, Entry
 
-LOSS_LENGTH_MAX: Final = 1024
 LINKS_PER_PART: Final = 4096
 
 
@@ -58,7 +58,7 @@ LINKS_PER_PART: Final = 4096
 class Verified:
     """What a backup restores. `wall_ms` is the leader's clock in its last entry.
 
-    The members read the documents at `documents_ms`. `warning` says what may be missing.
+    The members read the documents at `documents_ms`. `losses` says what may be missing.
     `finding` says whether the user's records prove the backup.
     """
 
@@ -68,16 +68,27 @@ class Verified:
     wall_ms: int
     documents: int
     documents_ms: int
-    warning: str
+    losses: tuple[Loss, ...]
     finding: Finding = field(compare=False)
     importer: Importer = field(compare=False)
     end: BackupEnd = field(compare=False)
 
     @property
+    def warning(self) -> str:
+        """The losses in words. Empty if there are none."""
+        return "; ".join(loss.text for loss in self.losses)
+
+    @property
     def loss(self) -> str:
-        """What a recovery from this backup may lose. All sites get the same text."""
+        """What a recovery from this backup may lose."""
         log = f"entries up to {self.origin.index} are recovered; any later writes are lost"
-        return "; ".join(filter(None, (log, self.warning)))[:LOSS_LENGTH_MAX]
+        return "; ".join(filter(None, (log, self.warning)))
+
+    @property
+    def accepted_loss(self) -> str:
+        """The same for the new genesis. Sites compare its hash, so it has no sentences."""
+        others = (f"{loss.reason}={loss.value}" for loss in self.losses)
+        return " ".join((f"writes-after={self.origin.index}", *others))
 
     def check_consent(self, warn: Callable[[str], None], *, accepts_unproven: bool) -> None:
         """Call this before the data is used. Raises UnprovenBackupError."""
@@ -259,7 +270,7 @@ class Replay:
             importer.wall_ms,
             len(importer.images),
             importer.documents.at_ms or 0,
-            importer.warning,
+            importer.losses,
             importer.signers.judge(self._trusted),
             importer,
             self.end,

@@ -27,6 +27,7 @@ from dwcp_operator.backups.replay import Replay, Verified, keep_newest
 from dwcp_operator.backups.volumes import ENTRY_S_MAX, Volumes
 from dwcp_replica.durable.rekey import MEMBER
 from dwcp_replica.node.restore_backup import read_source
+from dwcp_replica.store.backup.loss import Loss
 from dwcp_runtime.files import pieces_of, replacing
 from dwcp_runtime.wire.backup import framed
 
@@ -77,9 +78,8 @@ class Sources:
             # An edit cannot be joined if it follows an image that the longest log does not prove.
             held = (one for _, file in files for one in documents.read_holdings(file))
             if problem := replay.importer.documents.lacking(held):
-                return replace(
-                    joined, warning=f"the result {problem}; {joined.warning}".strip("; ")
-                )
+                loss = Loss("unmerged-backup", 1, f"the result {problem}")
+                return replace(joined, losses=(loss, *joined.losses))
             return joined
 
     def read_keys(self, name: str, prefixes: Sequence[bytes]) -> Iterator[KeyValue]:

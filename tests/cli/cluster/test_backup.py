@@ -121,7 +121,7 @@ def test_a_cluster_is_backed_up_restored_and_recovered(tmp_path: Path) -> None:
         assert "precious and more" in dwcp("doc", "get", "notes", "--data", third)
         assert asyncio.run(_settings(third)) == (SETTINGS, RIGHTS), "no operator has reset them"
         chain = dwcp("admin", "verify-chain", "--data", third)
-        assert f"entries up to {index} are recovered" in chain
+        assert f"writes-after={index}" in chain
     finally:
         for data in (old, new, third):
             if (data / "cluster.json").exists():

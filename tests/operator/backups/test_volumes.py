@@ -181,7 +181,7 @@ async def test_pods_join_volumes_and_compare_them_with_the_backup_of_a_site(
         assert "the backup ends at entry" in refusal("behind")
         url, origin = serve(restore_pod(subject(), SETTINGS, urls), "joined", "server")
         assert origin.documents_bytes > 0
-        assert "from only 2 of 4 members" in origin.loss
+        assert origin.loss == f"writes-after={origin.index} document-copies=2"
         tls = mounted(held, "member", tmp_path / "tls")
         async with from_backup(tmp_path / "new", url, origin, tls) as new:
             assert len(await keys(new, await new.bootstrap())) == PUTS

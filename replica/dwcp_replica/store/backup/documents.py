@@ -32,6 +32,7 @@ from dwcp.wire.operations import DocumentRequest
 from dwcp.wire.quorum import liars, quorum
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer, Verifier, digest
 from dwcp_replica.store.backup.errors import BackupFaultError
+from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.kv.tables import DocumentChange
 from dwcp_runtime.wire.backup import (
     BackupDocument,
@@ -48,7 +49,7 @@ from dwcp_runtime.wire.backup import (
 PART_BYTES: Final = 1024 * 1024
 OPERATION_OVERHEAD_BYTES: Final = 120
 NAMES_SHOWN_MAX: Final = 5
-LOST: Final = "no member had the agreed version"
+LOST_DOCUMENTS: Final = "lost-documents"
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +201,7 @@ class DocumentImporter:
         self._parts: list[BackupPart] = []
         self._logged: list[DocumentRequest] = []
         self.at_ms: int | None = None
-        self.warning = ""
+        self.losses: list[Loss] = []
         self.witnessed: dict[bytes, tuple[Witness, Versions]] = {}
         self.image_signers: set[frozenset[bytes]] = set()
         self._witnessed_heads: set[bytes] = set()
@@ -273,7 +274,7 @@ class DocumentImporter:
                 lost.discard(holding.name)
         self.merge_log(frontiers)
         self.at_ms = time_of(sources)
-        self.warning = self._warning(set(self.witnessed), sorted(lost))
+        self.losses = self._losses(set(self.witnessed), sorted(lost))
 
     def _merge_valid(
         self,
@@ -377,15 +378,21 @@ class DocumentImporter:
                 return f"lacks edits of the document {holding.name[:64]!r}"
         return None
 
-    def _warning(self, keys: set[bytes], lost: list[str]) -> str:
+    def _losses(self, keys: set[bytes], lost: list[str]) -> list[Loss]:
         members = self.chain.current.members
-        count, problems = sum(one.identity in keys for one in members), []
+        count = sum(member.identity in keys for member in members)
+        losses = []
         if count < quorum(len(members), self.chain.current.trust):
-            problems.append(
+            text = (
                 f"the documents are from only {count} of {len(members)} members, so recent edits "
                 "may be missing"
             )
+            losses.append(Loss("document-copies", count, text))
         if lost:
             names = ", ".join(repr(name[:64]) for name in lost[:NAMES_SHOWN_MAX])
-            problems.append(f"{LOST} of {len(lost)} documents, so they are old or missing: {names}")
-        return "; ".join(problems)
+            text = (
+                f"no member had the agreed version of {len(lost)} documents, so they are old or "
+                f"missing: {names}"
+            )
+            losses.append(Loss(LOST_DOCUMENTS, len(lost), text))
+        return losses

@@ -43,6 +43,7 @@ from dwcp_replica.consensus.log.certificates import Membership
 from dwcp_replica.consensus.outline import Outline
 from dwcp_replica.store.backup.documents import PART_BYTES, DocumentImporter
 from dwcp_replica.store.backup.errors import BackupFaultError, UncheckableError
+from dwcp_replica.store.backup.loss import Loss
 from dwcp_replica.store.backup.signers import BackupSigners, signers_of
 from dwcp_replica.store.failed_steps import FAILED, MachineError, OverruledError
 from dwcp_replica.store.layout import TRAIL, after
@@ -223,19 +224,19 @@ class Importer:
         return None if self._head is None else self._head.checkpoint
 
     @property
-    def warning(self) -> str:
-        """What may be missing from the restored data. Empty if nothing is."""
+    def losses(self) -> tuple[Loss, ...]:
+        """What may be missing from the restored data."""
         losses = []
         if (index := self._results.skipped_from) is not None:
-            losses.append(f"the machine's commands from entry {index} on are left out")
+            text = f"the machine's commands from entry {index} on are left out"
+            losses.append(Loss("commands-from", index, text))
         if (index := self._results.keys_differ_from) is not None:
-            losses.append(
+            text = (
                 f"check the keys written from entry {index} on: without those commands, a write "
                 "has another outcome"
             )
-        if self.documents.warning:
-            losses.append(self.documents.warning)
-        return "; ".join(losses)
+            losses.append(Loss("keys-differ-from", index, text))
+        return (*losses, *self.documents.losses)
 
     def take(self, part: BackupPart) -> None:
         """Process the next part.
