@@ -183,6 +183,8 @@ def _errors() -> Iterator[str]:
         yield from _described(error)
     yield from ("### Code", *_described(dwcp.Code))
     yield ", ".join(f"`{code.name}` ({code.value})" for code in dwcp.Code) + "."
+    yield from ("### Reason", *_described(dwcp.Reason))
+    yield "See the [list of reasons](errors.md#reasons)."
 
 
 def _properties(cls: type) -> Iterator[str]:

@@ -15,6 +15,7 @@ from prometheus_client.metrics import MetricWrapperBase
 from dwcp import errors
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import Failure
+from dwcp.wire.reasons import SENTENCES
 from dwcp_cli.data.keys import EXIT_HELP
 from dwcp_cli.examples import walk
 from dwcp_cli.group import LazyGroup, dwcp
@@ -152,6 +153,14 @@ def errors_page() -> Iterator[str]:
     known = [value for value in vars(failures).values() if isinstance(value, Failure)]
     rows = ((f"`{f.message}`", f"{f.code} {Code(f.code).name}", ADVICE[f]) for f in known)
     yield _table(("message", "gRPC code", "what to do"), rows)
+    yield "## Reasons"
+    yield (
+        "Members answer with a gRPC code, a reason and a list of values. The client or the\n"
+        "gateway writes the message, with the first value in place of `{0}`. Messages may change,\n"
+        "except for those of etcd. In Python, compare `error.reason` with a `dwcp.Reason`."
+    )
+    reasons = ((f"`{reason}`", f"`` {text} ``") for reason, text in SENTENCES.items())
+    yield _table(("reason", "message"), reasons)
     yield "## Python exceptions"
     yield "The client raises these exceptions from `dwcp.errors`."
     yield _table(("exception", "base class", "description"), _exceptions())

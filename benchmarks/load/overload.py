@@ -34,6 +34,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2] / "tests"))
 from steady_leader import start
 
 from dwcp import Client, errors
+from dwcp._session.operation_queue import OVERLOADED
 from dwcp.driver import driver_of
 from dwcp.wire.operations import RangeResponse, TxnResponse
 from dwcp_gateway.grpc.framing import framed
@@ -132,7 +133,7 @@ async def timed(route: Route) -> tuple[str, float]:
     try:
         await route.call()
     except errors.DWCPError as error:
-        ended = "refused" if "overloaded" in str(error) else "failed"
+        ended = "refused" if OVERLOADED in str(error) else "failed"
     took_s = time.monotonic() - began_s
     return "late" if took_s > DEADLINE_S - 0.01 else ended, took_s
 

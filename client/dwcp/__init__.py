@@ -78,6 +78,7 @@ if TYPE_CHECKING:  # `as` tells type checkers that a name is public
     from dwcp.wire.operations import PutRequest as PutRequest
     from dwcp.wire.operations import RangeRequest as RangeRequest
     from dwcp.wire.operations import TxnRequest as TxnRequest
+    from dwcp.wire.reasons import Reason as Reason
     from dwcp.wire.records import EpochRecord as EpochRecord
     from dwcp.wire.records import SignedGenesis as SignedGenesis
     from dwcp.wire.rights import ClientRights as ClientRights
@@ -106,6 +107,7 @@ _NAMES = {
     "dwcp.txn": "Condition Delete Get Key Op Put Txn",
     "dwcp.watch": "Watch",
     "dwcp.wire.codes": "Code",
+    "dwcp.wire.reasons": "Reason",
     "dwcp.wire.documents.strategies": "DocumentSettings StrategyRule",
     "dwcp.wire.rights": "ClientRights",
     "dwcp.wire.operations": "Compare DeleteRangeRequest Failure KeyValue PutRequest "

@@ -334,7 +334,7 @@ class Driver:
         answered = await self.execute((operation,), timeout_ms, owner, wait_ms, receipt=receipt)
         (result,) = answered.results
         if isinstance(result, Failure):
-            raise rights.refusal(result.code, result.message, operation, self.record)
+            raise rights.refusal(result, operation, self.record)
         if not isinstance(result, kind):
             raise errors.BrokenAnswer(f"{operation!r:.100} was answered by {result!r:.100}")
         return self.header_of(answered), result

@@ -27,6 +27,7 @@ DWCPError
 from __future__ import annotations
 
 from dwcp.wire.codes import Code
+from dwcp.wire.reasons import Reason, sentence
 
 
 class DWCPError(Exception):
@@ -43,12 +44,16 @@ class NotExecuted(DWCPError):
 class Refused(NotExecuted):
     """The cluster refused the operation, which changed nothing; `code` is a gRPC status `Code`.
 
-    `message` is the text without the `explanation` that this client has added.
+    `message` is the text without the `explanation` that this client has added. Its wording may
+    change, so compare `reason`: a fixed word such as a `Reason`, or "" if there is none.
     """
 
-    def __init__(self, code: int, message: str, explanation: str = "") -> None:
-        super().__init__(int(code), message, explanation)
-        self.code, self.message, self._explanation = code, message, explanation
+    def __init__(self, code: int, message: str, explanation: str = "", reason: str = "") -> None:
+        super().__init__(int(code), message, explanation, str(reason))
+        self.code = code
+        self.message = message
+        self.reason = reason
+        self._explanation = explanation
 
     def __str__(self) -> str:
         return f"{self.message}: {self._explanation}" if self._explanation else self.message
@@ -64,8 +69,9 @@ class Compacted(Refused):
     ) -> None:
         super().__init__(
             Code.OUT_OF_RANGE,
-            "etcdserver: mvcc: required revision has been compacted",
+            sentence(Reason.COMPACTED),
             f"the oldest one left is {compact_revision}, so {advice}",
+            Reason.COMPACTED,
         )
         self.compact_revision = compact_revision
         self.args = (compact_revision, advice)
@@ -79,6 +85,7 @@ class TooLarge(Refused):
             Code.INVALID_ARGUMENT,
             f"the request has {size_bytes} bytes, and {size_bytes_max} are allowed: "
             "use smaller values or several requests",
+            reason=Reason.REQUEST_TOO_LARGE,
         )
         self.args = (size_bytes, size_bytes_max)
 

@@ -11,6 +11,7 @@ from dwcp.wire.audit import AuditRead, AuditWrite
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import (
     Command,
+    Failure,
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
     LeaseLeasesRequest,
@@ -20,6 +21,7 @@ from dwcp.wire.operations import (
     PutRequest,
     TxnRequest,
 )
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.rights import (
     ALL_RIGHTS,
@@ -28,8 +30,7 @@ from dwcp.wire.rights import (
     exceeds,
 )
 
-DENIED: Final = "etcdserver: permission denied"
-NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
+DENIED: Final = Failure(Code.PERMISSION_DENIED, Reason.PERMISSION_DENIED)
 HOW_TO_MAKE_ROOM: Final = (
     "delete keys, or raise the quota. If spec.compaction is set, the history counts too: compact "
     "it, or keep less"
@@ -39,18 +40,18 @@ KEY_SHOWN_BYTES_MAX: Final = 200
 
 
 def refusal(
-    code: int, message: str, operation: Operation, record: EpochRecord | None = None
+    failure: Failure, operation: Operation, record: EpochRecord | None = None
 ) -> errors.Refused:
     """The error for a refused operation. If rights are missing, it names those that are needed."""
-    if message == NO_SPACE:
-        return errors.Refused(code, message, HOW_TO_MAKE_ROOM)
-    if message != DENIED:
-        return errors.Refused(code, message)
+    if failure.reason == Reason.NO_SPACE:
+        return _explained(failure, HOW_TO_MAKE_ROOM)
+    if failure.reason != Reason.PERMISSION_DENIED:
+        return _explained(failure)
     if isinstance(operation, AuditRead | AuditWrite):
         return denied("`audit`", None)  # a policy has no say in it
     needs = list(dict.fromkeys(_needs(operation)))
     if not needs and record and record.has_sites:
-        return errors.Refused(code, DENIED, "no client may administer a cluster of several sites")
+        return _explained(failure, "no client may administer a cluster of several sites")
     needs = needs or ["to administer the cluster (`admin`)"]
     more = ["more"] if len(needs) > RIGHTS_SHOWN_MAX else []
     return denied(" and ".join(needs[:RIGHTS_SHOWN_MAX] + more), record)
@@ -61,9 +62,11 @@ def denied(right: str, record: EpochRecord | None) -> errors.Refused:
     advice = "Ask an administrator to change its rights in `spec.clients`, or use another client"
     if record and record.has_sites:
         advice = "Both `spec.policy.prefixes` and its site's `spec.clients` must allow that"
-    return errors.Refused(
-        Code.PERMISSION_DENIED, DENIED, f"this client needs the right {right}. {advice}"
-    )
+    return _explained(DENIED, f"this client needs the right {right}. {advice}")
+
+
+def _explained(failure: Failure, explanation: str = "") -> errors.Refused:
+    return errors.Refused(failure.code, failure.message, explanation, failure.reason)
 
 
 def rights_text(rights: ClientRights) -> str:

@@ -6815,6 +6815,10 @@ spec:
                   version:
                     description: The version of the agreed policy.
                     type: integer
+                  differs:
+                    description: True if `spec.policy` has no effect, because the sites have agreed on
+                      another policy.
+                    type: boolean
                   pending:
                     description: 'Such as "version 2: approved by paris and ohio, one more needed".'
                     type: string

@@ -191,7 +191,10 @@ def create(
         raise click.UsageError("--volumes takes one full backup: leave out --incremental, --every")
     stopped = None
     if volumes is not None:
-        stopped = Volumes(volumes, until, timeout_s, "--until", warn, skip_commands_from)
+        is_for_resource = permit_file is not None  # only the operator gives one for volumes
+        stopped = Volumes(
+            volumes, until, timeout_s, "--until", warn, skip_commands_from, is_for_resource
+        )
     if not re.fullmatch("[a-z0-9.-]{0,63}", series):
         raise click.UsageError("--series: use up to 63 lower-case letters, digits, dots or dashes")
     _check_destination(location)

@@ -215,7 +215,6 @@ def _apply(
     from dwcp_operator.local.gateway import running_port
     from dwcp_operator.local.layout import Layout, apply
     from dwcp_operator.resource.cluster import ClusterStatus
-    from dwcp_operator.status.sites import FOLLOWS_AGREED
 
     layout = Layout(data_dir.absolute())
     _check_gateway_port(layout, new_port)
@@ -235,7 +234,7 @@ def _apply(
     _print_warnings(status)
     if waiting := waits_for_sites(status):
         show(status.manifest(), f"{file} is saved, and this site is {cell_text(waiting)}")
-    elif any(FOLLOWS_AGREED in condition.message for condition in status.conditions):
+    elif status.policy is not None and status.policy.differs:
         show(status.manifest(), f"{file} is saved, but its policy has no effect.")
     elif not _print_policy_lines(layout):
         show(status.manifest(), f"{file} is applied. Mode {status.mode_reason}.")

@@ -19,9 +19,9 @@ from dwcp.client import Client, client_of
 from dwcp.directory import ClientFiles, read_directory
 from dwcp.keys import prefix_end
 from dwcp.results import DeleteResult, Header, PutResult, TxnResult
-from dwcp.rights import DENIED, rights_text
-from dwcp.wire.codes import Code
+from dwcp.rights import rights_text
 from dwcp.wire.operations import KeyValue
+from dwcp.wire.reasons import Reason
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
 from dwcp_cli.common.options import SOURCE, stacked, timeout_option
@@ -254,7 +254,7 @@ def with_client(
                 return await run(client)
             except errors.Refused as error:
                 details = await _details_of(client, error)
-                raise errors.Refused(error.code, f"{error}{details}") from None
+                raise errors.Refused(error.code, f"{error}{details}", reason=error.reason) from None
             finally:
                 for name, lie in client.liars.items():
                     click.echo(f"warning: member {name} lied: it {lie}", err=True)
@@ -275,7 +275,7 @@ def with_client(
     ) as error:
         fail(EXIT_INDETERMINATE, error)
     except errors.DWCPError as error:
-        is_full = "database space exceeded" in str(error)
+        is_full = isinstance(error, errors.Refused) and error.reason == Reason.NO_SPACE
         advice = ". For the cause, see `dwcp status`" if is_full else ""
         fail(EXIT_REFUSED, f"{error}{advice}")
 
@@ -283,11 +283,11 @@ def with_client(
 async def _details_of(client: Client, error: errors.Refused) -> str:
     """A sentence about the revisions or rights that there are, if those were the problem."""
     with suppress(errors.DWCPError):
-        if error.code == Code.OUT_OF_RANGE and "revision" in str(error):
+        if error.reason in (Reason.COMPACTED, Reason.FUTURE_REVISION):
             store = await client.store_status()
             oldest, newest = max(1, store.status.compact_revision), store.header.revision
             return f". The store has the revisions {oldest} to {newest}"
-        if error.message == DENIED:
+        if error.reason == Reason.PERMISSION_DENIED:
             return f". This client may {rights_text(await client.rights())}"
     return ""
 

@@ -47,6 +47,7 @@ from dwcp.wire.operations import (
     TxnRequest,
     nests_too_deep,
 )
+from dwcp.wire.reasons import Reason, sentence
 
 ENVELOPE_OVERHEAD_BYTES: Final = 256
 """An upper bound for an envelope without operations: key, signature, counts, one user, framing."""
@@ -385,7 +386,8 @@ def group_of(ticket: int, operations: Sequence[Operation], timeout_ms: int = 0) 
     if len(operations) != 1 or type(operations[0]) not in _PLAIN:
         _check(operations)
     if TxnRequest in map(type, operations) and nests_too_deep(operations):
-        raise Refused(Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
+        reason = Reason.TOO_MANY_OPERATIONS
+        raise Refused(Code.INVALID_ARGUMENT, sentence(reason), reason=reason)
     decoded = checked_value(operations, _decode_operations)
     encoded = tuple(map(_encode, decoded))
     size_bytes = sum(map(len, encoded))

@@ -301,9 +301,9 @@ def contradict(one: Reply, other: Reply) -> bool:
 
     An envelope is executed once. An EnvelopeFailure may say that the envelope was refused as a
     whole, which can happen at an index besides the one where it was executed; or that its results
-    are dropped, which names the first index. Single results may be dropped too. The message of a
-    failure may differ between versions of the replica, so only its code is compared. Honest members
-    give different answers to a command if the user's machine is not deterministic.
+    are dropped, which names the first index. Single results may be dropped too. Honest members
+    give different answers to a command if the user's machine is not deterministic. The same holds
+    for the words of its refusal, so only the code of a failure is compared.
     """
     if content_of(one) == content_of(other) or _without_messages(one) == _without_messages(other):
         return False

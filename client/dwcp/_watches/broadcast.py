@@ -405,7 +405,10 @@ class Streams:
         """Fail the watches that need all that was denied. The others may still get their part."""
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
-        refused = rights.refusal(denied.code, f"{denied.message:.500}", RangeRequest(*whole))
+        if denied.code == Code.PERMISSION_DENIED:
+            refused = rights.refusal(rights.DENIED, RangeRequest(*whole))
+        else:
+            refused = errors.Refused(denied.code, f"{denied.message:.500}", reason=denied.reason)
         if denied.code != Code.PERMISSION_DENIED:
             self._common_from = max(self._common_from, denied.revision)
         elif all((s.interest.key, s.interest.range_end) != whole for s in subscribers):

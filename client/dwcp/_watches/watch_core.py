@@ -61,6 +61,8 @@ from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.signing import SIGNATURE_BYTES
 from dwcp.wire.watch import (
     LAST,
+    REVISION_TOO_LARGE,
+    TOO_MANY_WATCHES,
     Filter,
     Page,
     Place,
@@ -111,6 +113,7 @@ class WatchEnded(Struct, frozen=True):
     revision: int
     code: Code
     message: str
+    reason: str = ""
 
 
 class WatchOutput(Struct):
@@ -468,12 +471,13 @@ class WatchCore:
         self._forget(member, claims)
         claims.is_denied = True
         if sum(not c.is_denied for c in watch.claims.values()) < self._needed:
-            codes = {"internal": Code.INTERNAL, "watches": Code.RESOURCE_EXHAUSTED}
+            codes = {"internal": Code.INTERNAL, TOO_MANY_WATCHES: Code.RESOURCE_EXHAUSTED}
             code = codes.get(message.reason, Code.PERMISSION_DENIED)
-            self._end(watch, code, message.message or message.reason)
+            self._end(watch, code, message.message or message.reason, message.reason)
 
-    def _end(self, watch: _Watch, code: Code, message: str) -> None:
-        self._out.updates.append(WatchEnded(watch.number, watch.delivered + 1, code, message))
+    def _end(self, watch: _Watch, code: Code, message: str, reason: str = "") -> None:
+        ended = WatchEnded(watch.number, watch.delivered + 1, code, message, reason)
+        self._out.updates.append(ended)
         self.remove(watch.number)
 
     def _take(self, watch: _Watch, member: int, claims: _Claims, page: Page) -> None:
@@ -577,7 +581,7 @@ class WatchCore:
                 f"{self.revision_bytes_max >> 20} MiB: read the keys again and watch from then "
                 "on, or watch without previous values"
             )
-            self._end(watch, Code.RESOURCE_EXHAUSTED, message)
+            self._end(watch, Code.RESOURCE_EXHAUSTED, message, REVISION_TOO_LARGE)
         else:
             self._check_compacted(watch)
 

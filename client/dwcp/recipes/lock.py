@@ -21,6 +21,7 @@ from dwcp.results import Header
 from dwcp.txn import Condition
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import KeyValue, Operation, PutRequest
+from dwcp.wire.reasons import Reason
 
 TTL_S: Final = 10
 RETRY_S: Final = 0.1
@@ -117,7 +118,7 @@ class Lock:
             if isinstance(error, TimeoutError):
                 message = f"{self._label} was not acquired within {self._timeout_s:g} s"
                 raise errors.NotAcquired(message) from None
-            if isinstance(error, errors.Refused) and error.message == rights.DENIED:
+            if isinstance(error, errors.Refused) and error.reason == Reason.PERMISSION_DENIED:
                 keys = rights.keys_text(*key_range(None, b"", self._name + b"/"))
                 record = driver_of(self._calls).record
                 raise rights.denied(f"to read and write {keys}", record) from None

@@ -24,6 +24,7 @@ from dwcp.recipes.lock_queue import NO_ANSWER
 from dwcp.results import WatchResponse
 from dwcp.subscription import Subscription
 from dwcp.wire.codes import Code
+from dwcp.wire.watch import TOO_MANY_WATCHES
 
 MAX_AGE_MS: Final = 30_000
 CHECKS_PER_MAX_AGE: Final = 3
@@ -281,7 +282,7 @@ class Mirror:
         except errors.Refused as refused:
             if refused.code != Code.RESOURCE_EXHAUSTED:  # a scan passes a revision of any size
                 raise
-            if "too many watches" in refused.message:  # poll until there is room
+            if refused.reason == TOO_MANY_WATCHES:  # poll until there is room
                 await asyncio.sleep(self._max_age_ms / CHECKS_PER_MAX_AGE / 1000)
         finally:
             self._watch = None

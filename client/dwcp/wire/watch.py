@@ -28,6 +28,10 @@ Place = tuple[Count, Annotated[int, Meta(ge=0, le=LAST)]]
 """A revision, and a position among its events. (revision, LAST) is the end of the revision."""
 Filter = Literal["NOPUT", "NODELETE"]
 
+TOO_MANY_WATCHES: Final = "watches"
+REVISION_TOO_LARGE: Final = "revision-too-large"
+"""Reasons why a watch ends at a limit. Watches are not replicated, so these are no `Reason`."""
+
 
 class WatchEvent(Struct, frozen=True, array_like=True):
     """A change of a key, like etcd's Event.

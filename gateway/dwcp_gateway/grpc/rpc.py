@@ -310,7 +310,7 @@ class _Call:
         elif isinstance(asked, RangeRequest) and result.code == Code.RESOURCE_EXHAUSTED:
             self.start(partial(self._read_pages, asked))
         else:
-            self.set_exception(errors.Refused(result.code, result.message))
+            self.set_exception(errors.Refused(result.code, result.message, reason=result.reason))
 
     async def _read_pages(self, asked: RangeRequest) -> None:
         header, result = await read_large_range(self._backend, asked)

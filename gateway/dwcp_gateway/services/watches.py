@@ -24,7 +24,7 @@ from dwcp.results import WatchResponse
 from dwcp.subscription import Subscription
 from dwcp.wire.codes import Code
 from dwcp.wire.operations import StatusRequest, StatusResponse
-from dwcp.wire.watch import size_bytes_of
+from dwcp.wire.watch import REVISION_TOO_LARGE, size_bytes_of
 from dwcp_gateway.auth.tokens import NO_NAME
 from dwcp_gateway.backend import REQUEST_BYTES_MAX, Backend
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -320,7 +320,7 @@ class WatchCall:
                 if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
                     await sent.wait()
         except errors.Refused as refused:
-            if refused.message.startswith("the events of revision"):  # members count the others
+            if refused.reason == REVISION_TOO_LARGE:  # members count the others
                 self._backend.watch_quota.on_refusal("too-large", self._caller)
             if isinstance(refused, errors.Compacted):
                 self._compacted.append(entry.number)

@@ -55,6 +55,7 @@ class Volumes:
     - `option`: the command's option that sets `until`, for error messages
     - `warn`: called for each volume that cannot be used
     - `skip_commands_from`: the first entry whose commands to the user's machine are left out
+    - `is_for_resource`: errors name the fields of a DWCPBackup instead of options
     """
 
     path: Path
@@ -63,6 +64,7 @@ class Volumes:
     option: str
     warn: Warn
     skip_commands_from: int | None = None
+    is_for_resource: bool = False
     _stuck: _StuckError | None = None
     _held: list[tuple[list[Holding], Signer]] | None = None
     _volumes: dict[bytes, Path] = field(default_factory=dict)
@@ -85,7 +87,7 @@ class Volumes:
         if self.until not in (None, best.origin.index):
             raise BackupError(
                 f"the volumes prove entries only up to {best.origin.index}: add other members' "
-                f"volumes, or run the command again with {self.option} {best.origin.index}"
+                f"volumes, or {self._how_to_end} {best.origin.index}"
             )
         if stuck is not None:  # only a warning, or a liar's volume could block the others
             self.warn(f"a volume is not used, because its {stuck}")
@@ -97,16 +99,25 @@ class Volumes:
                 )
         return best
 
+    @property
+    def _how_to_end(self) -> str:
+        if self.is_for_resource:
+            return "set spec.fromVolume.until to"
+        return f"run the command again with {self.option}"
+
+    @property
+    def _how_to_skip(self) -> str:
+        if self.is_for_resource:
+            return "set spec.fromVolume.skipCommandsFrom to"
+        return "run the command again with --skip-commands-from"
+
     def _way_around(self, stuck: _StuckError) -> str:
         if stuck.has_machine:
             return (
                 "To keep all writes to keys, and leave out only the machine's commands from this "
-                f"entry on, run the command again with --skip-commands-from {stuck.index}"
+                f"entry on, {self._how_to_skip} {stuck.index}"
             )
-        return (
-            "To leave out this entry and all later ones, run the command again with "
-            f"{self.option} {stuck.index - 1}"
-        )
+        return f"To leave out this entry and all later ones, {self._how_to_end} {stuck.index - 1}"
 
     def _read_all(
         self, genesis: EpochRecord, trusted: TrustedHistory, draft: Path

@@ -40,13 +40,17 @@ from dwcp_operator.plan.observation import (
     RequestResult,
 )
 from dwcp_operator.status.cluster_status import cluster_status
-from dwcp_operator.status.conditions import Reason, Situation, situation
+from dwcp_operator.status.conditions import (
+    ABOUT_MISSING_MEMBERS,
+    Reason,
+    Situation,
+    situation,
+)
 from dwcp_operator.status.sites import site_status
 
 CHECK_EVERY_S: Final = 10.0
 """How long a request that got through counts. Each one opens a session and adds log entries."""
 _UNKNOWN_CONDITIONS: Final = ("Progressing", "ZonesSpread", "NodesSpread")
-_ABOUT_MISSING_MEMBERS: Final = ("member down", "members down", "not seen to vote")
 _UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "clients")
 
 
@@ -195,7 +199,7 @@ def status_of(
     summary = status.summary
     if "Available" in doubts:
         summary = "Unknown"
-    elif silent and summary.endswith(_ABOUT_MISSING_MEMBERS):
+    elif silent and summary.endswith(ABOUT_MISSING_MEMBERS):
         summary = f"{len(answers) - len(silent)} of {len(answers)} members answer"
     return {
         "cluster": record.cluster,

@@ -190,7 +190,6 @@ class BackupReconciler:
             why = str(
                 outcome.get("error") or pod["status"].get("message") or "its Pod says nothing"
             )
-            why = build.with_field_names(why)
             after = before.model_copy(update={"failures": before.failures + 1})
             await self._write_status(raw, _tried(after), "False", "Failed", why)
         await self._delete_permit(pod)

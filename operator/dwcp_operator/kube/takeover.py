@@ -105,8 +105,9 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
     if raw is None:
         return
     subject, before = subject_of(raw), raw.get("status") or {}
-    was_waiting = before.get("summary") == SUMMARY
-    since = before["conditions"][0]["lastTransitionTime"] if was_waiting else utc_now()
+    first, *_ = before.get("conditions") or [{}]
+    was_waiting = first.get("reason") == EventReason.RETAINED_VOLUMES
+    since = first["lastTransitionTime"] if was_waiting else utc_now()
     status = _waiting(subject, message, since).brief()
     if status != before and not await writer.replace_status(raw, status):
         return

@@ -265,6 +265,8 @@ class PolicyStatus(Model):
     """The origin for the first policy, if the sites recover from a backup."""
     version: int | None = None
     """The version of the agreed policy."""
+    differs: bool | None = None
+    """True if `spec.policy` has no effect, because the sites have agreed on another policy."""
     pending: str | None = None
     """Such as "version 2: approved by paris and ohio, one more needed"."""
     changes: Annotated[tuple[str, ...], Field(strict=False)] = ()

@@ -113,6 +113,10 @@ class Reason(StrEnum):
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
 PLANNED: Final = (*_STARTING, Reason.ROLLING)
 """The reasons with which Degraded is False although members are missing."""
+_DOWN: Final = "down"
+_NOT_VOTING: Final = "not seen to vote"
+ABOUT_MISSING_MEMBERS: Final = (f"member {_DOWN}", f"members {_DOWN}", _NOT_VOTING)
+"""How a summary ends if members are missing for no known cause."""
 STARTING: Final = "Starting"
 WORKING: Final = ("Healthy", "At a limit", *SUMMARIES.values())
 """The summaries that any problem of the cluster itself replaces."""
@@ -329,7 +333,7 @@ def _summary_while_available(seen: Situation, down: int) -> str:
     if unexplained := set(seen.missing) - explained:
         alive = seen.agreed.heard.union(verified_reports(seen.observed))
         are_down = len(seen.good) >= seen.quorum and unexplained.isdisjoint(alive)
-        state = "down" if are_down else "not seen to vote"
+        state = _DOWN if are_down else _NOT_VOTING
         return f"{_members(len(unexplained))} {state}"
     if explained:
         return SUMMARIES[seen.impairments[0].reason]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final
 
 from dwcp.wire.records import Origin
 from dwcp.wire.sites import Policy, Site, Sites
@@ -25,8 +24,6 @@ from dwcp_operator.status.conditions import Reason, Situation, Verdict, conditio
 from dwcp_operator.status.phrases import listed
 from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
 
-FOLLOWS_AGREED: Final = "this site follows the agreed policy"
-
 
 def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> PolicyStatus:
     """The agreed policy and the next one. `origin` is that of the backup to start from."""
@@ -39,6 +36,7 @@ def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> Poli
         key=standing.key.hex(),
         origin=origin_line(origin) if origin and standing.genesis is None else None,
         version=agreed.version if agreed else None,
+        differs=_policy_differs(standing) or None,
         pending=pending_text(notices),
         changes=tuple(map(plain, differences(agreed, following))) if agreed and following else (),
     )
@@ -136,6 +134,13 @@ def _delays(notices: Notices, policy: Policy) -> Iterator[str]:
             yield f"{site.name} has another policy with this version"
 
 
+def _policy_differs(standing: Standing) -> bool:
+    """True if this site follows the agreed policy instead of the one in its manifest."""
+    if standing.agreed is None or standing.pending is not None or standing.listed is None:
+        return False
+    return standing.wanted != standing.agreed
+
+
 def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
     """Where this site's manifest and the agreed policy disagree."""
     agreed, wanted = standing.agreed, standing.wanted
@@ -149,11 +154,11 @@ def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
             f"{standing.name} {what}: version {agreed.version} of the policy does not have its "
             f"key. To join, see {HOW_TO}#add-a-site",
         )
-    elif wanted != agreed:
+    elif _policy_differs(standing):
         what = "; ".join(differences(wanted, agreed)) if wanted else "the manifest has none"
         yield Concern(
             Reason.POLICY_DIFFERS,
             "Policy differs",
-            f"{FOLLOWS_AGREED}, version {agreed.version}, which differs from "
+            f"this site follows the agreed policy, version {agreed.version}, which differs from "
             f"spec.policy ({what or 'only the version'}): apply it, or propose a higher version",
         )

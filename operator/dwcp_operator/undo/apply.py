@@ -29,6 +29,7 @@ from dwcp.wire.operations import (
     RangeRequest,
     RangeResponse,
 )
+from dwcp.wire.reasons import Reason
 from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import NO_REVISION, TO_WRITE, Plan, Row, State
 from dwcp_operator.undo.sources import Revisions
@@ -77,7 +78,7 @@ class Undo:
             answer = await client.execute(request)
             (result,) = answer.results
             if isinstance(result, Failure):
-                raise refusal(result.code, result.message, request, client.record)
+                raise refusal(result, request, client.record)
             assert isinstance(result, LastChangesResponse), "a read has no other result"
             changes += result.changes
         for row, change in zip(rows, changes, strict=True):
@@ -131,7 +132,7 @@ class Undo:
         try:
             await _in_parallel(batches, lambda rows: self._write_batch(client, rows))
         except errors.Refused as refused:
-            if "database space exceeded" not in refused.message:
+            if refused.reason != Reason.NO_SPACE:
                 raise
             raise UndoError(await _no_room_text(client)) from None
 

@@ -104,7 +104,7 @@ class Revisions:
                 "has saved them, give exactly its revisions and prefix. To get them from a "
                 "backup, leave out the revision, and use --prefix PREFIX --from BACKUP"
             )
-        raise refusal(page.code, page.message, request, client.record)
+        raise refusal(page, request, client.record)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,7 @@ from dwcp.wire.constants import MAX_OPERATION_BYTES, NAME_MAX
 from dwcp.wire.documents.gossip import (
     MAY_NOT_READ,
     OPENED_MAX,
+    READ_DENIED,
     Claim,
     ClientGossip,
     Close,
@@ -180,7 +181,7 @@ class DocumentsHandler:
             return message
         name = message.document
         if not documents.allows(client, name, write=False):
-            return self._deny(socket, name, "permission", MAY_NOT_READ)
+            return self._deny(socket, name, READ_DENIED, MAY_NOT_READ)
         match message:
             case Open():
                 if len(opened) >= OPENED_MAX and name not in opened:

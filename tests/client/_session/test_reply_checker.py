@@ -188,7 +188,7 @@ def test_a_forged_contradiction_convicts_nobody() -> None:
         ((7, 3, OK), (9, 5, results(EnvelopeFailure(Code.NOT_FOUND, "no session"))), False),
         ((7, 3, OK), (7, 3, results(Failure(Code.RESOURCE_EXHAUSTED, "full"))), True),
         ((7, 3, results(Failure(Code.RESOURCE_EXHAUSTED, "full"))), (7, 3, OK), True),
-        # Another version of the replica may word the same error differently.
+        # A machine that is not deterministic may word the same error differently.
         (
             (7, 3, results(Failure(Code.RESOURCE_EXHAUSTED, "full"))),
             (7, 3, results(Failure(Code.RESOURCE_EXHAUSTED, "no space"))),

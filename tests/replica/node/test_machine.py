@@ -202,6 +202,12 @@ async def test_a_volume_that_lags_or_has_no_marks_does_not_hide_wrong_code(
     volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
     assert "other results" in warnings[-2]
     assert "--skip-commands-from" in warnings[-1]
+    volumes.is_for_resource = True
+    volumes.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
+    assert "set spec.fromVolume.skipCommandsFrom to" in warnings[-1]
+    beyond = Volumes(tmp_path / "old", 10**6, 60, "--until", print, is_for_resource=True)
+    with pytest.raises(BackupError, match=r"set spec\.fromVolume\.until to"):
+        beyond.take(genesis, TrustedHistory(genesis.hash()), tmp_path / "backup")
 
 
 async def test_only_a_members_key_can_leave_commands_out_and_never_silently(tmp_path: Path) -> None:

@@ -69,7 +69,7 @@ def random_steps(random: Random) -> list[Step]:
 
 def _allowed_by(results: list[wire.Result]) -> set[Probe]:
     for result in results:
-        assert not isinstance(result, wire.Failure) or result.message == DENIED, result
+        assert not isinstance(result, wire.Failure) or result == DENIED, result
     answers = zip(PROBES, results, strict=True)
     return {probe for probe, result in answers if not isinstance(result, wire.Failure)}
 

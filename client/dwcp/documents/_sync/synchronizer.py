@@ -42,8 +42,8 @@ from dwcp.wire.documents.frontiers import (
 )
 from dwcp.wire.documents.gossip import (
     CLAIMS_MAX,
-    MAY_NOT_READ,
     OPENED_MAX,
+    READ_DENIED,
     Claim,
     Close,
     Denied,
@@ -616,7 +616,7 @@ class Synchronizer:
             case ImagePart():
                 self._fetcher.take(member, message)
             case Denied(name, reason, text):
-                if text == MAY_NOT_READ and name in self._open:
+                if reason == READ_DENIED and name in self._open:
                     self._refusing.setdefault(name, set()).add(member)
                     self._changed(name)
                 # A liar could invent any number of reasons.

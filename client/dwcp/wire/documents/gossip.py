@@ -32,6 +32,8 @@ OPENED_MAX: Final = 4096
 CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144
 MAY_NOT_READ: Final = "this client may not read the document"
+READ_DENIED: Final = "read-permission"
+"""The reason of a Denied if the client may not read the document."""
 
 AnyName = Annotated[str, Meta(max_length=256)]
 

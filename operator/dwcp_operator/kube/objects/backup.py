@@ -154,14 +154,6 @@ def _as_attempt(pod: Object, subject: Subject) -> Object:
     return job
 
 
-def with_field_names(error: str) -> str:
-    """Reword the advice in a Pod's error for its reader, who has a DWCPBackup and no command."""
-    for option, field in (("--until", "until"), ("--skip-commands-from", "skipCommandsFrom")):
-        advice = f"set spec.fromVolume.{field} to"
-        error = error.replace(f"run the command again with {option}", advice)
-    return error
-
-
 def _as_job(pod: Object, subject: Subject) -> Object:
     """The Pod with the cluster's account and its template for jobs.
 

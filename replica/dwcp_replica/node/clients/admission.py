@@ -43,7 +43,7 @@ from dwcp.wire.shared_replies import (
     sign_together,
 )
 from dwcp.wire.signing import SIGNATURE_BYTES, ZERO_HASH, Signer
-from dwcp.wire.watch import Page, Pull, page_signing_bytes
+from dwcp.wire.watch import TOO_MANY_WATCHES, Page, Pull, page_signing_bytes
 from dwcp_replica.api.envelopes import SIGNATURE
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.api.reply_routes import Answer, ReplyRoutes
@@ -232,7 +232,7 @@ class Admission:
         elif not self.pulls.enter(client, pull, answer, has_room):
             self._metrics.refused("watches", client)
             message = "too many watches: end some, watch a common prefix, or use a gateway"
-            answer(self._rejected(pull.digest(), bytes(SIGNATURE_BYTES), "watches", message))
+            answer(self._rejected(pull.digest(), bytes(SIGNATURE_BYTES), TOO_MANY_WATCHES, message))
 
     def _lacks_rights_of(self, client: bytes) -> bool:
         """True if the store has not reached the epoch of a new key, and would wrongly refuse it."""
