@@ -16,6 +16,7 @@ from dwcp.wire.operations import (
     PutRequest,
 )
 from dwcp.wire.quorum import faults
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import Member, ModePolicy, Settings
 from dwcp.wire.reports import HandOverRequest, HandOverResponse, NetworkReport, NetworkReported
 from dwcp_operator.resource.manifest import load_manifest
@@ -241,13 +242,15 @@ def test_only_an_administrator_asks_for_a_leader_and_only_once_in_a_while() -> N
     first, second = (HandOverRequest(member.identity) for member in log.genesis.members[:2])
     log.store.enter(with_client(log.genesis, "bob", rights=read_write("")))
     assert log.client(first, BOB.public_key) == failures.PERMISSION_DENIED
-    assert "bad leader transferee" in repr(log.client(HandOverRequest(BOB.public_key)))
+    assert Reason.BAD_LEADER_TRANSFEREE in repr(log.client(HandOverRequest(BOB.public_key)))
     assert log.store.modes.state.wanted_leader is None
     assert log.client(first) == HandOverResponse()
     log.store.commit()
     log.store = Store(log.genesis, records=log.store.storage)
     log.now_ms += HAND_OVER_GAP_MS_MIN - 1
-    assert "try again in 1 s" in repr(log.client(second))
+    too_soon = log.client(second)
+    assert isinstance(too_soon, Failure)
+    assert "try again in 1 s" in too_soon.message
     log.now_ms += 1
     assert log.client(second) == HandOverResponse()
     assert log.store.modes.state.wanted_leader == WantedLeader(second.member, log.now_ms)

@@ -155,8 +155,8 @@ def test_reads_that_skip_the_log_need_permissions_too() -> None:
     store.enter(with_client(store.record, "bob", rights=READER))
     _, own = store.read(BOB.public_key, (RangeRequest(b"a/k"),))
     _, others = store.read(BOB.public_key, (RangeRequest(b"b"),))
-    assert b"permission denied" not in own
-    assert b"permission denied" in others
+    assert Reason.PERMISSION_DENIED.encode() not in own
+    assert Reason.PERMISSION_DENIED.encode() in others
 
 
 def test_a_changed_permission_applies_to_the_next_operation() -> None:

@@ -28,6 +28,7 @@ from dwcp.wire.operations import (
     StatusRequest,
     TxnRequest,
 )
+from dwcp.wire.reasons import Reason
 from dwcp.wire.reports import LeaseVote
 from dwcp_replica.store import failures
 from dwcp_replica.store.layout import HISTORY, record_bytes
@@ -194,7 +195,7 @@ def test_one_client_cannot_use_up_the_room_for_sessions() -> None:
     log = SmallStore(quota_bytes=MIB)
     outcomes = log.apply(*(open_envelope(100 + n, log.stamp_ms) for n in range(6200)))
     assert "SessionOpened" in str(results_of(outcomes[5000]))
-    assert "too many sessions" in str(results_of(outcomes[-1]))
+    assert Reason.TOO_MANY_SESSIONS in str(results_of(outcomes[-1]))
     assert session_bytes(log) < SESSIONS_BUDGET_BYTES_MIN // 2 * 3 // 4
     assert log.open(BOB)
 
