@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import re
 import signal
 import sys
 import warnings
@@ -26,6 +27,7 @@ from support.sandbox.shell import SandboxError
 TESTS = Path(__file__).resolve().parent
 SET_MARKERS = {"slow", "kube", "lint"}
 DEFAULT_SELECTION = "not (slow or kube or lint)"
+MODULE_IN_OTHER_SET = re.compile(rb"(?m)^pytestmark = (\[[^]#]*)?pytest\.mark\.(slow|kube|lint)\b")
 
 os.environ.setdefault("DWCP_GATEWAY", "off")  # test clusters would share one port
 
@@ -51,6 +53,13 @@ def pytest_configure(config: pytest.Config) -> None:
     named = {Path(argument).resolve() for argument in config.args}
     if not config.option.markexpr and named <= {TESTS, TESTS.parent}:
         config.option.markexpr = DEFAULT_SELECTION
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Save each worker of `make test` the import of modules in which it would run no test."""
+    if config.option.markexpr != DEFAULT_SELECTION or not collection_path.match("test_*.py"):
+        return None
+    return True if MODULE_IN_OTHER_SET.search(collection_path.read_bytes()) else None
 
 
 @pytest.hookimpl(wrapper=True)
