@@ -33,6 +33,7 @@ from support.crdt.costly import signed
 from support.crdt.histories import merged, random_edit, typed
 from support.crdt.people import VERIFIER, document, dots, rules, signers
 from support.factor import FACTOR, scaled
+from support.seeds import seeds
 
 CAMPAIGNS = scaled(8)
 LIAR = 3
@@ -162,7 +163,7 @@ def campaign(seed: int) -> None:
     one.check()
 
 
-@pytest.mark.parametrize("seed", range(CAMPAIGNS))
+@pytest.mark.parametrize("seed", seeds(CAMPAIGNS))
 def test_every_confirmed_edit_survives_compactions_exactly_once(seed: int) -> None:
     campaign(seed)
 

@@ -41,6 +41,7 @@ from support.crdt.costly import (
     signed,
 )
 from support.crdt.people import document, signers
+from support.seeds import seeds
 
 SIZE = 120
 
@@ -252,7 +253,7 @@ def everything(replica: Document) -> list[Any]:
     return [replica.view(), *(replica.get(path, kind) for path in paths for kind in kinds)]
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", seeds(30))
 def test_removing_first_gives_the_same_state_as_editing_in_order(seed: int) -> None:
     """Replay one: pytest tests/client/crdt/test_cost.py -k 'removing_first and [SEED]'."""
     random, pair = Random(seed), (document(), document())

@@ -13,9 +13,10 @@ from dwcp.crdt import Document, OperationRefused
 from dwcp.crdt.replication.sync import SyncState, generate, receive
 from support.crdt.histories import history, merged, random_edit, shuffled_image, typed
 from support.crdt.people import document, rules
+from support.seeds import seeds
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_a_dump_restores_the_document(seed: int) -> None:
     whole = merged(history(seed))
     again = Document.restore(whole.dump(), rules())
@@ -41,7 +42,7 @@ def test_a_damaged_dump_is_an_error() -> None:
         Document.restore(source.dump()[:-5], rules())
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> None:
     """One replica collects at a common version and the other does not. They stay equal."""
     random = Random(seed)
@@ -71,7 +72,7 @@ def test_collecting_changes_no_view_and_later_edits_still_merge(seed: int) -> No
     assert a.view() == b.view() == c.view()
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10))
 def test_replicas_agree_whatever_they_held_when_they_learned_of_the_frontier(seed: int) -> None:
     documents = history(seed)
     frontier = documents[0].heads
@@ -152,7 +153,7 @@ print(shuffled_image({seed}, {order}).hex())
 """
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6))
 def test_an_image_does_not_depend_on_the_order_of_arrival(seed: int) -> None:
     images = {shuffled_image(seed, order) for order in range(4)}
     assert len(images) == 1
@@ -175,7 +176,7 @@ def test_an_image_is_the_same_in_every_process() -> None:
     assert len(digests) == 1
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6))
 def test_a_replica_that_lacks_deleted_edits_catches_up_from_the_image(seed: int) -> None:
     whole = merged(history(seed))
     image = whole.image_input(whole.heads).image()

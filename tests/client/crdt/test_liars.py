@@ -30,6 +30,7 @@ from dwcp.wire.documents.operations import (
 from support.crdt.histories import random_edit
 from support.crdt.people import GENESIS, document, dots, rules, signers
 from support.factor import scaled
+from support.seeds import seeds
 
 CAMPAIGNS = scaled(8)
 HONEST, LIARS = 3, 4
@@ -146,7 +147,7 @@ class Campaign:
             generate(victim, state)
 
 
-@pytest.mark.parametrize("seed", range(CAMPAIGNS))
+@pytest.mark.parametrize("seed", seeds(CAMPAIGNS))
 def test_honest_replicas_converge_among_liars(seed: int) -> None:
     campaign = Campaign(seed)
     campaign.run(steps=12)

@@ -12,6 +12,7 @@ import pytest
 from dwcp.crdt import spans
 from dwcp.crdt.sequence import ElementSequence
 from support.factor import scaled
+from support.seeds import seeds
 
 SESSIONS = scaled(60)
 
@@ -135,7 +136,7 @@ class Session:
             assert self.sequence.position_of(element) == position
 
 
-@pytest.mark.parametrize("seed", range(SESSIONS))
+@pytest.mark.parametrize("seed", seeds(SESSIONS))
 def test_spans_give_the_same_text_as_fugues_tree(seed: int) -> None:
     """Replay one: pytest 'tests/client/crdt/test_sequence.py' -k 'spans_give and [SEED]'."""
     session = Session(seed)
@@ -146,7 +147,7 @@ def test_spans_give_the_same_text_as_fugues_tree(seed: int) -> None:
     session.compare()
 
 
-@pytest.mark.parametrize("seed", range(SESSIONS // 3))
+@pytest.mark.parametrize("seed", seeds(SESSIONS // 3))
 def test_deep_span_trees_and_images_give_the_same_text_as_fugues_tree(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

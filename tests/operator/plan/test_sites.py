@@ -32,6 +32,7 @@ from dwcp_operator.status.sites import pending_text
 from dwcp_runtime.wire.notices import Notice
 from support.consensus.sites import HONEST, SITES, SitesConversation
 from support.kube.reports import healthy_report
+from support.seeds import seeds
 
 BRIEF = Settings(request_timeout_ms=400, keep_ms=1000).encoded()
 
@@ -126,7 +127,7 @@ def test_reports_of_the_epoch_before_do_not_stop_a_former_member() -> None:
     assert has_settled(known, {"ohio": new, "tokyo": new, "perth": new}, "Byzantine")
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20))
 def test_four_planners_restart_one_member_at_a_time(seed: int) -> None:
     """Reports are up to 5 s old, a stop takes up to 1 s, and one member lies about the clock."""
     draw, names = random.Random(seed), tuple(f"demo-{site}-0" for site in SITES)

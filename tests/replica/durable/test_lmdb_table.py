@@ -10,6 +10,7 @@ import lmdb
 import pytest
 
 from dwcp_replica.durable.lmdb_table import SEGMENT_BYTES, SHORT_BYTES_MAX, LmdbTable
+from support.seeds import seeds
 
 ENDS = [1, *(SHORT_BYTES_MAX + level * SEGMENT_BYTES for level in (0, 1, 2, 33))]
 BYTES = b"\0\1k\xff"
@@ -29,7 +30,7 @@ def near_boundaries(random: Random, filler: int) -> bytes:
     return bytes(key)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_it_behaves_like_a_sorted_dict(env: lmdb.Environment, seed: int) -> None:
     random, table = Random(seed), LmdbTable(env, b"table")
     model: dict[bytes, bytes] = {}

@@ -19,7 +19,7 @@ def cluster(directory: Path, trust: Trust) -> Tasks:
     return tasks
 
 
-@pytest.mark.parametrize("trust", ["Byzantine", "Crash"])
+@pytest.mark.parametrize("trust", ["Byzantine", pytest.param("Crash", marks=pytest.mark.slow)])
 async def test_a_stopped_raft_leader_is_replaced_and_catches_up(
     tmp_path: Path, trust: Trust
 ) -> None:

@@ -34,7 +34,9 @@ def cut_link(talk: Conversation, first: int, second: int) -> None:
 
 
 @pytest.mark.parametrize("protocol", ["pbft", "raft"])
-@pytest.mark.parametrize(("n", "trust"), [(4, "Byzantine"), (3, "Crash")])
+@pytest.mark.parametrize(
+    ("n", "trust"), [(4, "Byzantine"), pytest.param(3, "Crash", marks=pytest.mark.slow)]
+)
 def test_fifty_outages_of_followers_change_no_leader(
     protocol: Protocol, n: int, trust: Trust
 ) -> None:

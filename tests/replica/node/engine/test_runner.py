@@ -215,7 +215,7 @@ async def test_a_log_of_many_small_entries_is_compacted(tmp_path: Path) -> None:
         await until(lambda: any(cluster.places[0].data.glob("archive/*.kept")), what="a compaction")
 
 
-@pytest.mark.parametrize("was_quick", [False, True])
+@pytest.mark.parametrize("was_quick", [pytest.param(False, marks=pytest.mark.slow), True])
 async def test_a_member_reports_its_stalled_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_quick: bool
 ) -> None:

@@ -21,6 +21,7 @@ from dwcp_replica.store.kv.archives import OVERTAKEN, TOO_MANY
 from dwcp_runtime.trail import rows_in
 from support.audit import ArchivingLedger
 from support.client.members import signer
+from support.seeds import seeds
 from support.store.sites import SITES, SitesStore
 from support.store.trail import TrailCheck, stored_rows
 
@@ -39,7 +40,7 @@ def change_client(ledger: ArchivingLedger, first_name: str, **changes: object) -
     ledger.switch(clients=tuple(replace(c, **changes) if c.key == key else c for c in clients))
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", seeds(8))
 def test_there_is_a_gap_exactly_if_a_row_is_lost(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

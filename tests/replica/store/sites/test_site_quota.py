@@ -17,6 +17,7 @@ from dwcp_replica.store.kv.limits import KeyLimits
 from dwcp_replica.store.layout import ATTACHED, LIVE, USAGE, after, record_bytes
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_runtime.wire.log import Batch
+from support.seeds import seeds
 from support.store.driver import results_of
 from support.store.failing import of_member
 from support.store.machines import TALLY
@@ -167,7 +168,7 @@ def random_operations(random: Random) -> list[Any]:
     return random.choice(choices)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", seeds(6))
 def test_the_sizes_equal_a_recount_after_anything(seed: int) -> None:
     limits = KeyLimits(
         usage_slice_bytes=2000, at_once_keys_max=2, slice_keys_max=1, pending_keys_max=30
