@@ -56,13 +56,18 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+def name_version(folder: Path, version: str) -> None:
+    """Give code a version, because `dwcp restart` replaces only a supervisor of another one."""
+    metadata = folder / f"dwcp-{version}.dist-info" / "METADATA"
+    metadata.parent.mkdir()
+    metadata.write_text(f"Metadata-Version: 2.1\nName: dwcp\nVersion: {version}\n")
+
+
 def checked_out(commit: str, folder: Path) -> str:
     """The PYTHONPATH of a commit, which calls itself version 0.0.1."""
     run("git", "archive", f"--output={folder}/source.tar", commit, *FOLDERS)
     run("tar", "-C", folder, "-xf", folder / "source.tar")
-    metadata = folder / FOLDERS[0] / "dwcp-0.0.1.dist-info" / "METADATA"
-    metadata.parent.mkdir()
-    metadata.write_text("Metadata-Version: 2.1\nName: dwcp\nVersion: 0.0.1\n")
+    name_version(folder / FOLDERS[0], "0.0.1")
     return ":".join(str(folder / name) for name in FOLDERS)
 
 
@@ -85,6 +90,7 @@ def newer(tmp_path_factory: pytest.TempPathFactory) -> str:
     records.write_text(with_new_setting(records.read_text()))
     constants = records.with_name("constants.py")
     constants.write_text(with_next_version(constants.read_text()))
+    name_version(folder, "99.0.0")
     return str(folder)
 
 
@@ -221,11 +227,10 @@ def test_a_rolling_upgrade_loses_nothing(
     assert python_paths(cluster) == [previous] * 6
     assert "dwcp restart" in cluster.dwcp("up", "-f", str(manifest)).stderr
     with writing(old.root, "old", previous) as before, writing(old.root, "new", newer) as after:
-        for code in (WORKING_TREE, newer):
-            restart_with(cluster.root, code)
-            restart_with(cluster.root, previous)  # the update can be rolled back
-        assert cluster_versions(cluster) == {PREVIOUS_VERSION}
         restart_with(cluster.root, WORKING_TREE)
+        restart_with(cluster.root, newer)
+        restart_with(cluster.root, previous)  # both updates can be rolled back
+        assert cluster_versions(cluster) == {PREVIOUS_VERSION}
         restart_with(cluster.root, newer)
         cluster.wait("the version rises", lambda: cluster_versions(cluster) == {NEW_VERSION}, 180)
         old.ok("put", "older-client", "works")
