@@ -167,9 +167,14 @@ class Mesh:
 
     @property
     def reached(self) -> int:
-        """How many other members of the record our connections reach now."""
+        """How many other members of the record we reach now, of those that have found us."""
         members = filter(self.roster.is_member, self.roster.others())
-        return sum(map(self.connected, members))
+        return sum(self.connected(number) and self._has_found_us(number) for number in members)
+
+    def _has_found_us(self, number: int) -> bool:
+        # A new Pod reaches the others at once, but hears nothing until DNS gives them its address.
+        # An earlier connection counts, so that readiness does not flap while a peer redials.
+        return number in self.server.inbound or self.server.silence_ms(number) is not None
 
     def _follow(self) -> None:
         self.dialer.follow(self.server.inbound)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import time
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -18,7 +19,9 @@ from dwcp.wire.records import scope_of
 from dwcp.wire.status import HistoryQuery
 from dwcp_replica.durable.proofs import ProofArchive
 from dwcp_runtime.wire.log import Equivocation
+from dwcp_torture.links import Links
 from support.replica.harness import PATIENT, Place, RawClient, Tasks
+from support.replica.ports import free_port
 from support.wait import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -289,3 +292,21 @@ async def test_a_member_that_reaches_no_quorum_is_not_ready(tmp_path: Path) -> N
         await until(says, what="not ready")
         cluster.start(last)
         await http.all_ready((first, second, last))
+
+
+async def test_a_restarted_member_is_not_ready_until_the_others_find_it(tmp_path: Path) -> None:
+    async with Tasks(tmp_path) as cluster, Links() as links:
+        await cluster.bootstrap()
+        old = cluster.places[-1]
+        await cluster.stop(old)
+        moved = replace(old, peer_port=free_port())
+        replica = cluster.start(moved)
+        await until(lambda: replica.running, what="it runs")
+        running = replica.running
+        assert running is not None
+        await until(lambda: len(running.mesh.dialer.outbound) == 3, what="it reaches the others")
+        await until(lambda: running.store.applied_index >= running.replay_upto, what="the replay")
+        assert running.why_not_voting() == "connected to 0 other members; a quorum needs 2 others"
+
+        await links.add(old.name, old.peer_port, moved.peer_port)
+        await cluster.http.all_ready([moved])
