@@ -176,7 +176,9 @@ class ExitWatch:
         if not kept.exists():
             kept.parent.mkdir(exist_ok=True)
             for log in state.glob(f"nodes/*/pod-logs/{pod}/{container}/{count}.log"):
-                kept.hardlink_to(log)
+                # The other thread may have linked it meanwhile, or the kubelet has removed it.
+                with suppress(FileExistsError, FileNotFoundError):
+                    kept.hardlink_to(log)
         return kept if kept.exists() else None
 
 
