@@ -313,6 +313,8 @@ COUNTED_LISTS_MAX: Final = 16_384
 """More than one delete of PENDING_KEYS_MAX short keys has."""
 KEY_OVERHEAD_BYTES: Final = 48
 """The size of a pending key or of a gap's edge, besides its length."""
+HIDDEN_PASSED_MAX: Final = 8
+"""A scan pays for this many hidden records in a row. Then it jumps to the end of their gap."""
 DELETE_SLICE_KEYS_MAX: Final = 2048
 DELETE_SLICE_BYTES_MAX: Final = 4 * 1024**2
 WEIGHED_PER_FINISHED: Final = 4

@@ -9,6 +9,7 @@ from dwcp.wire.constants import (
     DELETE_AT_ONCE_KEYS_MAX,
     DELETE_SLICE_BYTES_MAX,
     DELETE_SLICE_KEYS_MAX,
+    HIDDEN_PASSED_MAX,
     LEASES_MAX,
     OPERATION_BUDGET,
     PAGE_KEYS_MAX,
@@ -51,12 +52,11 @@ class KeyLimits:
     slice_keys_max: int = DELETE_SLICE_KEYS_MAX
     weighed_per_finished: int = WEIGHED_PER_FINISHED
     slice_bytes_max: int = DELETE_SLICE_BYTES_MAX
+    passed_max: int = HIDDEN_PASSED_MAX
 
     # Caches. These change no result, so they may differ between members.
     block_weight: int = 16 * KEY_WEIGHT
     """The weight of an index block that was just counted. At twice as much, it is stale."""
-    passed_max: int = 8
-    """A scan passes this many hidden records in a row. Then it jumps to the end of their gap."""
     gaps_bytes_min: int = 256 * 1024
     """Gaps of this size are kept, however few keys are pending."""
     large_value_bytes: int = 32 * 1024
