@@ -136,6 +136,13 @@ def trail(log: Recorder) -> None:
     log.each(audit.ArchiveListRequest(archive_id), *[audit.ArchiveForgetRequest(archive_id)] * 2)
 
 
+def archive_parts(log: Recorder) -> None:
+    """Only trees of equal size are joined."""
+    for _ in range(log.draw.randrange(8, 12)):
+        log.send(Put(b"a"))
+        _archive(log, bytes(8))
+
+
 def many_clients(log: Recorder) -> None:
     """The limits on archives, and on the audit logs of former clients."""
     for generation in range(3):

@@ -97,7 +97,39 @@ def large_delete(log: Recorder) -> None:
     """Finishing it makes a checkpoint due."""
     log.send_all(puts(b"a", log.draw.randrange(19_000, 19_500)))
     log.send(delete(b"a"))
-    compact(log)
+    log.send(Put(b"last"))
+    log.send(wire.CompactionRequest(log.store.revision))
+    while log.store.has_garbage:
+        log.entry()
+
+
+def old_versions(log: Recorder) -> None:
+    """Reads of keys that were overwritten, and of a lease whose keys are pending."""
+    log.send(wire.LeaseGrantRequest(60, 1))
+    for _ in range(3):
+        before = log.store.revision
+        log.send(*puts(b"a/", log.draw.randrange(280, 290), lease=1))
+    read_in_every_way(log, b"a/", before)
+    log.send(delete(b"a/"))
+    log.each(wire.LeaseTimeToLiveRequest(1, keys=True), Put(b"a/00270"))
+    log.each(wire.HistoryRequest(b"a/00270"), wire.LeaseRevokeRequest(1))
+
+
+def copies(log: Recorder) -> None:
+    """Small requests that add much history make checkpoints due."""
+    log.configure(quota_bytes=4 * MIB)
+    log.send(Put(b"a", bytes(log.draw.randrange(40, 50) * KIB)))
+    log.each(*[Put(b"a", ignore_value=True)] * 16)
+
+
+def lease_times(log: Recorder) -> None:
+    """The order in which leases end, and the time that is left after early votes."""
+    for number in range(1, 5):
+        log.stamp_ms += log.draw.randrange(7000, 9000)
+        log.send(wire.LeaseGrantRequest(100 - 10 * number, number))
+    log.send(wire.LeaseLeasesRequest())
+    log.report(LeaseVote(1, 1, 9000, halfway=_renewals(log)))
+    log.send(wire.LeaseTimeToLiveRequest(4))
 
 
 def tombstones(log: Recorder) -> None:
