@@ -148,7 +148,9 @@ def names_problem(cluster: str, listed: SiteList) -> str | None:
         if not (scheme == "https" and is_address(address) and is_address(member.peer)):
             return f"the addresses of {member.name} are not HOST:PORT and https://HOST:PORT"
     for names in ([one.name for one in members], [one.name for one in listed.clients]):
-        if len(set(names)) < len(names) or not all(name.isprintable() for name in names):
+        # Beyond ASCII, what is printable depends on the version of Python.
+        are_plain = all(name.isascii() and name.isprintable() for name in names)
+        if len(set(names)) < len(names) or not are_plain:
             return f"each member and each client of {listed.site} needs a valid name of its own"
     return None
 

@@ -215,6 +215,8 @@ ATTACKS: list[tuple[str, Callable[[SitesConversation], SitesOrder]]] = [
     ("list already", lambda t: t.own("ohio", 1, clients=(), expires_ms=500_000)),
     ("lists 2", lambda t: t.own("perth", 3, members=(t.site_member("perth", 3),) * 2)),
     ("must be named", lambda t: with_member(t, "ohio")),
+    # A letter that Python 3.11 finds printable. Later versions know more letters.
+    ("valid name", lambda t: t.own("perth", 3, clients=(t.site_client("perth", "é"),))),
     ("number above 3", lambda t: with_member(t, name="talk-perth-3")),
     ("addresses", lambda t: with_member(t, client="http://perth:2")),
     ("too large", lambda t: with_member(t, peer="x" * 5000)),
