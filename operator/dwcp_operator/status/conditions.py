@@ -227,15 +227,14 @@ def with_history(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situ
 
 
 def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[str, ...]:
-    """The lasting refusals that a quorum has reported, until at most f members still do.
+    """The lasting refusals that a quorum reports, or f+1 members while LimitReached is True.
 
     With one threshold, a liar could turn the condition on and off while honest members disagree.
     """
     claims = [one for r in verified_reports(seen.observed).values() for one in r.refusing]
-    shown = "".join(c.message for c in previous if c.type == "LimitReached")
+    was_reached = any((c.type, c.status) == ("LimitReached", "True") for c in previous)
     faulty = faulty_max(seen.n, seen.desired.trust)
-    names = {one for one in agreed_values(claims, faulty) if one in shown}
-    names.update(agreed_values(claims, seen.quorum - 1))
+    names = agreed_values(claims, faulty if was_reached else seen.quorum - 1)
     # Another site can run into its own limits whenever it likes.
     site = seen.desired.site if seen.desired.has_policy else None
     return tuple(sorted(one for one in names if not site or one.endswith(f"/{site.name})")))
