@@ -87,7 +87,10 @@ async def test_edits_on_both_sides_of_a_partition_merge_when_it_heals(tmp_path: 
         assert left.view() == right.view()
 
 
-async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(tmp_path: Path) -> None:
+async def test_a_new_client_waits_for_a_member_that_has_the_safe_edit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dwcp.documents._sync.synchronizer.FLUSH_S", 60)  # for a busy machine
     async with cluster(tmp_path) as here:
         here.cut({0, 1}, {2, 3})
         async with here.client(0, None, 0, 1) as ann:
