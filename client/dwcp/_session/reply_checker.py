@@ -57,6 +57,7 @@ from dwcp.wire.quorum import agreed_highest, faulty_max, liars, quorum
 from dwcp.wire.records import EpochRecord, Member, scope_of
 from dwcp.wire.shared_replies import SharedReply, shared_signing_bytes
 from dwcp.wire.signing import Scope, Verifier
+from dwcp.wire.status import plain
 from dwcp.wire.watch import Page, page_signing_bytes
 
 ReplicaMessage = Reply | Committed | QueryReply | BusyReply | Rejected
@@ -390,7 +391,7 @@ class Collector:
         for reason, count in Counter(r.reason for r in self._rejected.values()).items():
             # Faulty members alone must not be able to end a request.
             if count > self._checker.refusals_max:
-                return Rejection(reason, self._message(reason))
+                return Rejection(reason, message_for(reason, self._rejected.values()))
         if len(self._rejected) >= self._checker.quorum:
             reasons = sorted({r.reason for r in self._rejected.values()})
             return Rejection(MIXED, f"the members rejected it for different reasons: {reasons}")
@@ -488,8 +489,16 @@ class Collector:
         self._liars.add(member)
         return Lie(member, signed, accepted)
 
-    def _message(self, reason: str) -> str:
-        return next(r.message for r in self._rejected.values() if r.reason == reason)
+
+def most_common(texts: Iterable[str]) -> str:
+    """The text that occurs most often, or the first of several."""
+    return Counter(texts).most_common(1)[0][0]
+
+
+def message_for(reason: str, rejections: Iterable[Rejected]) -> str:
+    """How most members word this reason. In a tie, it may be a liar's text."""
+    messages = (rejected.message for rejected in rejections if rejected.reason == reason)
+    return plain(most_common(messages), length_max=500)
 
 
 class SettledRequests:

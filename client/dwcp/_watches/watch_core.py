@@ -53,12 +53,13 @@ from typing import Final
 import msgspec
 from msgspec import Struct, field
 
-from dwcp._session.reply_checker import ReplyChecker
+from dwcp._session.reply_checker import ReplyChecker, message_for, most_common
 from dwcp._session.sources import Download, Sources
 from dwcp.wire.codes import Code
 from dwcp.wire.envelope import BusyReply, Rejected
 from dwcp.wire.quorum import agreed_highest
 from dwcp.wire.signing import SIGNATURE_BYTES
+from dwcp.wire.status import plain
 from dwcp.wire.watch import (
     LAST,
     REVISION_TOO_LARGE,
@@ -145,7 +146,7 @@ class _Claims(Struct):
     part_bytes: int = 0
     ahead_bytes: int = 0
     compact_revision: int = 0
-    is_denied: bool = False
+    denial: Rejected | None = None
     is_too_large: bool = False
     """The revision after `last_complete` exceeds REVISION_BYTES_MAX."""
 
@@ -157,7 +158,7 @@ class _Claims(Struct):
     @property
     def has_stopped(self) -> bool:
         """True if this member cannot take the watch any further."""
-        return bool(self.compact_revision) or self.is_denied or self.is_too_large
+        return bool(self.compact_revision or self.denial) or self.is_too_large
 
     @property
     def quiet(self) -> int:
@@ -297,7 +298,7 @@ class WatchCore:
             claims = watch.claims[member]
             self._forget(member, claims)
             self._restart_part(claims)
-            claims.is_denied = False
+            claims.denial = None
             self._pull(watch, member)
 
     def disconnected(self, member: int) -> None:
@@ -469,11 +470,13 @@ class WatchCore:
         """
         claims = watch.claims[member]
         self._forget(member, claims)
-        claims.is_denied = True
-        if sum(not c.is_denied for c in watch.claims.values()) < self._needed:
+        claims.denial = message
+        denials = [other.denial for other in watch.claims.values() if other.denial]
+        if len(watch.claims) - len(denials) < self._needed:
+            reason = most_common(denial.reason for denial in denials)  # the last one may be a lie
             codes = {"internal": Code.INTERNAL, TOO_MANY_WATCHES: Code.RESOURCE_EXHAUSTED}
-            code = codes.get(message.reason, Code.PERMISSION_DENIED)
-            self._end(watch, code, message.message or message.reason, message.reason)
+            code = codes.get(reason, Code.PERMISSION_DENIED)
+            self._end(watch, code, message_for(reason, denials) or plain(reason), reason)
 
     def _end(self, watch: _Watch, code: Code, message: str, reason: str = "") -> None:
         ended = WatchEnded(watch.number, watch.delivered + 1, code, message, reason)

@@ -8,6 +8,7 @@ import msgspec
 
 from dwcp._watches.watch_core import EMPTY_PAGES_MAX, TOO_MANY_LIARS, Delivery, WatchEnded
 from dwcp.wire.codes import Code
+from dwcp.wire.envelope import Rejected, signed_refusal
 from dwcp.wire.operations import KeyValue
 from dwcp.wire.watch import LAST, WatchEvent
 from support.client.watching import Watching
@@ -29,6 +30,19 @@ def test_members_that_answered_in_an_unknown_epoch_are_pulled_again() -> None:
     assert not world.tell(0, asked[0])
     (delivery,) = world.tell(1, asked[1])
     assert delivery.revision == 2
+
+
+def test_a_liar_that_refuses_last_does_not_choose_why_a_watch_ends() -> None:
+    world = Watching()
+    asked = world.pulls()
+    for member, reason in enumerate(("watches", "watches", "permission")):
+        unsigned = Rejected(asked[member].digest(), reason, reason, 0, member, bytes(64))
+        signer = world.members.signers[member]
+        refusal = signed_refusal(unsigned, world.members.scope, signer, bytes(64))
+        world.core.received(member, refusal)
+    (ended,) = world.core.poll().updates
+    assert isinstance(ended, WatchEnded)
+    assert (ended.code, ended.reason) == (Code.RESOURCE_EXHAUSTED, "watches")
 
 
 def test_a_page_of_the_previous_epoch_still_counts() -> None:
