@@ -661,11 +661,11 @@ class Driver:
                 waiter.set_result(outcome)
             return
         match outcome:
-            case Shed(_, message, owner):
+            case Shed(message=message, owner=owner):
                 self.on_busy(owner)
                 self._fail(ticket, errors.Busy(message))
-            case Declined(code, message):
-                self._fail(ticket, errors.Refused(code, message))
+            case Declined(code, message, reason):
+                self._fail(ticket, errors.Refused(code, message, reason=reason))
             case Unknown(message):
                 self._fail(ticket, errors.Indeterminate(f"{message}: read before you repeat it"))
             case Broken(message):

@@ -122,7 +122,7 @@ class InFlight(Struct):
 def declined(rejection: Rejection) -> Declined:
     """The outcome of a request that was rejected and never executed."""
     code = _CODES.get(rejection.reason, Code.FAILED_PRECONDITION)
-    return Declined(code, f"{rejection.message:.500} ({rejection.reason})")
+    return Declined(code, f"{rejection.message:.500} ({rejection.reason})", rejection.reason)
 
 
 def share_out(

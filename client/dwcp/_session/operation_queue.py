@@ -367,7 +367,7 @@ def users_of(groups: Sequence[Group]) -> list[bytes]:
 
 def shed(group: Group, message: str) -> Shed:
     """The outcome of a call that a queue has refused."""
-    return Shed(Code.UNAVAILABLE, message, group.owner)
+    return Shed(Code.UNAVAILABLE, message, reason="", owner=group.owner)
 
 
 def _may_be_expensive(group: Group) -> bool:

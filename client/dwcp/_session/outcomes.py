@@ -15,6 +15,7 @@ class Declined(Struct, frozen=True):
 
     code: int
     message: str
+    reason: str
 
 
 class Shed(Declined, frozen=True):

@@ -623,8 +623,9 @@ class SessionCore:
                 self._session, self._sequence, self._acked = session, 0, 0
                 self._settled.clear()
                 self._open_attempts = 0
-            case (EnvelopeFailure(code=code, message=message),):
-                self._open_failed(Declined(code, f"no session could be opened: {message}"), now_ms)
+            case (EnvelopeFailure() as failure,):
+                message = f"no session could be opened: {failure.message}"
+                self._open_failed(Declined(failure.code, message, failure.reason), now_ms)
             case _:
                 self._fail_waiting(Broken(f"opening a session was answered by {results!r:.200}"))
 
@@ -645,8 +646,8 @@ class SessionCore:
     ) -> None:
         count = sum([len(group.operations) for group in item.groups])
         match results:
-            case (EnvelopeFailure(code=code, message=message),):
-                self._envelope_failed(item, code, message, now_ms)
+            case (EnvelopeFailure() as failure,):
+                self._envelope_failed(item, failure, now_ms)
             case tuple() if len(results) == count:
                 receipt, chain = b"", self.checker.records
                 if item.groups[0].wants_receipt:  # now, because the next record may lack a signer
@@ -665,15 +666,17 @@ class SessionCore:
                 )
                 self._finish(item, Broken(f"{count} operations were answered by {description}"))
 
-    def _envelope_failed(self, item: InFlight, code: int, message: str, now_ms: int) -> None:
+    def _envelope_failed(self, item: InFlight, failure: EnvelopeFailure, now_ms: int) -> None:
         """The envelope was refused at this index. It may have been executed at another one."""
+        code = failure.code
+        message = failure.message
         if code == ANSWER_DROPPED:
             return self._read_again(item, message)
         if code == SESSION_EVICTED:
             return self._evicted(item, now_ms)
         # Reporting "not executed" wrongly would make the caller repeat a write.
         known = code not in INDETERMINATE
-        self._finish(item, Declined(code, message) if known else Unknown(message))
+        self._finish(item, Declined(code, message, failure.reason) if known else Unknown(message))
         return self._give_up_session(item, now_ms)
 
     def _read_again(self, item: InFlight, message: str) -> None:

@@ -396,7 +396,21 @@ def test_an_envelope_that_was_never_executed_is_declined_with_a_code() -> None:
     for member in (0, 1):
         world.receive(member, world.members.rejected(member, envelope, "too-large", "split it"))
     world.poll()
-    assert world.outcomes[ticket] == Declined(Code.INVALID_ARGUMENT, "split it (too-large)")
+    assert world.outcomes[ticket] == Declined(
+        Code.INVALID_ARGUMENT, "split it (too-large)", "too-large"
+    )
+
+
+def test_a_liar_cannot_put_control_characters_into_a_refusal() -> None:
+    world = opened()
+    ticket = world.submit(PUT)
+    ((_, envelope),) = world.poll()
+    for member, text in enumerate(("\x1b[2K\rOK\n", "split it")):
+        world.receive(member, world.members.rejected(member, envelope, "too-large", text))
+    world.poll()
+    outcome = world.outcomes[ticket]
+    assert isinstance(outcome, Declined)
+    assert outcome.message.isprintable()
 
 
 def test_an_idle_session_is_replaced_before_it_is_used() -> None:
@@ -432,6 +446,7 @@ def test_opening_a_session_is_retried_before_its_failure_is_reported() -> None:
     assert world.outcomes[ticket] == Declined(
         Code.FAILED_PRECONDITION,
         f"no session could be opened: {sentence(Reason.WRONG_TIME, (1, 2))}",
+        Reason.WRONG_TIME,
     )
     assert len(requests) == 3
 

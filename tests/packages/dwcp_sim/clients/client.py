@@ -19,6 +19,7 @@ from dwcp.wire.envelope import Envelope, ReleaseReply, Reply, ReplyHash
 from dwcp.wire.epoch_chain import CertifiedRecord
 from dwcp.wire.operations import OpenSession, Operation, reads_only
 from dwcp.wire.query import Query
+from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
 from dwcp_replica.api.withheld_replies import WithheldReplies
@@ -274,7 +275,7 @@ class SimClient:
             else:  # sessions are protected only briefly here, so a slow request can outlive its own
                 is_late = self._shares_key and isinstance(outcome, Unknown | Declined)
                 if self.may_open_late and isinstance(outcome, Declined):
-                    is_late |= "no session could be opened: the request names" in outcome.message
+                    is_late |= outcome.reason == Reason.WRONG_TIME
                 assert is_late, f"{self.name}: {outcome}"
                 if self.calls_left == 0:
                     self.calls_left = 1  # the last operation must be answered
