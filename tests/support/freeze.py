@@ -2,7 +2,7 @@
 
     make record [PARTS="logs numbers shapes data"]
 
-For a frozen cluster version, this only adds what is missing.
+For a frozen cluster version, this only adds what is missing, and follows renames in the shapes.
 """
 
 from __future__ import annotations
@@ -48,7 +48,8 @@ def record_numbers() -> None:
 
 
 def record_shapes() -> None:
-    if _may_write(shapes.FILE, is_frozen=CLUSTER_VERSION in FROZEN):
+    is_frozen = CLUSTER_VERSION in FROZEN and not shapes.has_recorded_fingerprint()
+    if _may_write(shapes.FILE, is_frozen=is_frozen):
         shapes.record()
 
 
