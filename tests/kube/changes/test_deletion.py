@@ -116,7 +116,7 @@ def test_copied_volumes_wait_and_are_recovered_into_a_new_cluster(
     after = copy.status()
     assert after["genesisHash"] != before["genesisHash"]
     assert after["adminKey"]["publicKey"] != before["adminKey"]["publicKey"]
-    assert "any later writes are lost" in copy.dwcp("admin", "verify-chain")
+    assert "loss writes-after=" in copy.dwcp("admin", "verify-chain")
     assert copy.events().count("RetainedVolumes") == 1
     readers = ("pods", copy.where, "--selector=dwcp.dev/reader", "--output=name")
     sandbox.wait_until(lambda: sandbox.kubectl("get", *readers), 60)
