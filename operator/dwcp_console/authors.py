@@ -10,8 +10,8 @@ from dwcp_console.keys import HISTORY_MAX
 from dwcp_console.users import session_of
 from dwcp_gateway.auth.rights import deny
 from dwcp_gateway.backend import Backend
-from dwcp_operator.audit.wording import owner_text
 from dwcp_runtime.trail import rows_of_key
+from dwcp_runtime.trail_wording import owner_text
 
 
 class Author(Struct, frozen=True, rename="camel"):

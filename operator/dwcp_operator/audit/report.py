@@ -19,9 +19,9 @@ from dwcp.wire.audit import CHANGES, OK, Log, Request, Span, TrailChange
 from dwcp.wire.records import ClientIdentity, EpochRecord, Member
 from dwcp.wire.sites import rights_in, sites_of
 from dwcp_operator.audit.history import History
-from dwcp_operator.audit.wording import client_text, detail_text, owner_text
 from dwcp_operator.backups.catalog import time_text
 from dwcp_operator.plan.differences import differences, setting_changes
+from dwcp_runtime.trail_wording import client_text, detail_text, owner_text
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 Fields = dict[str, Any]
