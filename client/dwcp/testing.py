@@ -16,8 +16,6 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from dwcp.extras import SERVER_EXTRA_MISSING, has_server_extra
-
 if TYPE_CHECKING:
     from dwcp.machine import Machine, Moment
 
@@ -115,6 +113,8 @@ def _empty_cluster(config: pytest.Config) -> Path:
 
 
 def _start(config: pytest.Config) -> subprocess.Popen[bytes]:
+    from dwcp.extras import SERVER_EXTRA_MISSING, has_server_extra
+
     if not has_server_extra():
         raise pytest.UsageError(SERVER_EXTRA_MISSING)
     module = entry_points(group="dwcp.testing")["cluster"].module
