@@ -52,6 +52,7 @@ def example(kind: Any) -> Any:
 
 
 VALUES = [
+    dwcp.Reason.NO_SPACE,
     *(example(types.type_info(cls)) for cls in PUBLIC if isinstance(cls, type(Struct))),
     dwcp.Code.NOT_FOUND,
     dwcp.Change((b"head",), {"a": [1]}),
