@@ -2,7 +2,7 @@
 
 obstore takes the first credentials that it finds: static keys, then a ServiceAccount's token, then
 the identity of the machine. That suits the command line. In a Pod, it would lend the node's
-identity to whoever wrote the resource, or send a token to an endpoint that was meant for a Secret's
+identity to the resource's author, or send a token to an endpoint that was meant for a Secret's
 keys. So the operator names one source, and the Pod makes no request unless that source is complete.
 """
 
