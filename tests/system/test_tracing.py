@@ -38,7 +38,7 @@ trace.set_tracer_provider(provider)
 
 async def main():
     async with Client.from_directory(".dwcp", short_lived=True) as client:
-        await until(lambda: all(client.connected.values()), what="connected", seconds=60)
+        await until(lambda: all(client.connected.values()), what="connected", timeout_s=60)
         with trace.get_tracer("shop").start_as_current_span("checkout"):
             await asyncio.gather(client.put("secret", "secret"), client.put("b", "2"))
 
