@@ -20,7 +20,7 @@ from support import pinned_numbers, shapes, stored_data
 from support.logs import images, log
 from support.logs.scenarios import SCENARIOS, random_log
 
-FROZEN: Final[dict[int, str]] = {}
+FROZEN: Final[dict[int, str]] = {1: "20f3ee3d36c59a3f137807315e36c4ac81328716"}
 """The frozen cluster versions, each with the commit that froze it."""
 
 
