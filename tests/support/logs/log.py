@@ -93,23 +93,29 @@ def _raise_unless_deliberate(error: Exception) -> None:
         raise error
 
 
-def replay(log: Log) -> Iterator[Hashes]:
-    """Execute a log. Unlike the recorder, start again from the snapshot of each checkpoint."""
+def replay(log: Log, *, restarts: bool = True) -> Iterator[Hashes]:
+    """Execute a log. With `restarts`, start again from the snapshot of each checkpoint."""
     player = Player(log.genesis)
     for entry in log.entries:
         _, hashes = player.execute(entry)
         yield hashes
-        if player.checkpoints.newest == player.store.applied_index:
+        if restarts and player.checkpoints.newest == player.store.applied_index:
             player.restart()
 
 
 def first_difference(log: Log) -> str | None:
-    """Say where this code first computes something else than the recorder did, if anywhere."""
-    rows = zip(replay(log), log.expected, log.contents, strict=True)
-    for index, (actual, expected, contents) in enumerate(rows, 1):
-        if actual != expected:
-            what = "another digest" if actual[0] == expected[0] else "other results"
-            return f"entry {index} has {what} ({', '.join(contents) or 'no requests'})"
+    """Say where this code first computes something else than the recorder did, if anywhere.
+
+    The log runs twice. Restarts reveal state that a snapshot lacks, but they also reset the
+    counters in memory, and would hide a mistake in those.
+    """
+    for restarts in (False, True):
+        rows = zip(replay(log, restarts=restarts), log.expected, log.contents, strict=True)
+        for index, (actual, expected, contents) in enumerate(rows, 1):
+            if actual != expected:
+                what = "another digest" if actual[0] == expected[0] else "other results"
+                when = " after restarts" if restarts else ""
+                return f"entry {index} has {what}{when} ({', '.join(contents) or 'no requests'})"
     return None
 
 
