@@ -31,7 +31,7 @@ from tools.commands import ROOT, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PREVIOUS_VERSION, PREVIOUS = max(FROZEN.items(), default=(CLUSTER_VERSION, "HEAD"))
+PREVIOUS_VERSION, PREVIOUS = max(FROZEN.items())
 NEW_VERSION = CLUSTER_VERSION + 1
 FOLDERS = ("cli", "client", "gateway", "operator", "replica", "runtime")
 WORKING_TREE = ":".join(str(ROOT / name) for name in FOLDERS)
