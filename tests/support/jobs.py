@@ -99,7 +99,8 @@ def job_of(test_set: str, test_id: str) -> str:
 
 def run(test_set: str, job: str) -> bool:
     """Run one job, and return whether it passed. A job without tests fails."""
-    command = [sys.executable, "-m", "pytest", "-q", "--durations=15", "-m", test_set, "--job", job]
+    command = [sys.executable, "-m", "pytest", "-q", "--durations=15", "-m", test_set]
+    command.append(f"--job={job}")  # as a separate word, pytest would take "gateway" for a folder
     if test_set == "slow" and job in PARALLEL:
         command += ["-n", "logical", "--maxprocesses=8", "--dist=worksteal"]
     began_s = time.monotonic()
