@@ -97,9 +97,9 @@ def test_nothing_is_built_or_installed_until_all_checks_pass(
     assert not operators(sandbox)
 
 
-def test_the_readme_leads_to_a_cluster_and_undeploy_keeps_its_data(
-    sandbox: Sandbox, namespace: str, readme: Page
-) -> None:
+@pytest.fixture(scope="module")
+def cluster(sandbox: Sandbox, namespace: str, readme: Page) -> Cluster:
+    """The cluster that the README's commands make."""
     printed = readme.run("make deploy", typed="y\n")
     assert "kubectl apply -f examples/quickstart.yaml" in printed
     assert "StorageClass" not in printed
@@ -109,6 +109,13 @@ def test_the_readme_leads_to_a_cluster_and_undeploy_keeps_its_data(
     cluster.patch(mode="Internet")
     cluster.wait_mode("Internet", 120)
     sandbox.wait_until(lambda: "; ".join(product.unhealthy(sandbox, namespace)))
+    return cluster
+
+
+@pytest.mark.usefixtures("cluster")
+def test_the_readme_leads_to_a_cluster_and_undeploy_keeps_its_data(
+    sandbox: Sandbox, readme: Page
+) -> None:
     listing = "kubectl get crds,dwcp,pvc,secrets,pods -o jsonpath='{.items[*].metadata.uid}'"
     before = readme.sh(listing)
     for _ in range(2):
@@ -118,16 +125,15 @@ def test_the_readme_leads_to_a_cluster_and_undeploy_keeps_its_data(
     assert readme.sh(listing) == before
 
 
+@pytest.mark.usefixtures("cluster")
 def test_a_failed_pull_is_explained_and_can_be_fixed(readme: Page, private: Registry) -> None:
+    readme.sh("make undeploy", typed="y\n")
     assert "A node cannot pull the image" in readme.sh(f"{DEPLOY} HELM_FLAGS=", code=FAILED)
     assert "mine" in private.tags
     readme.sh(DEPLOY)
 
 
-def test_the_new_operator_manages_the_cluster(
-    sandbox: Sandbox, namespace: str, readme: Page
-) -> None:
-    cluster = Cluster(sandbox, namespace, "quickstart")
+def test_the_new_operator_manages_the_cluster(cluster: Cluster) -> None:
     cluster.patch(mode="Datacenter")
     cluster.wait_mode("Datacenter", 120)
     cluster.wait_ready()
