@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from importlib.metadata import version
 from pathlib import Path
 
 import pytest
@@ -31,6 +32,7 @@ def test_templates_render_as_reviewed(sandbox: Sandbox, path: Path, rewrite: boo
     chart, *values = first.removeprefix("# ").split()
     words = ["template", "trial", CHARTS / chart, "-n=somewhere", *(f"--set={v}" for v in values)]
     rendered = f"{first}\n{sandbox.helm(*words)}"
+    rendered = rendered.replace(f'{version("dwcp")}"', 'VERSION"')
     if rewrite:
         path.write_text(rendered)
     assert rendered == path.read_text(), "repeat with --rewrite, then read the diff"

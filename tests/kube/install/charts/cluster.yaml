@@ -10,8 +10,8 @@ metadata:
     app.kubernetes.io/name: dwcp-cluster
     app.kubernetes.io/instance: trial
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-cluster-0.2.0"
+    helm.sh/chart: "dwcp-cluster-VERSION"
 spec:
   replicas: 4

@@ -11,9 +11,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 automountServiceAccountToken: false
 ---
 # Source: dwcp-operator/templates/rbac.yaml
@@ -28,9 +28,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -55,9 +55,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters, dwcpbackups]
@@ -130,9 +130,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters, dwcpbackups]
@@ -205,9 +205,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -228,9 +228,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -251,9 +251,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -275,9 +275,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 spec:
   ipFamilyPolicy: PreferDualStack
   selector:
@@ -300,9 +300,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 spec:
   replicas: 2
   selector:
@@ -316,9 +316,9 @@ spec:
         app.kubernetes.io/instance: trial
         app.kubernetes.io/component: operator
         app.kubernetes.io/part-of: dwcp
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "VERSION"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: "dwcp-operator-0.2.0"
+        helm.sh/chart: "dwcp-operator-VERSION"
     spec:
       serviceAccountName: trial
       automountServiceAccountToken: true
@@ -333,7 +333,7 @@ spec:
         - name: b
       containers:
         - name: operator
-          image: "dwcp:0.2.0"
+          image: "dwcp:VERSION"
           imagePullPolicy: Never
           command: [python, -m, dwcp_operator]
           env:
@@ -353,7 +353,7 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
             - name: DWCP_IMAGE
-              value: "dwcp:0.2.0"
+              value: "dwcp:VERSION"
             - name: DWCP_IMAGE_PULL_POLICY
               value: Never
             - name: DWCP_IMAGE_PULL_SECRETS

@@ -11,9 +11,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 automountServiceAccountToken: false
 ---
 # Source: dwcp-operator/templates/rbac.yaml
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 rules:
   - apiGroups: [dwcp.dev]
     resources: [dwcpclusters, dwcpbackups]
@@ -108,9 +108,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -133,9 +133,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
@@ -156,9 +156,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -179,9 +179,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 spec:
   ipFamilyPolicy: PreferDualStack
   selector:
@@ -204,9 +204,9 @@ metadata:
     app.kubernetes.io/instance: trial
     app.kubernetes.io/component: operator
     app.kubernetes.io/part-of: dwcp
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "VERSION"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: "dwcp-operator-0.2.0"
+    helm.sh/chart: "dwcp-operator-VERSION"
 spec:
   replicas: 2
   selector:
@@ -220,9 +220,9 @@ spec:
         app.kubernetes.io/instance: trial
         app.kubernetes.io/component: operator
         app.kubernetes.io/part-of: dwcp
-        app.kubernetes.io/version: "0.2.0"
+        app.kubernetes.io/version: "VERSION"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: "dwcp-operator-0.2.0"
+        helm.sh/chart: "dwcp-operator-VERSION"
     spec:
       serviceAccountName: trial
       automountServiceAccountToken: true
@@ -234,7 +234,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: operator
-          image: "dwcp:0.2.0"
+          image: "dwcp:VERSION"
           command: [python, -m, dwcp_operator]
           env:
             - name: POD_NAME
@@ -253,7 +253,7 @@ spec:
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
             - name: DWCP_IMAGE
-              value: "dwcp:0.2.0"
+              value: "dwcp:VERSION"
             - name: DWCP_NAMESPACES
               value: ""
             - name: DWCP_ALLOWED_IMAGES
