@@ -69,13 +69,14 @@ async def test_only_a_far_connection_gets_bbr(
     if threshold is not None:
         monkeypatch.setattr(system, threshold, 1)
     with socket.create_server(("127.0.0.1", 0)) as server:
+        expected = b"bbr" if threshold else b"reno"
         try:
             server.setsockopt(*option, b"bbr")
         except OSError:
-            pytest.skip("this host does not allow BBR")
+            expected = b"reno"  # many hosts do not allow BBR, and that must do no harm
         _, writer = await asyncio.open_connection(*server.getsockname())
         with closing(writer):
             connection = writer.get_extra_info("socket")
             connection.setsockopt(*option, b"reno")
             system.keep_alive(writer.transport)
-            assert connection.getsockopt(*option, 16).startswith(b"bbr" if threshold else b"reno")
+            assert connection.getsockopt(*option, 16).startswith(expected)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -88,8 +89,8 @@ def put_at_the_leader(root: Path, congestion_control: str) -> Cost:
 
 
 def test_connections_ask_for_bbr_and_others_hardly_wait(tmp_path: Path) -> None:
-    if "bbr" not in Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text():
-        pytest.skip("this host has not loaded tcp_bbr")
+    with socket.socket() as probe:  # for root, the kernel loads the module on first use
+        probe.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
     cost = put_at_the_leader(tmp_path, "cubic")
     record_speed(cost.put_s, "seconds for the large put")
     record_speed(cost.pause_s, "seconds for which others wait")
