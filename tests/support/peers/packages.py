@@ -20,6 +20,7 @@ from support.sandbox.shell import exclusive, run, step
 
 HERE = Path(__file__).parent
 INSTALL_TIMEOUT_S = 600.0
+RUST = "rust=1.95.0"
 
 
 def python_with(name: str) -> Path:
@@ -62,17 +63,18 @@ def java_with(module: str) -> Path:
 def rust_with(module: str) -> Path:
     """The directory with the program of modules/NAME/Cargo.toml. Raises SandboxError."""
     source = HERE / "modules" / module
+    tools = conda_with(RUST)  # Debian's Rust is too old
 
     def fill(place: Path) -> None:
-        cargo = shutil.which("cargo") or shutil.which("cargo", path=Path.home() / ".cargo" / "bin")
-        if cargo is None:
-            install(["cargo"])
+        if shutil.which("cc") is None:
+            install(["gcc", "libc6-dev"])
         if shutil.which("protoc") is None:
             install(["protobuf-compiler", "libprotobuf-dev"])
         options = ("--locked", "--quiet", "--target-dir", place)
-        run([cargo or "cargo", "build", *options], cwd=source, timeout_s=INSTALL_TIMEOUT_S)
+        env = {"RUSTC": str(tools / "rustc"), "RUSTFLAGS": "-C linker=cc"}
+        run([tools / "cargo", "build", *options], cwd=source, env=env, timeout_s=INSTALL_TIMEOUT_S)
 
-    return _ensure(f"rust-{module}", cache_key(module), fill) / "debug"
+    return _ensure(f"rust-{module}", RUST + cache_key(module), fill) / "debug"
 
 
 def conda_with(package: str) -> Path:
