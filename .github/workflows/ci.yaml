@@ -21,9 +21,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 25
     container:
-      # The tests need Debian and micromamba. Those on Kubernetes create namespaces and mounts.
+      # The tests need Debian and micromamba. Those on Kubernetes create namespaces and mounts,
+      # and load kernel modules.
       image: mambaorg/micromamba:debian12-slim
-      options: --privileged --init --user root
+      options: --privileged --init --user root --volume /lib/modules:/lib/modules:ro
     steps:
       - name: Install git, so that the checkout is a repository
         run: apt-get update -qq && apt-get install -y -qq git ca-certificates
@@ -66,11 +67,13 @@ jobs:
           - test-kube guides
           - test-kube release
           - test-kube other
+    env:
+      DWCP_FUZZ_SEED: ${{ github.run_id }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60 # 45 for the job, and the rest for installing
     container:
       image: mambaorg/micromamba:debian12-slim
-      options: --privileged --init --user root
+      options: --privileged --init --user root --volume /lib/modules:/lib/modules:ro
     steps:
       - name: Install git, so that the checkout is a repository
         run: apt-get update -qq && apt-get install -y -qq git ca-certificates
@@ -104,7 +107,7 @@ jobs:
     timeout-minutes: 360
     container:
       image: mambaorg/micromamba:debian12-slim
-      options: --privileged --init --user root
+      options: --privileged --init --user root --volume /lib/modules:/lib/modules:ro
     steps:
       - name: Install git, so that the checkout is a repository
         run: apt-get update -qq && apt-get install -y -qq git ca-certificates
