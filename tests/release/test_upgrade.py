@@ -11,6 +11,7 @@ import shutil
 import subprocess
 import sys
 import urllib.request
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,6 +22,7 @@ import pytest
 
 from dwcp.wire.constants import CLUSTER_VERSION
 from dwcp.wire.records import OTHER_FORMAT
+from support import pinned_numbers
 from support.cli.local import QUICKSTART, Local, left_running, local_cluster
 from support.freeze import FROZEN
 from support.pages import Page
@@ -133,6 +135,15 @@ def test_nothing_that_was_frozen_has_been_recorded_again() -> None:
     for commit in FROZEN.values():
         changes = ("diff", "--exit-code", "--stat", "--no-renames", "--diff-filter=MD", commit)
         run("git", *changes, "--", "tests/release/logs", "tests/release/fixtures")
+
+
+def test_no_frozen_number_has_been_edited() -> None:
+    """Only the values count, since a constant may get a better name."""
+    for cluster_version, commit in FROZEN.items():
+        path = pinned_numbers.file_of(cluster_version)
+        frozen = json.loads(run("git", "show", f"{commit}:{path.relative_to(ROOT)}"))
+        current = json.loads(path.read_text())
+        assert Counter(frozen.values()) <= Counter(current.values())
 
 
 def test_the_previous_code_hides_the_installed_code(previous: str) -> None:

@@ -13,7 +13,14 @@ from typing import Final
 from dwcp.wire import constants
 from dwcp.wire.quorum import SIZES
 
-FILE: Final = Path(__file__).parents[1] / f"release/numbers/{constants.CLUSTER_VERSION}/all.json"
+FOLDER: Final = Path(__file__).parents[1] / "release" / "numbers"
+
+
+def file_of(cluster_version: int) -> Path:
+    return FOLDER / str(cluster_version) / "all.json"
+
+
+FILE: Final = file_of(constants.CLUSTER_VERSION)
 
 
 def current() -> dict[str, object]:
@@ -24,14 +31,24 @@ def current() -> dict[str, object]:
 
 
 def differences() -> list[str]:
-    """How this code differs from the file of its cluster version."""
-    pinned = json.loads(FILE.read_text())
+    """How this code differs from the files of all cluster versions.
+
+    New code behaves like the old code until the version rises. So a later version can add
+    numbers, but it cannot change or remove one.
+    """
+    if not FILE.exists():
+        return ["this cluster version is not recorded yet: run make record"]
     numbers = current()
-    return [
-        f"{name} was {pinned.get(name)}, and is now {numbers.get(name)}"
-        for name in sorted(pinned | numbers)
-        if pinned.get(name) != numbers.get(name)
-    ]
+    added = numbers.keys() - json.loads(FILE.read_text()).keys()
+    found = [f"{name} is new" for name in sorted(added)]
+    for cluster_version in range(1, constants.CLUSTER_VERSION + 1):
+        pinned = json.loads(file_of(cluster_version).read_text())
+        del pinned["CLUSTER_VERSION"]
+        for name, value in pinned.items():
+            if numbers.get(name) != value:
+                was = f"{name} was {value} in cluster version {cluster_version}"
+                found.append(f"{was}, and is now {numbers.get(name)}")
+    return found
 
 
 def record() -> None:
