@@ -21,7 +21,7 @@ from support.logs import images, log
 from support.logs.scenarios import SCENARIOS, random_log
 
 FROZEN: Final[dict[int, str]] = {1: "20f3ee3d36c59a3f137807315e36c4ac81328716"}
-"""The frozen cluster versions, each with the commit that froze it."""
+"""The frozen cluster versions, each with the commit that last recorded it for a release."""
 
 
 def _may_write(path: Path, *, is_frozen: bool) -> bool:
@@ -29,6 +29,12 @@ def _may_write(path: Path, *, is_frozen: bool) -> bool:
         click.echo(f"frozen, and not replaced: {path}")
         return False
     return True
+
+
+def _refuse(differences: list[str]) -> None:
+    if differences:
+        advice = "this change breaks a frozen format: see docs/design/versions.md"
+        raise click.ClickException("\n".join([advice, *differences]))
 
 
 def record_logs() -> None:
@@ -45,12 +51,14 @@ def record_logs() -> None:
 def record_numbers() -> None:
     if _may_write(pinned_numbers.FILE, is_frozen=CLUSTER_VERSION in FROZEN):
         pinned_numbers.record()
+    _refuse(pinned_numbers.differences())
 
 
 def record_shapes() -> None:
     is_frozen = CLUSTER_VERSION in FROZEN and not shapes.has_recorded_fingerprint()
     if _may_write(shapes.FILE, is_frozen=is_frozen):
         shapes.record()
+    _refuse(shapes.differences())
 
 
 def record_data() -> None:
