@@ -19,7 +19,7 @@ from dwcp import system
 from dwcp_runtime.garbage_collection import collect_rarely
 from support.factor import FACTOR, scaled
 from support.faults import AccusationHandler, FaultHandler, accusations_in, faults_in
-from support.jobs import JOBS, job_of
+from support.jobs import JOBS, jobs_of
 from support.peers.build import ensure
 from support.repository import CASES, NO_CASES
 from support.sandbox.shell import SandboxError
@@ -165,7 +165,7 @@ def is_selected(item: pytest.Item, job: str | None) -> bool:
         return False
     if job is None:
         return True
-    return any(job_of(test_set, item.nodeid) == job for test_set in sets & JOBS.keys())
+    return any(job in jobs_of(test_set, item.nodeid) for test_set in sets & JOBS.keys())
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

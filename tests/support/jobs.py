@@ -1,7 +1,7 @@
 """Divides the slow tests and those on Kubernetes into independent jobs, and runs them.
 
 A test's marker names its set. Within the set, the test belongs to the job with the longest prefix
-of its id. One job of each set has the empty prefix, so every test is in exactly one job.
+of its id. One job of each set has the empty prefix, so no test is without a job.
 
 A job may take 45 minutes on two cores. If you add one, add it to the workflow, too.
 """
@@ -86,8 +86,20 @@ PARALLEL = {"planted", "simulator", "model", "replica", "client", "operator", "c
 """The slow jobs that use all cores. The other jobs run one test at a time."""
 
 
-def job_of(test_set: str, test_id: str) -> str:
-    """The job that runs this test of the set."""
+def jobs_of(test_set: str, test_id: str) -> set[str]:
+    """The jobs that run this test of the set.
+
+    On Kubernetes, the tests of a module change one cluster in turn. So the module's job runs all
+    of them, even if `main` runs the first ones too.
+    """
+    jobs = {_best_match(test_set, test_id)}
+    if test_set == "kube":
+        module, _, _ = test_id.partition("::")
+        jobs.add(_best_match(test_set, module))
+    return jobs
+
+
+def _best_match(test_set: str, test_id: str) -> str:
     matches = {
         prefix: job
         for job, prefixes in JOBS[test_set].items()
