@@ -69,11 +69,22 @@ def test_a_cluster_with_full_disks_recovers_when_they_are_expanded(
     began = time.monotonic()
     cluster.patch(storage={"size": f"{LARGE_MIB}Mi"})
     sandbox.wait_until(lambda: lacking(cluster, LARGE_MIB), 120)
-    cluster.put("after", "they have grown")
+    sandbox.wait_until(lambda: refuses_puts(cluster), 15)
     seconds = time.monotonic() - began
     assert cluster.get("before") == "the disks were full"
     assert cluster.containers() == before
     reliability.note("all disks full, volumes grown", None, f"serves after {seconds:.0f} s")
+
+
+def refuses_puts(cluster: Cluster) -> str:
+    """Wait condition: the members, which measure their disks once a second, accept puts again."""
+    try:
+        cluster.put("after", "they have grown")
+    except CommandError as error:
+        if "database space exceeded" not in error.output:
+            raise
+        return "the end of NOSPACE"
+    return ""
 
 
 def write_mib(cluster: Cluster, mib: int) -> None:
