@@ -16,7 +16,10 @@ from support.sandbox.shell import CommandError
 pytestmark = [pytest.mark.kube, pytest.mark.timeout(400)]
 
 SIZED = "sandbox-sized"
-MIB, GROWN_MIB, LARGE_MIB = 320, 400, 480
+MIB = 320
+GROWN_MIB = 400
+LARGE_MIB = 560
+"""The quota grows with the volume. At this size, a member needs 100 MiB of the added space."""
 LENT_MIB_MAX = 4
 """XFS preallocates space for a growing file, which the log can still use on a full disk."""
 
