@@ -26,6 +26,7 @@ from dwcp_replica.consensus.replica import Replica
 from dwcp_replica.limits import NodeLimits
 from dwcp_replica.net.links import LinkMonitor
 from dwcp_replica.node.engine.phase_timer import PhaseTimer
+from dwcp_replica.store.comparison import StateComparison
 from dwcp_replica.store.store import Store
 from support.client.inside import task_count
 from support.gateway.grpc_client import WatchStream
@@ -70,7 +71,7 @@ async def test_a_member_forgets_sessions_connections_and_watches(tmp_path: Path)
             await cluster.http.call("GET", f"{cluster.places[1].url}/unknown-{number}")
 
         member = cluster.running["test-1"]
-        limited = (Replica, Store, Ed25519Verifier, PhaseTimer, LinkMonitor)
+        limited = (Replica, Store, Ed25519Verifier, PhaseTimer, LinkMonitor, StateComparison)
         await assert_flat(churn, lambda: objects_in(member, without=limited))
 
 
