@@ -21,7 +21,7 @@ from dwcp.wire.decoders import decoder_of
 from support.factor import FACTOR, scaled
 from support.replica.mutations import Tally, mutated
 from support.replica.strangers import targets
-from support.replica.strangers.at_client import Answers
+from support.replica.strangers.at_client import Answers, HashedAnswers
 
 FRAMES = scaled(400)
 SEED = int(os.environ.get("DWCP_FUZZ_SEED", "20261122"))
@@ -57,6 +57,14 @@ def test_a_client_accepts_genuine_replies_after_mutated_ones(kind: str) -> None:
     answers = Answers(kind)
     answers.target().disturb(Tally(FRAMES), Random(SEED))
     assert answers.answered()
+
+
+def test_a_client_accepts_a_genuine_hash_after_mutated_ones() -> None:
+    hashed = HashedAnswers()
+    hashed.target().disturb(Tally(FRAMES), Random(SEED))
+    world = hashed.answers.world
+    world.core.received(1, hashed.genuine[0], world.now_ms)
+    assert world.core.poll(world.now_ms).outcomes
 
 
 DEEP = [

@@ -13,6 +13,7 @@ from dwcp.wire.committed_reply import Committed
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.envelope import (
     Reply,
+    ReplyHash,
 )
 from dwcp.wire.hello import EpochNotice, GatewayNotice
 from dwcp.wire.operations import (
@@ -61,6 +62,7 @@ def gateway_notices() -> Target:
 def answers() -> list[Target]:
     return [
         Answers("Reply").target(),
+        HashedAnswers().target(),
         Answers("BusyReply").target(),
         Answers("Rejected").target(),
         QueryAnswers().target(),
@@ -106,6 +108,10 @@ class Answers:
             if encode(msgspec.structs.replace(message, view=1)) in self.genuine:
                 return "same"  # the view is a hint that no signature covers
             member = min(member, 3)
+        return self.deliver(member, message)
+
+    def deliver(self, member: int, message: ReplicaMessage | ReplyHash) -> str:
+        """Assert that the message neither completes the request nor exposes a liar."""
         core = self.world.core
         before = core.refused.total()
         core.received(member, message, self.world.now_ms)
@@ -138,6 +144,28 @@ class SharedAnswers:
 
     def judge(self, frame: SharedReplies) -> str:
         return [self._answers.judge(reply) for reply in frame.replies][-1]
+
+
+class HashedAnswers:
+    """A client that has one member's large reply, and receives only mutated hashes of it."""
+
+    def __init__(self) -> None:
+        self.answers = Answers("Reply")
+        self.answers.world.core.large_reply_bytes = 0
+        whole, *others = (decoder_of(Reply)(frame) for frame in self.answers.genuine)
+        self.answers.deliver(whole.member, whole)
+        self.genuine = [ReplyHash.of(reply) for reply in others]
+
+    def target(self) -> Target:
+        frames = [encode(message) for message in self.genuine]
+        return Target("ReplyHash", frames, taken_or_not(decoder_of(ReplyHash), self.judge))
+
+    def judge(self, message: ReplyHash) -> str:
+        # The view is only a hint, and the client replaces the results with its own copy.
+        signed = msgspec.structs.replace(message.reply, view=1, results=b"")
+        if ReplyHash(signed, message.hash) in self.genuine:
+            return "same"
+        return self.answers.deliver(min(signed.member, 3), message)
 
 
 def proven_answers() -> Target:
