@@ -11,6 +11,7 @@ from dwcp.system import ephemeral_start
 
 LOOPBACK: Final = "127.0.0.1"
 PORT_MIN: Final = 20_000
+_CONNECT_TIMEOUT_S: Final = 1.0
 
 
 class NoFreePortsError(OSError):
@@ -29,10 +30,31 @@ def is_free(port: int) -> bool:
     return True
 
 
+def _reserve(port: int) -> bool:
+    """Keep other clusters from choosing a free port for about a minute. False if it is not free.
+
+    A member listens only seconds after its ports were chosen. So this leaves a closed connection
+    in TIME_WAIT on the port. That stops the next probe, but not a server, which sets SO_REUSEADDR.
+    """
+    try:
+        with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as listener:
+            listener.bind((LOOPBACK, port))
+            # Linux lets the server bind only if the closed connection had this option too.
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.settimeout(_CONNECT_TIMEOUT_S)
+            listener.listen()
+            with socket.create_connection((LOOPBACK, port), _CONNECT_TIMEOUT_S):
+                accepted, _ = listener.accept()
+                accepted.close()  # the side that closes first enters TIME_WAIT
+    except OSError:
+        return False
+    return True
+
+
 def choose(
     count: int, *, taken: Collection[int] = (), draw: random.Random | None = None
 ) -> tuple[int, ...]:
-    """Find `count` free ports, starting at a random one. Raises NoFreePortsError.
+    """Reserve `count` free ports, starting at a random one. Raises NoFreePortsError.
 
     `taken` are ports that are assigned, although nobody may be listening on them yet.
     """
@@ -41,7 +63,7 @@ def choose(
     start, free = draw.randrange(low, high), []
     for offset in range(high - low):
         port = low + (start - low + offset) % (high - low)
-        if port not in taken and is_free(port):
+        if port not in taken and _reserve(port):
             free.append(port)
         if len(free) == count:
             return tuple(free)

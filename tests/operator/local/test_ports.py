@@ -6,6 +6,7 @@ import socket
 import pytest
 
 from dwcp_operator.local import ports
+from support.replica.ports import free_port
 
 
 def test_chosen_ports_are_different_free_and_below_the_ephemeral_range() -> None:
@@ -15,13 +16,25 @@ def test_chosen_ports_are_different_free_and_below_the_ephemeral_range() -> None
     assert all(ports.is_free(p) for p in chosen)
 
 
-def test_a_port_that_is_assigned_is_not_chosen() -> None:
-    start = ports.choose(1)[0]
+@pytest.fixture
+def start(monkeypatch: pytest.MonkeyPatch) -> int:
+    """A port that `choose` could take, and that other test processes leave alone."""
+    port = free_port()
+    monkeypatch.setattr(ports, "PORT_MIN", port)
+    return port
+
+
+def test_two_clusters_that_start_together_get_different_ports(start: int) -> None:
+    assert ports.choose(1, draw=FirstPort(start)) == (start,)
+    assert ports.choose(1, draw=FirstPort(start)) != (start,)
+    socket.create_server((ports.LOOPBACK, start)).close()
+
+
+def test_a_port_that_is_assigned_is_not_chosen(start: int) -> None:
     assert start not in ports.choose(2, taken={start}, draw=FirstPort(start))
 
 
-def test_a_port_that_somebody_listens_on_is_not_chosen() -> None:
-    start = ports.choose(1)[0]
+def test_a_port_that_somebody_listens_on_is_not_chosen(start: int) -> None:
     with socket.socket() as listener:
         # like a real server: old connections on the port may still be in TIME_WAIT
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -34,7 +47,7 @@ def test_a_port_that_somebody_listens_on_is_not_chosen() -> None:
 
 def test_too_few_ports_are_an_error() -> None:
     with pytest.raises(ports.NoFreePortsError, match="free ports are needed"):
-        ports.choose(100_000)
+        ports.choose(1, taken=range(65_536))
 
 
 class FirstPort(random.Random):
