@@ -37,16 +37,30 @@ RACES = {
 """Races within Kubernetes that any workload can meet: reasons, and parts of their messages."""
 
 
+def is_probe_of_removed_pod(event: dict[str, Any], events: list[dict[str, Any]]) -> bool:
+    """A busy kubelet can probe a stopped Pod whose address it has removed already."""
+    if "while waiting for connection" not in event.get("message", ""):
+        return False
+    return any(
+        other["reason"] == "Killing"
+        and other["involvedObject"]["uid"] == event["involvedObject"]["uid"]
+        and other["firstTimestamp"] < event["firstTimestamp"]
+        for other in events
+    )
+
+
 def warnings(sandbox: Sandbox, namespace: str) -> dict[str, str]:
     """All Warning events in the namespace, ours and those of Kubernetes, by UID and count."""
-    events = sandbox.get("events", f"--namespace={namespace}", "--field-selector=type=Warning")
+    events = sandbox.get("events", f"--namespace={namespace}")["items"]
     return {
         f"{e['metadata']['uid']} {e.get('count')}": (
             f"{e['involvedObject']['kind']} {e['involvedObject']['name']}: {e['reason']}: "
             f"{e.get('message')}"
         )
-        for e in events["items"]
-        if not any(text in e.get("message", "") for text in RACES.get(e["reason"], ()))
+        for e in events
+        if e["type"] == "Warning"
+        and not is_probe_of_removed_pod(e, events)
+        and not any(text in e.get("message", "") for text in RACES.get(e["reason"], ()))
     }
 
 
