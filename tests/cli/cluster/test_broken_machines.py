@@ -65,17 +65,29 @@ def wait_for_reason(local: Local, reason: str) -> str:
     return local.condition("Consistent")["message"]
 
 
-def recover(local: Local, acknowledged: dict[bytes, int]) -> int:
-    """Follow the command's advice, and check the data. Returns the first skipped entry."""
+def advised(option: str, advice: str) -> int:
+    found = re.search(rf"again with {option} (\d+)", advice)
+    assert found, advice
+    return int(found[1])
+
+
+def recover(local: Local, acknowledged: dict[bytes, int], *, may_end_early: bool = False) -> int:
+    """Follow the command's advice, and check the data. Returns the first skipped entry.
+
+    With `may_end_early`, the proven log may end before the bad command.
+    """
     local.here("down")
     with local_cluster(local.root.with_name("recovered")) as recovered:
         options = ["--to", str(recovered.root), "--timeout=2s"]
-        for advised in ("--skip-commands-from", "--lose-above"):
+        advice = local.dwcp("recover", *options).stderr
+        if may_end_early and "--skip-commands-from" not in advice:
+            first_skipped = advised("--lose-above", advice) + 1
+        else:
+            first_skipped = advised("--skip-commands-from", advice)
+            options.append(f"--skip-commands-from={first_skipped}")
             advice = local.dwcp("recover", *options).stderr
-            found = re.search(rf"again with ({advised} \d+)", advice)
-            assert found, advice
-            options += found[1].split()
-        assert "commands from entry" in advice
+            assert "commands from entry" in advice
+        options.append(f"--lose-above={advised('--lose-above', advice)}")
         assert "check the keys" not in advice
         local.ok("recover", *options)
         recovered.start(recovered.root / "manifest.yaml")
@@ -83,7 +95,7 @@ def recover(local: Local, acknowledged: dict[bytes, int]) -> int:
             revisions = {kv.key: kv.mod_revision for kv in client.scan(prefix="plain/")}
         assert acknowledged.items() <= revisions.items()
         assert command(recovered, b"steady") == b"2"
-    return int(options[-3])
+    return first_skipped
 
 
 @pytest.mark.parametrize("spec", ["mode: Internet", "replicas: 3, trust: Crash"])
@@ -123,7 +135,9 @@ def test_a_stuck_command_is_named_with_its_stack(tmp_path: Path, spec: str, payl
         message = wait_for_reason(local, "ExecutionStuck")
         assert f"client default to the machine {unsteady.NAME}" in message
         assert any("unsteady.py" in log.read_text() for log in (local.root / "logs").iterdir())
-        assert f"in entry {recover(local, acknowledged)}," in message
+        # Four members can all get stuck before one has stored the others' votes for the entry.
+        entry = recover(local, acknowledged, may_end_early=spec == "replicas: 4")
+        assert f"in entry {entry}," in message
 
 
 def test_a_command_that_is_only_slow_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
