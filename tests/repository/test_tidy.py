@@ -190,6 +190,7 @@ def test_there_is_one_way_to_dial() -> None:
         "client/dwcp/net/dial.py",
         "client/dwcp/net/resolve.py",
         "operator/dwcp_operator/local/gateway.py",  # checks a port on the loopback
+        "operator/dwcp_operator/local/ports.py",  # reserves a port on the loopback
         "runtime/dwcp_runtime/event_loop.py",  # implements create_connection
         "runtime/dwcp_runtime/startup_probe.py",  # checks its own container
     }
