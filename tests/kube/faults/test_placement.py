@@ -88,6 +88,8 @@ def test_the_spread_survives_replacements_and_scaling(
             cluster.put("without", node)
             sandbox.start_node(node)
             assert settled(cluster, size) == places
+            if kind == "nodes":  # a kubelet that starts gives its node the zone again
+                sandbox.kubectl("label", "node", node, f"{ZONE_LABEL}-")
     assert "SpreadLost" not in cluster.events()
 
 
