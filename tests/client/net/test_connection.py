@@ -219,12 +219,16 @@ def test_frames_sent_while_disconnected_are_dropped() -> None:
 
 @pytest.mark.slow
 def test_a_replica_that_reads_nothing_does_not_fill_the_memory() -> None:
+    is_paused = asyncio.Event()
+
     async def script(socket: web.WebSocketResponse) -> None:
         await greet(socket)
+        socket._req.transport.pause_reading()  # aiohttp can read on although nobody receives
+        is_paused.set()
         await asyncio.sleep(60)
 
     async def check(seen: Seen) -> None:
-        await until(lambda: seen.connection.up, what="connected")
+        await until(lambda: seen.connection.up and is_paused.is_set(), what="connected")
         frame = bytes(1024 * 1024)
         for _ in range(SEND_BUFFER_BYTES_MAX // len(frame) + 16):
             seen.connection.send(frame)
