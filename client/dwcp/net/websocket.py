@@ -27,7 +27,11 @@ from dwcp.wire.constants import MAX_FRAME_BYTES
 
 HEARTBEAT_S: Final = 5.0
 SEND_BUFFER_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The limit for unsent data. Further frames are dropped, and the session resends them."""
+"""The limit for unsent data. Further frames are dropped, and the session resends them.
+
+asyncio reports only the buffer of its TLS layer. That layer passes all of its buffer to the TCP
+transport at once, so a connection can hold twice this amount.
+"""
 UNREAD_BYTES_MAX: Final = 256 * 1024
 SLICE_BYTES: Final = 16 * 1024
 """This much is parsed at once, so that a flood of tiny frames cannot stall the event loop."""

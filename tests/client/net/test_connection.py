@@ -223,7 +223,8 @@ def test_a_replica_that_reads_nothing_does_not_fill_the_memory() -> None:
 
     async def script(socket: web.WebSocketResponse) -> None:
         await greet(socket)
-        socket._req.transport.pause_reading()  # aiohttp can read on although nobody receives
+        # If the first frames were read, the client's TLS layer could empty its buffer once.
+        socket._req.transport.pause_reading()
         is_paused.set()
         await asyncio.sleep(60)
 
