@@ -1,4 +1,7 @@
-"""`mode: Auto` with default settings adapts to the latency between pods while a pod writes."""
+"""`mode: Auto` with default settings adapts to the latency between pods while a pod writes.
+
+These tests need an otherwise idle machine. A thread delays the packets, so other work adds latency.
+"""
 
 from __future__ import annotations
 
