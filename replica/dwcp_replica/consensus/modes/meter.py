@@ -6,6 +6,11 @@ kernel's value is used only until the first answer arrives: if there is a proxy 
 the kernel measures only the distance to the proxy. For the same reason, the loss is that of the
 first hop.
 
+On a link with jitter, the shortest of a few pings still varies by more than the hysteresis of the
+modes. A cluster near the threshold would switch every few minutes. So the reported round trip is
+the median of the shortest pings over a longer time. That history starts again after a change that
+jitter cannot explain, so a real change of the network counts at once.
+
 A transfer can also be slow because the sender had nothing to send, or because the receiver did not
 read. A rate therefore counts only if the kernel reports that neither was the case. A probe is
 always limited by the processes at both ends, too. It can prove that a link is fast, but not that it
@@ -26,6 +31,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from itertools import pairwise
+from statistics import median_low
 from typing import Final
 
 from dwcp_replica.consensus.modes.reach import Link
@@ -33,6 +39,10 @@ from dwcp_replica.consensus.modes.reach import Link
 SAMPLES_MAX: Final = 16
 PINGS_MAX: Final = 10
 """Two rounds of pings. A longer round trip shows only after all shorter ones have dropped out."""
+HISTORY_PINGS_MAX: Final = 150
+"""Thirty rounds of pings. A change within the jitter shows after half of them."""
+NOISE_JITTERS_MAX: Final = 3
+"""By chance alone, the shortest ping moves by at most this many times the jitter."""
 RATES_MAX: Final = 3
 """A small number, so that a drop in bandwidth is noticed soon."""
 SEGMENTS_MIN: Final = 100
@@ -89,6 +99,8 @@ class LinkSamples:
     """The latest samples of one link."""
 
     _pings_us: deque[int] = field(default_factory=lambda: deque(maxlen=PINGS_MAX))
+    _shortest_us: deque[int] = field(default_factory=lambda: deque(maxlen=HISTORY_PINGS_MAX))
+    """The shortest of `_pings_us` after each ping, since the link last changed."""
     _tcp: deque[TcpSample] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
     _rates_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
     _probed_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
@@ -103,6 +115,21 @@ class LinkSamples:
         known_us = min(self._pings_us, default=rtt_us)
         load_us = self._blocked_us + (WAITS_PER_PING * late_us if late_us > BUSY_US else 0)
         self._pings_us.append(min(rtt_us, known_us) if rtt_us <= known_us + load_us else rtt_us)
+        shortest_us = min(self._pings_us)
+        if not self._is_noise(shortest_us):
+            self._shortest_us.clear()
+        self._shortest_us.append(shortest_us)
+
+    def _is_noise(self, shortest_us: int) -> bool:
+        """True if jitter explains why the shortest ping differs from the reported round trip."""
+        if len(self._pings_us) < PINGS_MAX:
+            return False
+        lower_us, higher_us = sorted((shortest_us, median_low(self._shortest_us)))
+        # One very late ping makes the jitter large. That must not hide a large change.
+        if higher_us > 2 * lower_us:
+            return False
+        jitter_us = _jitter(self._pings_us) or 0
+        return higher_us - lower_us <= NOISE_JITTERS_MAX * jitter_us
 
     def tcp(self, sample: TcpSample, late_us: int = 0) -> None:
         """Add the kernel's statistics. If a counter went back, this is a new connection."""
@@ -126,6 +153,7 @@ class LinkSamples:
     def lost(self) -> None:
         """The connection was closed: drop all samples."""
         self._pings_us.clear()
+        self._shortest_us.clear()
         self._tcp.clear()
         self._rates_bps.clear()
         self._probed_bps.clear()
@@ -140,8 +168,9 @@ class LinkSamples:
         # cluster on a fast network to PBFT.
         fast = [rate for rate in self._probed_bps if rate >= enough_bps]
         kernel_us = [sample.rtt_us for sample in self._tcp if sample.rtt_us > 0]
+        round_trips_us = self._shortest_us or kernel_us[-1:]
         return Link(
-            rtt_us=min(self._pings_us or kernel_us[-1:], default=None),
+            rtt_us=median_low(round_trips_us) if round_trips_us else None,
             jitter_us=_jitter(self._pings_us),
             loss=_loss(self._rounds()),
             rate_bps=max(fast or self._rates_bps, default=None),

@@ -6,6 +6,10 @@ from dataclasses import replace
 from itertools import pairwise
 from random import Random
 
+import pytest
+
+from dwcp.wire.records import ModePolicy
+from dwcp_replica.consensus.modes.decide import Decision, Mode, consider
 from dwcp_replica.consensus.modes.meter import (
     PINGS_MAX,
     RATES_MAX,
@@ -13,7 +17,7 @@ from dwcp_replica.consensus.modes.meter import (
     LinkSamples,
     TcpSample,
 )
-from dwcp_replica.consensus.modes.reach import Link
+from dwcp_replica.consensus.modes.reach import Link, reach
 
 
 def tcp(
@@ -109,6 +113,56 @@ def test_a_busy_processor_is_not_taken_for_a_long_round_trip() -> None:
     assert rtt_after(meter, 900_000, late_us=50_000) == 900_000, "more than the load explains"
     assert rtt_after(meter, 400, late_us=50_000) == 400
     assert rtt_after(meter, 3_000, late_us=1_000) == 3_000, "an idle member believes its pings"
+
+
+def switches_under_jitter(seed: int, base_us: int) -> int:
+    """Count the switches in ten minutes, if all links take 2 to 6 ms longer than `base_us`."""
+    draw = Random(seed)
+    policy = ModePolicy()
+    meters = [LinkSamples() for _ in range(3)]
+    for meter in meters:
+        rtt_after(meter, 500, late_us=0)
+    decision = Decision(Mode.DATACENTER, switched_ms=0)
+    switches = 0
+    for now_ms in range(0, 600_000, policy.measure_ms):
+        for _ in range(PINGS_MAX // 2):
+            network_us = base_us + draw.randint(2000, 6000)
+            for meter in meters:
+                waited_us = round(draw.expovariate(1 / 1500))  # for a processor
+                meter.ping(network_us + waited_us)
+        network = reach([meter.link() for meter in meters], n=4)
+        decision, new_mode = consider(decision, network, now_ms, policy)
+        switches += new_mode is not None
+    return switches
+
+
+@pytest.mark.parametrize("base_us", [300, 700, 1100])
+def test_jitter_around_the_threshold_rarely_switches_there_and_back(base_us: int) -> None:
+    seeds = [seed for seed in range(20) if switches_under_jitter(seed, base_us) > 1]
+    assert len(seeds) <= 1, seeds
+
+
+def test_a_small_change_of_a_steady_link_counts_at_once() -> None:
+    meter = LinkSamples()
+    for _ in range(30):
+        rtt_after(meter, 3_500, late_us=0)
+    assert rtt_after(meter, 4_500, late_us=0) == 4_500
+    meter.ping(3_500)
+    assert meter.link().rtt_us == 3_500
+
+
+def test_a_change_within_the_jitter_counts_when_it_lasts() -> None:
+    meter = LinkSamples()
+
+    def rtt_after_jitter(shortest_us: int, pings: int) -> int | None:
+        for number in range(pings):
+            meter.ping(shortest_us + 3_000 * (number % 2))
+        return meter.link().rtt_us
+
+    assert rtt_after_jitter(3_500, pings=300) == 3_500
+    assert rtt_after_jitter(4_500, pings=30) == 3_500
+    assert rtt_after_jitter(4_500, pings=60) == 4_500
+    assert rtt_after_jitter(500, pings=2) == 500, "a large change counts at once"
 
 
 def test_pings_that_wait_behind_large_messages_do_not_count() -> None:
