@@ -122,10 +122,13 @@ class LoopThread:
         """
         self._check_is_free()
         jobs: _Jobs = queue.SimpleQueue()
-        pid, loop, running = os.getpid(), self.start(), threading.Lock()
+        pid = os.getpid()
+        loop = self.start()
+        running = threading.Lock()
 
         async def in_caller(callback: Callable[..., Any], *values: Any) -> Any:
-            outcome, done = Future[Any](), Future[None]()
+            outcome = Future[Any]()
+            done = Future[None]()
             done.set_running_or_notify_cancel()  # so that it cannot be cancelled
             outcome.add_done_callback(lambda _: done.set_result(None))
             jobs.put(partial(_complete, outcome, partial(callback, *values)))
@@ -178,10 +181,12 @@ class LoopThread:
         """Do the jobs until the result is there. Give up if the loop is silent for the timeout."""
         future.add_done_callback(lambda _: jobs.put(None))
         # Count the silence, because the clock also runs while the whole process is paused.
-        pid, silent_s = os.getpid(), 0.0
+        pid = os.getpid()
+        silent_s = 0.0
         while True:
             try:
-                job, silent_s = jobs.get(timeout=CHECK_S), 0.0
+                job = jobs.get(timeout=CHECK_S)
+                silent_s = 0.0
             except queue.Empty:
                 if self._is_stopped or pid != os.getpid():  # a callback may have forked
                     raise errors.ClientClosed("the client was closed during this call") from None
@@ -221,7 +226,9 @@ class Twin:
     def __init__(
         self, inner: Any, thread: LoopThread, again: Callable[[], Any] | None = None
     ) -> None:
-        self._by_pid, self._thread, self._again = {os.getpid(): inner}, thread, again
+        self._by_pid = {os.getpid(): inner}
+        self._thread = thread
+        self._again = again
         self._entered_in: int | None = None
         thread.twins.add(self)
 

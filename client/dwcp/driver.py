@@ -114,7 +114,8 @@ class Driver:
         self.status_advice = "Check `dwcp status`"
         self.genesis = genesis
         self._deadline_ms = deadline_ms
-        verifier, seed = Ed25519Verifier(), secrets.token_bytes(SEED_BYTES)
+        verifier = Ed25519Verifier()
+        seed = secrets.token_bytes(SEED_BYTES)
         self._core = SessionCore(genesis, key, verifier, limits, seed)
         if (fault := self._core.learn(records, 0)) is not None:
             raise errors.BadCluster(
@@ -139,7 +140,8 @@ class Driver:
             checker, self._core.sources, self._send_pull, self._history, self._on_lie
         )
         self.has_waiter = self._watches.has_waiter
-        self._document_file, self._via = document_file, None if via is None else frozenset(via)
+        self._document_file = document_file
+        self._via = None if via is None else frozenset(via)
         self._documents: Synchronizer | None = None
         self._claimed: tuple[int, int] | None = None
         """The session, and the source of its large replies, as the members were told."""
@@ -178,7 +180,8 @@ class Driver:
         if not self._running:
             if (loop := self.place[1]) is None:
                 raise errors.ClientClosed("use an open client: in a coroutine, or a `SyncClient`")
-            self._loop, self._running = loop, True
+            self._loop = loop
+            self._running = True
             self._start(place.until_cancelled(self._stop), "dwcp-loop")
             self._start(self._follower.run(), "dwcp-epochs")
             self._start(self._probe.run(), "dwcp-history")

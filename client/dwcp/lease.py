@@ -63,7 +63,8 @@ class LeaseKeeper:
     def __init__(self, driver: Driver, ttl_s: int, lost: LostSignal, lock: str = "") -> None:
         self.id = 0
         self.ttl_s = ttl_s
-        self._driver, self._lost = driver, lost
+        self._driver = driver
+        self._lost = lost
         self._lock = lock
         """The name of the lock or election whose key it has, if any."""
         self._loop = asyncio.get_running_loop()
@@ -130,7 +131,8 @@ class LeaseKeeper:
 
     async def renew(self) -> bool:
         """Try to renew the lease now. Returns False if it has ended."""
-        sent_s, request = self._loop.time(), LeaseKeepAliveRequest(self.id)
+        sent_s = self._loop.time()
+        request = LeaseKeepAliveRequest(self.id)
         try:
             _, renewed = await self._driver.ask(request, LeaseKeepAliveResponse, self.ttl_s * 1000)
         except errors.DWCPError as failed:

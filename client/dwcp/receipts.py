@@ -164,7 +164,8 @@ def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
     checker = ReplyChecker(file.genesis, Ed25519Verifier())
     checker.records = chain
     checker.enter(chain.current)
-    unused, signers = set(checker.members), {}
+    unused = set(checker.members)
+    signers = {}
     for reply in map(file.reply, file.signatures):
         number = next((one for one in unused if not checker.refuse(one, reply, b"")), None)
         if number is None:
@@ -178,7 +179,8 @@ def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
 
 def _client(file: ReceiptFile, chain: RecordChain) -> str:
     """Check the client's signature. Returns the name that its key had at the time."""
-    envelope, before = file.envelope, (one for one in chain.records if one.start_index < file.index)
+    envelope = file.envelope
+    before = (one for one in chain.records if one.start_index < file.index)
     name = {one.key: one.name for record in before for one in record.clients}.get(envelope.client)
     signed = envelope_signing_bytes(file.genesis.hash(), envelope.body)
     if name is None or not Ed25519Verifier.check(envelope.client, signed, envelope.sig):

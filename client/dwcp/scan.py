@@ -81,7 +81,8 @@ class Scan:
         timeout_ms: Callable[[], int | None],
     ) -> None:
         self.revision = max(request.revision, 0)
-        self._ask, self._timeout_ms = ask, timeout_ms
+        self._ask = ask
+        self._timeout_ms = timeout_ms
         self._request = first_page(request)
         self._restarts = 0
         self._page: deque[KeyValue] = deque()

@@ -137,7 +137,8 @@ class SyncMirror(Twin, of=Mirror):
 
     def __init__(self, inner: Mirror, thread: LoopThread, again: Callable[[], Mirror]) -> None:
         super().__init__(inner, thread)
-        self._create, self._started = again, dict[int, ContextTwin]()
+        self._create = again
+        self._started = dict[int, ContextTwin]()
 
     @property
     def _inner(self) -> Any:
@@ -193,7 +194,8 @@ class SyncDoc(Twin, of=Doc):
     @contextmanager
     def edit(self) -> Iterator[Transaction]:
         """The edit begins and ends on the loop. In between, only this thread uses documents."""
-        entered, call = ExitStack(), self._thread.call
+        entered = ExitStack()
+        call = self._thread.call
         with self._using(), ExitStack() as leaving:
             leaving.push(lambda *error: call(entered.__exit__, *error))  # first, in case of Ctrl-C
             yield call(entered.enter_context, self._inner.edit())

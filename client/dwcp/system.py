@@ -229,7 +229,8 @@ def _sysctl(name: str, *arguments: int) -> bytes:
         raise OSError(f"the kernel has no {name}: use Linux or macOS")
     length = count.value + len(arguments)
     numbers[count.value : length] = list(arguments)
-    value, size = create_string_buffer(4096), c_size_t(4096)
+    value = create_string_buffer(4096)
+    size = c_size_t(4096)
     failed = libc.sysctl(numbers, length, value, pointer(size), None, c_size_t(0))
     if failed or not any(value.raw):
         raise OSError(f"cannot read {name} from the kernel")

@@ -58,7 +58,8 @@ class _Field(Generic[_T]):
     """A field of a key. Comparing it gives a Condition."""
 
     def __init__(self, span: tuple[bytes, bytes], target: _Target) -> None:
-        self._span, self._target = span, target
+        self._span = span
+        self._target = target
 
     def __eq__(self, other: _T) -> Condition:  # type: ignore[override]
         return self._is("EQUAL", other)
@@ -77,7 +78,8 @@ class _Field(Generic[_T]):
     def _is(
         self, result: Literal["EQUAL", "NOT_EQUAL", "LESS", "GREATER"], other: Any, offset: int = 0
     ) -> Condition:
-        field, (key, range_end) = _FIELDS[self._target], self._span
+        field = _FIELDS[self._target]
+        (key, range_end) = self._span
         if field == "value":
             other = as_bytes(other)
         elif isinstance(other, int) and not isinstance(other, bool):

@@ -38,7 +38,8 @@ class Watch:
     """
 
     def __init__(self, subscription: Subscription, driver: Driver) -> None:
-        self._subscription, self._driver = subscription, driver
+        self._subscription = subscription
+        self._driver = driver
 
     async def __aenter__(self) -> Self:
         self._driver.start()

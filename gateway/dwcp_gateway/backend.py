@@ -92,7 +92,8 @@ class Backend:
 
     def leader(self) -> tuple[int, int]:
         """The leader's member id and etcd's term, as of the members' latest replies."""
-        record, view = self.driver.record, self.driver.view
+        record = self.driver.record
+        view = self.driver.view
         term = record.epoch * TERMS_PER_EPOCH + min(view, TERMS_PER_EPOCH - 1)
         return member_id_of(record.members[record.primary(view)].identity), term
 
@@ -104,7 +105,8 @@ class Backend:
             self.presence.divert()
         if not self.rights.permits_now(operation):
             await self.rights.permit(operation)
-        timeout_ms, owner = self.timeout_ms + wait_ms, self.rights.owner
+        timeout_ms = self.timeout_ms + wait_ms
+        owner = self.rights.owner
         header, result = await self.driver.ask(operation, kind, timeout_ms, owner, wait_ms)
         self.newest = max(self.newest, header.revision)
         return header, await self.rights.visible(result)

@@ -44,7 +44,8 @@ class Backends:
 
     def __init__(self, own: Backend, by_client: Mapping[str, Backend] | None = None) -> None:
         self.own = own
-        self.presence, self.limits = own.presence, own.limits
+        self.presence = own.presence
+        self.limits = own.limits
         self.health = Health(partial(check_backend, own))
         self._by_client = by_client or {}
         self._backend_of = lru_cache(CALLERS_REMEMBERED_MAX)(self._new_backend)
@@ -64,7 +65,8 @@ class Backends:
 
     def choose_now(self, method: str, caller: Caller) -> Backend | None:
         """Like `choose`, but returns None instead of waiting."""
-        need, store = need_of(method), self.own.accounts
+        need = need_of(method)
+        store = self.own.accounts
         if store is not None and store.is_disabled() and not caller.token:
             return self._backend_of(caller, "")
         if need is Need.ANYONE:
@@ -146,5 +148,6 @@ async def open_backends(
     for backend in (own, *by_client.values()):
         backend.driver.history_guard = own.driver.history_guard
         backend.presence, backend.limits = own.presence, own.limits
-        backend.accounts, backend.progress_notify_ms = accounts, progress_notify_ms
+        backend.accounts = accounts
+        backend.progress_notify_ms = progress_notify_ms
     return Backends(own, by_client)

@@ -68,7 +68,8 @@ class Health:
 
     async def changes(self) -> AsyncGenerator[bool, None]:
         """Yield `is_ready`, and then each change. All watchers share one series of checks."""
-        changed, last = asyncio.Event(), None
+        changed = asyncio.Event()
+        last = None
         self._watchers.add(changed)
         self._polling = self._polling or asyncio.create_task(self._poll())
         try:

@@ -130,7 +130,8 @@ class GatewayMetrics(Collector):
 
     def update(self, backend: Backend, store: StatusResponse | None) -> None:
         """Update the metrics of the cluster. Without `store`, the sizes keep their last values."""
-        client, (leader, _) = backend.client, backend.leader()
+        client = backend.client
+        (leader, _) = backend.leader()
         self.has_leader.set(not backend.presence.is_lost)
         if store is not None:
             self._changes.inc(leader != self._leader)

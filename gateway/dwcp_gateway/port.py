@@ -29,7 +29,8 @@ class _FirstBytes(asyncio.Protocol):
     def __init__(
         self, http1: Callable[[], asyncio.Protocol], http2: Callable[[], asyncio.Protocol]
     ) -> None:
-        self._http1, self._http2 = http1, http2
+        self._http1 = http1
+        self._http2 = http2
         self._data = b""
         self._transport: asyncio.Transport
 
@@ -41,9 +42,11 @@ class _FirstBytes(asyncio.Protocol):
         if PREFACE.startswith(self._data) and self._data != PREFACE:
             return
         if self._data.startswith(PREFACE):
-            protocol, rest = self._http2(), self._data[len(PREFACE) :]
+            protocol = self._http2()
+            rest = self._data[len(PREFACE) :]
         else:
-            protocol, rest = self._http1(), self._data
+            protocol = self._http1()
+            rest = self._data
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
         if rest:

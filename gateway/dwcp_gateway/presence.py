@@ -76,7 +76,9 @@ class Presence:
             users = self._file and self._file.accounts().users
             kind = (self.address.partition(":")[0], needs_certificate, host, users)
             if (group := msgspec.msgpack.encode(kind, order="sorted")) != self._group:
-                self._group, self._seen, self._notices = group, {}, {}
+                self._group = group
+                self._seen = {}
+                self._notices = {}
                 self.introduce()
             await self.tick()
 
@@ -92,7 +94,8 @@ class Presence:
 
     def confirm(self) -> None:
         """Note that there is a leader, for a server that gets no notices."""
-        self._confirmed_tick, self.is_lost = self._tick, False
+        self._confirmed_tick = self._tick
+        self.is_lost = False
 
     def introduce(self) -> None:
         """Tell the members of this gateway. Each answers with a notice at once."""

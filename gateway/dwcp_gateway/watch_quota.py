@@ -31,7 +31,8 @@ class WatchQuota:
 
     def add(self, caller: Owner, evict: Evict, key_bytes: int) -> bool:
         """Count a new watch, and end others to make room. False if the caller is at its share."""
-        size_bytes, held = WATCH_BYTES + 2 * key_bytes, self._held_bytes
+        size_bytes = WATCH_BYTES + 2 * key_bytes
+        held = self._held_bytes
         while self._total_bytes + size_bytes > QUOTA_BYTES:
             largest = max(held, key=held.__getitem__, default=caller)
             if held[largest] <= held[caller] + size_bytes:

@@ -141,7 +141,8 @@ async def document_names(backend: Backend, prefix: str, after: str) -> Names:
             )
             names += [name for name in page.names if await _may_read(backend, name)]
             # `after` is never sent to the page: it may be a name that the user must not see.
-            more, after = page.more, page.after
+            more = page.more
+            after = page.after
     return Names(tuple(names[:NAMES_MAX]), len(names) > NAMES_MAX)
 
 
@@ -162,7 +163,8 @@ async def _readable(backend: Backend, prefix: str) -> list[tuple[bytes, bytes]]:
 def _name_before(key: bytes) -> str:
     """A name just below that of a document's key. A listing can only start after a name."""
     name = key.removeprefix(_key_of("")).decode(errors="replace").partition("\ufffd")[0]
-    head, last = name[: NAME_MAX - 1][:-1], name[: NAME_MAX - 1][-1:]
+    head = name[: NAME_MAX - 1][:-1]
+    last = name[: NAME_MAX - 1][-1:]
     if last in ("", "\0", "\ue000"):  # no valid character comes just before these
         return head
     return head + chr(ord(last) - 1) + chr(sys.maxunicode)
@@ -351,16 +353,19 @@ class OpenDocument:
 
     def record_version(self) -> int:
         """Number the current version, and remember the elements of its texts."""
-        heads, generation = self.doc.heads, self.doc.document.generation
+        heads = self.doc.heads
+        generation = self.doc.document.generation
         if generation != self._generation:  # each older one would keep a copy in memory
             self._texts = OrderedDict(
                 item for item in self._texts.items() if item[0] >= self._first
             )
             self._first = self._version + 1
         if (heads, generation) != (self._heads, self._generation):
-            self._heads, self._generation = heads, generation
+            self._heads = heads
+            self._generation = generation
             self._version += 1
-            root, graph = self.doc.document.state.root, self.doc.document.graph
+            root = self.doc.document.state.root
+            graph = self.doc.document.graph
             self._texts[self._version] = {
                 path: _Seen(tuple((at, len(run)) for at, run in text.runs(0, size)), text, graph)
                 for path, item, _ in _objects((), root, root.view())
@@ -371,7 +376,8 @@ class OpenDocument:
         return self._version
 
     def _view(self) -> DocumentView:
-        version, document = self.record_version(), self.doc.document
+        version = self.record_version()
+        document = self.doc.document
         choices = {
             conflict.path: tuple(
                 Choice(candidate.value, candidate.client) for candidate in conflict.candidates

@@ -35,7 +35,8 @@ async def proofs(cluster: Epochs) -> list[Proof]:
     # Imported late: few gateways are asked for proofs, and the others need not load the engine.
     from dwcp_replica.diagnostics.evidence import ask_convictions
 
-    genesis, newest = cluster.genesis, cluster.record
+    genesis = cluster.genesis
+    newest = cluster.record
     return [
         Proof(signer_name(liar, newest), liar.identity, statements(genesis, record, proof))
         for proof, record, liar in await ask_convictions(cluster.chain, PATIENCE_S)

@@ -71,7 +71,9 @@ class ChartHistory:
             ring.add(now_s, length_ms, figures)
 
     def _of_cluster(self, current: Overview, length_ms: int) -> dict[tuple[str, str], float]:
-        agreed, before, figures = current.agreed, self._revision, dict[tuple[str, str], float]()
+        agreed = current.agreed
+        before = self._revision
+        figures = dict[tuple[str, str], float]()
         if agreed.store is not None:
             figures["", "sizeBytes"] = agreed.store.size_bytes
         # With fewer reports, a liar could lower the revision, and then cause a peak by stopping.

@@ -140,7 +140,8 @@ class Monitor:
             self._problems.pop(member.name, None)
 
     def _publish(self) -> None:
-        record, now_s = self.cluster.record, time.monotonic()
+        record = self.cluster.record
+        now_s = time.monotonic()
         names = {member.name for member in record.members}
         for by_name in (self._reports, self._problems, self._last_contact_s):
             for name in by_name.keys() - names:

@@ -121,7 +121,8 @@ def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Ov
     """The cluster as the members of `record` report it."""
     observed = [observations.get(member.name, Observation()) for member in record.members]
     reports = [one.report for one in observed if one.report is not None and one.problem is None]
-    agreed, suspected = agree(record, reports), _suspected(record, reports)
+    agreed = agree(record, reports)
+    suspected = _suspected(record, reports)
     n = len(record.members)
     cuts = cut_links({r.name: r.links for r in reports}, liars(n, record.trust))
     cut_ends = {name for ends in cuts for name in ends}

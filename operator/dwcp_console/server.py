@@ -105,7 +105,8 @@ class Console:
         """The aiohttp application, to be mounted at PREFIX."""
         app = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
         app.cleanup_ctx.append(self._run_site)
-        get, post = app.router.add_get, app.router.add_post
+        get = app.router.add_get
+        post = app.router.add_post
         get("/api/session", self._session)
         post("/api/login", self._login)
         post("/api/logout", self._logout)
@@ -169,7 +170,8 @@ class Console:
     # --- the page and sign-in ------------------------------------------------------------------
 
     async def _show_page(self, request: web.Request) -> web.Response:
-        body, headers = self._page, self._page_headers
+        body = self._page
+        headers = self._page_headers
         if request.headers.get("If-None-Match") == headers["ETag"]:
             return web.Response(status=304, headers=headers)
         if "gzip" in request.headers.get("Accept-Encoding", ""):
@@ -221,7 +223,8 @@ class Console:
 
     async def _keys(self, request: web.Request) -> web.Response:
         asked = request.query
-        prefix, start = _bytes(asked.get("prefix", "")), _bytes(asked.get("start", ""))
+        prefix = _bytes(asked.get("prefix", ""))
+        start = _bytes(asked.get("start", ""))
         backend = await self._backend(request)
         return _json(await keys.listing(backend, prefix, start, folders="flat" not in asked))
 
@@ -261,7 +264,8 @@ class Console:
         return _json(await users(await self._backend(request)))
 
     async def _list_documents(self, request: web.Request) -> web.Response:
-        prefix, after = request.query.get("prefix", ""), request.query.get("after", "")
+        prefix = request.query.get("prefix", "")
+        after = request.query.get("after", "")
         return _json(await document_names(await self._backend(request), prefix, after))
 
     async def _document(self, request: web.Request) -> web.StreamResponse:

@@ -71,12 +71,14 @@ class Timeline:
             self._epoch = newest
 
     def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[TimelineEvent]:
-        first, last = before.epoch + 1, record.epoch - 1
+        first = before.epoch + 1
+        last = record.epoch - 1
         if first <= last:  # a chain drops only records that changed neither members nor clients
             which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
             yield TimelineEvent(self._began_ms.get(first), "epoch", f"{which} had the same members")
         old, new = ({member.name: member for member in one.members} for one in (before, record))
-        joined, left = [n for n in new if n not in old], [n for n in old if n not in new]
+        joined = [n for n in new if n not in old]
+        left = [n for n in old if n not in new]
         renewed = [n for n in new if n in old and new[n].identity != old[n].identity]
         moves = (joined, "joined"), (left, "left"), (renewed, "got a new key")
         changes = [f"{', '.join(names)} {what}" for names, what in moves if names]
@@ -110,7 +112,8 @@ class Timeline:
     def _of_members(self, current: Overview, at_ms: int) -> Iterator[TimelineEvent]:
         convicted = self._convicted | {*current.agreed.convicted}
         for member in current.members:
-            name, was = member.name, self._states.get(member.name, "unknown")
+            name = member.name
+            was = self._states.get(member.name, "unknown")
             is_first_vote = (was, member.state) == ("unknown", "voting")
             if member.state not in (was, "unknown") and not is_first_vote:
                 yield TimelineEvent(at_ms, "member", _state_text(member), (name,))

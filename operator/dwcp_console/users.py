@@ -125,12 +125,14 @@ async def users(backend: Backend) -> Users:
     """Everybody's rights. Raises errors.Refused unless the caller is an administrator."""
     if not (await session_of(backend)).admin:
         raise errors.Refused(Code.PERMISSION_DENIED, ONLY_ADMINS_SEE)
-    record, store = backend.client.record, backend.accounts
+    record = backend.client.record
+    store = backend.accounts
     rights = rights_in(record)
     clients = [_client(client, rights[client.key]) for client in record.clients]
     in_file = store is not None and store.has_file
     if store is not None and in_file:
-        accounts, problem = store.current(), ""
+        accounts = store.current()
+        problem = ""
     else:
         accounts, problem = await read_accounts(backend.client, backend.timeout_ms)
     rows = tuple(

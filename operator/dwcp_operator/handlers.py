@@ -72,7 +72,8 @@ async def wake(
     """Wake the owner's loop if its entry in the index has changed."""
     memo.is_deleted = event["type"] == "DELETED"  # each object has its own copy of the memo
     # The previous owner too: the change may have removed the label that names it.
-    before, memo.owner = memo.get("owner"), ownership.owner_of(event["object"])
+    before = memo.get("owner")
+    memo.owner = ownership.owner_of(event["object"])
     for owner in {before, memo.owner} - {None}:
         memo.operator.loops.notice(owner, owned.get(owner, ()))
 

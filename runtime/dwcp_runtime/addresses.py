@@ -16,7 +16,8 @@ def split_address(text: str) -> tuple[str, int]:
     A server without a host listens on all addresses of the IP families that the kernel has.
     """
     if match := _ADDRESS.fullmatch(text):
-        host, port = match[1] or match[2], int(match[3])
+        host = match[1] or match[2]
+        port = int(match[3])
         if port < 65536 and (host or port):  # with ":0", each family would get another port
             return host, port
     raise ValueError(f"{text!r} is not HOST:PORT, such as 127.0.0.1:2379, [::1]:2379 or :2379")

@@ -96,7 +96,8 @@ class _Loaded:
     def __init__(self, files: TlsFiles) -> None:
         self._files = files
         self._stamps = files.stamps()
-        self.pems, self.context = self._read(), files.context()
+        self.pems = self._read()
+        self.context = files.context()
         self._logged_error: str | None = None
 
     def _read(self) -> dict[str, bytes]:
@@ -115,7 +116,10 @@ class _Loaded:
                 _log.warning("%s cannot be used yet: %s", self._files.certificate, error)
             self._logged_error = str(error)
             return
-        self._stamps, self.pems, self.context, self._logged_error = stamps, pems, context, None
+        self._stamps = stamps
+        self.pems = pems
+        self.context = context
+        self._logged_error = None
 
 
 class TlsMonitor(Collector):

@@ -58,7 +58,9 @@ class FrameSocket(asyncio.Protocol):
         """Gets the number of bytes that were read but not yet handled. It may raise FrameError."""
         self.counts_unsent = False
         """Whether that number includes `unsent_bytes`."""
-        self._ws, self._size_max, self._heartbeat_s = ws, size_max, heartbeat_s
+        self._ws = ws
+        self._size_max = size_max
+        self._heartbeat_s = heartbeat_s
         self._loop = asyncio.get_running_loop()
         self.held_bytes = self._silent_heartbeats = 0
         self._pings = frame_rules.ping_allowance()

@@ -230,7 +230,9 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._needs_tls = listener.context is not None
         self._unread = bytearray()
         self._turns: deque[tuple[asyncio.Future[None], int]] = deque()
-        self._is_paused, self._is_reading, self._is_starting = False, True, False
+        self._is_paused = False
+        self._is_reading = True
+        self._is_starting = False
         self._request_bytes = self._unsent_bytes = 0
         self._cost_s = 0.0
         self.host = source_of(host, lambda: accepted.getsockname()[0])
@@ -265,7 +267,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self.trust()
         self._leave()
         if self._unread and self._protocol is not None:
-            data, self._unread = bytes(self._unread), bytearray()
+            data = bytes(self._unread)
+            self._unread = bytearray()
             self._protocol.data_received(data)
         self.update()
 
@@ -308,7 +311,9 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def step(self) -> float:
         """Do the next piece of work. Returns the time that a task is now expected to take."""
         assert self._pool is not None, "only a pool calls this"
-        expected_s, size, clock = 0.0, self._pool.limits.slice_bytes, self._pool.clock
+        expected_s = 0.0
+        size = self._pool.limits.slice_bytes
+        clock = self._pool.clock
         began_s = clock() - _STEP_S
         try:
             if self._socket is not None:
@@ -349,7 +354,9 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def update(self) -> None:
         """Count the memory, queue for a turn, and stop or resume reading, as needed."""
         self.hold(self._request_bytes)
-        pool, tls, may_read = self._pool, self._tls, not self._is_paused
+        pool = self._pool
+        tls = self._tls
+        may_read = not self._is_paused
         if pool is not None and may_read and (self._unread or (tls is not None and tls.has_work)):
             pool.queue(self)
             may_read = self.is_trusted and len(self._unread) < pool.limits.slice_bytes
@@ -386,7 +393,9 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
             self.abort()
 
     async def _start_tls(self, below: _Ciphertext) -> None:
-        loop, plain, context = asyncio.get_running_loop(), self._transport, self._listener.context
+        loop = asyncio.get_running_loop()
+        plain = self._transport
+        context = self._listener.context
         assert context is not None, "the port has TLS"
         if plain.is_closing():
             return
@@ -394,7 +403,9 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         try:
             secure = await loop.start_tls(plain, self, context, server_side=True)
             if secure is not None and not plain.is_closing():
-                self._transport, self._needs_tls, self._is_reading = secure, False, True
+                self._transport = secure
+                self._needs_tls = False
+                self._is_reading = True
                 self.update()
         except OSError as error:
             if isinstance(context, RenewingContext):
@@ -422,7 +433,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
             self._unread += data
             self.update()
         else:
-            began_s, size = monotonic(), pool.limits.slice_bytes
+            began_s = monotonic()
+            size = pool.limits.slice_bytes
             self._unread += data[size:]
             self._pass_on(data[:size])
             self.charge(monotonic() - began_s)
@@ -528,7 +540,9 @@ class _Ciphertext(asyncio.Protocol):
     """
 
     def __init__(self, connection: Accepted, plain: asyncio.Transport, unread: bytearray) -> None:
-        self._connection, self._plain, self.unread = connection, plain, unread
+        self._connection = connection
+        self._plain = plain
+        self.unread = unread
         self._tls: Any = None
 
     @property

@@ -54,7 +54,8 @@ class Refusals:
         """Record a refusal for `lasting` only. `limit` must come from a fixed list."""
         if owner is None or owner.kind == "address":
             return
-        name, now_s = f"{limit} ({owner})", monotonic()
+        name = f"{limit} ({owner})"
+        now_s = monotonic()
         if name not in self._spans_s:  # so only current owners take memory
             spans = self._spans_s.copy().items()
             self._spans_s = {one: span for one, span in spans if now_s - span[1] < LASTING_S}

@@ -41,7 +41,8 @@ def wait(url: str, wait_s: float = WAIT_S_MAX, silence_s: float = SILENCE_S_MAX)
 
 def _is_ready(url: str) -> bool:
     parts = urlsplit(url)
-    host, port = parts.hostname or "", parts.port or 0
+    host = parts.hostname or ""
+    port = parts.port or 0
     if parts.scheme == "tcp":
         socket.create_connection((host, port), TIMEOUT_S).close()
         return True

@@ -204,7 +204,8 @@ def create(
         if key_file is None and not is_bucket(location):
             ignore_backups(Path(location))
     while True:
-        code, attempt = 0, None
+        code = 0
+        attempt = None
         try:
             with TemporaryDirectory() as scratch:
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series, warn)

@@ -604,7 +604,8 @@ def sites_table(sites: Sequence[Mapping[str, Any]]) -> str:
     names = [site["name"] for site in sites if site["joined"]]
 
     def row(site: Mapping[str, Any]) -> list[object]:
-        ready, versions = f"{site['ready']}/{len(site['members'])}", ", ".join(site["versions"])
+        ready = f"{site['ready']}/{len(site['members'])}"
+        versions = ", ".join(site["versions"])
         trips_us = map(site["roundTripsUs"].get, names)
         trips = (None if us is None else f"{us / 1000:.1f} ms" for us in trips_us)
         applied = site.get("policyVersion")

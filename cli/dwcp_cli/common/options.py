@@ -56,7 +56,10 @@ class Duration(click.ParamType[float]):
         unit: str = "s",
         whole: bool = False,
     ) -> None:
-        self._least, self._most, self._unit, self._whole = least, most, unit, whole
+        self._least = least
+        self._most = most
+        self._unit = unit
+        self._whole = whole
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None

@@ -25,7 +25,8 @@ def progress(
     if not sys.stderr.isatty():
         yield
         return
-    began_s, done = time.monotonic(), threading.Event()
+    began_s = time.monotonic()
+    done = threading.Event()
 
     def update() -> None:
         while not done.wait(UPDATE_S):

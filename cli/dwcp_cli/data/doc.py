@@ -371,14 +371,17 @@ def _append(text: str) -> Edit:
 def _insert(text: str) -> Edit:
     place, _, value = text.partition("=")
     keys, _, position = place.rpartition(":")
-    path, at = _path(keys), _number(position)
+    path = _path(keys)
+    at = _number(position)
     return lambda edit: edit.insert(path, at, value)
 
 
 def _delete(text: str) -> Edit:
     rest, _, many = text.rpartition(":")
     keys, _, position = rest.rpartition(":")
-    path, at, count = _path(keys), _number(position), _number(many)
+    path = _path(keys)
+    at = _number(position)
+    count = _number(many)
     return lambda edit: edit.delete(path, at, count)
 
 

@@ -228,12 +228,14 @@ def write(
         return with_client(source, timeout_s, call)
     if os.path.lexists(receipt):  # an overwritten receipt cannot be made again
         fail(EXIT_REFUSED, f"{receipt} exists: name a new file for the receipt. Nothing was sent")
-    code, outcome = EXIT_REFUSED, "The request was not sent"
+    code = EXIT_REFUSED
+    outcome = "The request was not sent"
     try:
         with replacing(receipt) as file:
             file.write(bytes(RECEIPT_RESERVE_BYTES))  # notice a full disk before the write
             file.seek(0)
-            code, outcome = EXIT_INDETERMINATE, MAY_BE_EXECUTED
+            code = EXIT_INDETERMINATE
+            outcome = MAY_BE_EXECUTED
             result = with_client(source, timeout_s, partial(call, receipt=True))
             outcome = f"The request was executed at revision {result.revision}: do not repeat it"
             file.truncate(file.write(result.receipt))

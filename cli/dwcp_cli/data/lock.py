@@ -102,7 +102,9 @@ class _Holder:
     """Waits for the lock and holds it. Signals go to the command while there is one."""
 
     def __init__(self, wanted: Lock, command: tuple[str, ...], grace_s: float) -> None:
-        self._lock, self._command, self._grace_s = wanted, command, grace_s
+        self._lock = wanted
+        self._command = command
+        self._grace_s = grace_s
         self._process: asyncio.subprocess.Process | None = None
         self._signal = 0
         self._to_end: set[psutil.Process] = set()
@@ -134,7 +136,8 @@ class _Holder:
 
     async def _hold(self) -> int:
         async with self._lock as held:
-            key, token = os.fsdecode(held.key), str(held.token)
+            key = os.fsdecode(held.key)
+            token = str(held.token)
             if self._command:
                 names = {"DWCP_LOCK_KEY": key, "DWCP_LOCK_TOKEN": token}
                 names |= {"ETCD_LOCK_KEY": key, "ETCD_LOCK_REV": token}

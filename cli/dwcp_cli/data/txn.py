@@ -87,7 +87,8 @@ def txn(file: BinaryIO, **common: Any) -> None:
 
 def _lines(file: BinaryIO) -> Iterator[str]:
     """The input's lines. On a terminal, the third empty line ends them."""
-    left_bytes, empty = INPUT_BYTES_MAX, 0
+    left_bytes = INPUT_BYTES_MAX
+    empty = 0
     while line := file.readline(left_bytes + 1):
         if (left_bytes := left_bytes - len(line)) < 0:
             raise TxnSyntaxError(f"the input is longer than {INPUT_BYTES_MAX >> 20} MiB: split it")

@@ -114,7 +114,8 @@ def _request(line: str) -> TxnOperation:
 
 
 def _words(text: str) -> list[str]:
-    words, at = [], 0
+    words = []
+    at = 0
     while at < len(text):
         if (match := _WORD.match(text, at)) is None:
             raise click.UsageError("a quote is not closed, or no space follows it")

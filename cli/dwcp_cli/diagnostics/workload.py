@@ -90,7 +90,8 @@ class Benchmark:
         if READ_SHARE[self.kind] > 0:
             with phase("writing the keys", None):
                 await self._fill(client)
-        began_s, prepared = time.perf_counter() + self.warmup_s, driver_of(client).envelopes
+        began_s = time.perf_counter() + self.warmup_s
+        prepared = driver_of(client).envelopes
         end_s = began_s + self.seconds
         with phase("measuring", self.warmup_s + self.seconds):
             async with asyncio.TaskGroup() as tasks:
@@ -176,7 +177,8 @@ def measure(benchmark: Benchmark, data_dir: Path, phase: Phase, *, fold: bool) -
 
 def _conditions(benchmark: Benchmark, client: Client, *, folded: bool) -> dict[str, object]:
     """The conditions of the measurement. The genesis would say how the cluster began, not now."""
-    driver, records = driver_of(client), benchmark.records or [client.record]
+    driver = driver_of(client)
+    records = benchmark.records or [client.record]
     unlogged = sum(driver.reads.get(kind, 0) for kind in ("fast", "serializable"))
     logged = benchmark.answered - unlogged
     return {

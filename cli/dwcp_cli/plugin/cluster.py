@@ -95,7 +95,8 @@ class KubeCluster:
     """
 
     def __init__(self, kubectl: Kubectl, raw: Object, client: str | None = None) -> None:
-        self.kubectl, self.raw = kubectl, raw
+        self.kubectl = kubectl
+        self.raw = raw
         self.name: str = raw["metadata"]["name"]
         self.namespace: str = raw["metadata"]["namespace"]
         self._client = client

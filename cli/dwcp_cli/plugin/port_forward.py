@@ -41,7 +41,8 @@ class PortForward(socketserver.ThreadingTCPServer):
     def __init__(self, socket_path: str, path: str) -> None:
         super().__init__((LOOPBACK, 0), socketserver.BaseRequestHandler)
         self.problem = ""
-        self._socket_path, self._path = socket_path, path
+        self._socket_path = socket_path
+        self._path = path
         self._free = threading.Semaphore(CONNECTIONS_MAX)
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -92,7 +93,8 @@ class PortForward(socketserver.ThreadingTCPServer):
         begun: set[bytes] = set()
         while True:
             message = tunnel.recv(decode=False)
-            channel, data = message[:1], message[1:]
+            channel = message[:1]
+            data = message[1:]
             if channel not in begun:
                 begun.add(channel)
             elif channel == _DATA:

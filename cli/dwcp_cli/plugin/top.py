@@ -81,7 +81,8 @@ class _Source:
         except KubeError as error:
             lines = self._shown | {("", f"Events are not shown: {error}")}
         lines.update(self._refusals)
-        new, self._shown = lines - self._shown, lines
+        new = lines - self._shown
+        self._shown = lines
         return [f"{time} {text}".strip() for time, text in sorted(new)]
 
     async def act(self, words: str) -> tuple[bool, str]:

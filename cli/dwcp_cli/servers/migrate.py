@@ -70,7 +70,8 @@ def _side_options(command: Callable[..., Any]) -> Callable[..., Any]:
                 return Endpoint((), cacert, cert, key, None)
             return Endpoint(tuple(urls.split(",")), cacert, cert, key, _login(user))
 
-        from_, to = endpoint(source, ""), endpoint(target, "to_")
+        from_ = endpoint(source, "")
+        to = endpoint(target, "to_")
         return command(sides=Sides(from_, to if target else None, data_dir), **rest)
 
     run.__doc__, run.__name__ = command.__doc__, command.__name__

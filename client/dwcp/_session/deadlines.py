@@ -54,10 +54,12 @@ class Deadlines:
 
     def _check_at(self, loop: asyncio.AbstractEventLoop, due_s: float) -> None:
         self.close()
-        self._timer, self._next_s = loop.call_at(due_s, self._check, loop), due_s
+        self._timer = loop.call_at(due_s, self._check, loop)
+        self._next_s = due_s
 
     def _check(self, loop: asyncio.AbstractEventLoop) -> None:
-        now_s, self._next_s = loop.time(), math.inf
+        now_s = loop.time()
+        self._next_s = math.inf
         for ticket, (due_s, timeout_ms) in list(self._calls.items()):
             if due_s <= now_s:
                 del self._calls[ticket]

@@ -125,7 +125,8 @@ class EpochFollower:
 
     def received(self, certified: CertifiedRecord, member: int) -> None:
         """A member sent a record unasked, which saves a new connection to every member."""
-        checker, epoch = self._checker, certified.record.epoch
+        checker = self._checker
+        epoch = certified.record.epoch
         # Each member has one try for each epoch, so a liar cannot keep the client verifying.
         if epoch == checker.epoch + 1 and member not in checker.claimants:
             checker.heard_of(epoch, member)
@@ -154,7 +155,9 @@ class EpochFollower:
     async def run(self) -> None:
         """Fetch records as they are needed, until cancelled."""
         checker = self._checker
-        misses, epoch, rounds = 0, checker.epoch, 0
+        misses = 0
+        epoch = checker.epoch
+        rounds = 0
         async with asyncio.TaskGroup() as tasks:
             while True:
                 await self._wake.wait()

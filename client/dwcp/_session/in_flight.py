@@ -133,7 +133,8 @@ def share_out(
     Returns the outcomes, and what must be sent again: deferred operations, and reads whose results
     were dropped.
     """
-    revision, end = answer.revision, len(results)
+    revision = answer.revision
+    end = len(results)
     outcomes: list[tuple[int, TicketOutcome]] = []
     deferred: list[Group] = []
     has_dropped = Dropped in map(type, results)

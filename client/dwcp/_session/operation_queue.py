@@ -116,7 +116,8 @@ class Limits(Struct, frozen=True):
             "retry_ms": (1, self.retry_ms_max),
         }
         for name in self.__struct_fields__:
-            value, (least, most) = getattr(self, name), ranges.get(name, (0, None))
+            value = getattr(self, name)
+            (least, most) = ranges.get(name, (0, None))
             if value < least or (most is not None and value > most):
                 allowed = f"at least {least}" if most is None else f"from {least} to {most}"
                 raise ValueError(f"Limits(): {name} must be {allowed}, not {value}")
@@ -156,8 +157,10 @@ class Group(Struct):
         if Deferred not in kinds:
             return None
         count = kinds.index(Deferred)
-        encoded, done = self.encoded[count:], (*self.done, *results[:count])
-        operations, size_bytes = self.operations[count:], sum(map(len, encoded))
+        encoded = self.encoded[count:]
+        done = (*self.done, *results[:count])
+        operations = self.operations[count:]
+        size_bytes = sum(map(len, encoded))
         return replace(
             self, operations=operations, encoded=encoded, size_bytes=size_bytes, done=done
         )
@@ -218,7 +221,8 @@ class OperationQueue:
 
     def add(self, group: Group) -> None:
         """Append a group. Raises Busy if its owner is overloaded, or the queue is full."""
-        lines, limits = self._turns.lines, self._limits
+        lines = self._turns.lines
+        limits = self._limits
         is_vital = len(group.operations) == 1 and type(group.operations[0]) in _VITAL
         is_scan = bool(getattr(group.operations[0], "range_end", b""))
         group.line = group.owner, is_vital
@@ -269,7 +273,8 @@ class OperationQueue:
         cheap calls go first in their envelope. Otherwise a lease could end while its renewal waits.
         """
         self._now_ms, limits, room_bytes = now_ms, self._limits, self._room_bytes()
-        count_max, weight_bytes = count_max or limits.envelope_operations_max, self._weight_bytes
+        count_max = count_max or limits.envelope_operations_max
+        weight_bytes = self._weight_bytes
         is_plain = len(self._turns.lines) == 1 and not self._has_backlog
         fits = weight_bytes <= min(room_bytes, limits.envelope_bytes_max)
         if is_plain and fits and self._operations <= count_max:  # the usual case, and much faster
@@ -286,7 +291,8 @@ class OperationQueue:
 
     def drain(self) -> list[Group]:
         """Take all groups."""
-        taken, self._turns = list(self.groups.values()), FairQueue()
+        taken = list(self.groups.values())
+        self._turns = FairQueue()
         self.groups.clear()
         self._operations = self._bytes = self._weight_bytes = 0
         return taken
@@ -294,7 +300,8 @@ class OperationQueue:
     def _take_turns(
         self, room_bytes: float, count_left: int, outcomes: list[tuple[int, TicketOutcome]]
     ) -> tuple[list[Group], int]:
-        bytes_left, weight_bytes = self._limits.envelope_bytes_max, 0
+        bytes_left = self._limits.envelope_bytes_max
+        weight_bytes = 0
         taken: list[Group] = []
         while (group := self._next(only_vital=not room_bytes)) is not None:
             is_full = len(group.encoded) > count_left or group.size_bytes > bytes_left

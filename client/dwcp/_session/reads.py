@@ -295,7 +295,8 @@ class Reads:
             if asked.download is not None:
                 self._fetch(asked, asked.download)
         for asked in self._answered:
-            waiting, took_ms = len(self._waiting[asked.kind].groups), now_ms - asked.began_ms
+            waiting = len(self._waiting[asked.kind].groups)
+            took_ms = now_ms - asked.began_ms
             self._waiting[asked.kind].window.remove(asked.groups[0].ticket, now_ms)
             self._pacers[asked.kind].answered(len(asked.groups), waiting, took_ms, now_ms)
         self._answered.clear()
@@ -461,7 +462,8 @@ class Reads:
             self._settle_if_complete(asked)
             return
         self._forget_outdated(asked)
-        needed, f = self._replies_needed(kind=asked.kind), self._checker.f
+        needed = self._replies_needed(kind=asked.kind)
+        f = self._checker.f
         if len(asked.votes) >= needed:
             for equal in asked.equal_replies():
                 # f+1 members, including an honest one, had executed at least this far

@@ -114,7 +114,8 @@ class Lie(Struct, frozen=True):
         request = self.signed[0].request.hex()[:12]
         if not self.accepted:
             return f"signed two different answers to request {request}"
-        false, truth = self.signed[0], self.accepted[0]
+        false = self.signed[0]
+        truth = self.accepted[0]
         return (
             f"signed an answer to request {request} (index {false.index}, revision "
             f"{false.revision}) against that of {len(self.accepted)} others (index "

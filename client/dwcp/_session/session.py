@@ -272,7 +272,9 @@ class SessionCore:
         if operations and type(operations[0]) is TxnRequest:
             self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
-        group.began_ms, group.owner, group.due_ms = now_ms, owner, wait_ms and now_ms + wait_ms
+        group.began_ms = now_ms
+        group.owner = owner
+        group.due_ms = wait_ms and now_ms + wait_ms
         group.wants_receipt = receipt
         if self.reads is not None and not receipt and all(map(reads_only, group.operations)):
             self.reads.add(group)
@@ -620,7 +622,9 @@ class SessionCore:
     def _opened(self, results: tuple[Result, ...] | None, now_ms: int) -> None:
         match results:
             case (SessionOpened(session),) if session > 0:
-                self._session, self._sequence, self._acked = session, 0, 0
+                self._session = session
+                self._sequence = 0
+                self._acked = 0
                 self._settled.clear()
                 self._open_attempts = 0
             case (EnvelopeFailure() as failure,):
@@ -649,7 +653,8 @@ class SessionCore:
             case (EnvelopeFailure() as failure,):
                 self._envelope_failed(item, failure, now_ms)
             case tuple() if len(results) == count:
-                receipt, chain = b"", self.checker.records
+                receipt = b""
+                chain = self.checker.records
                 if item.groups[0].wants_receipt:  # now, because the next record may lack a signer
                     receipt = make_receipt(chain, item.records, item.envelope, answer.replies)
                 outcomes, deferred = share_out(item.groups, answer, results, receipt)

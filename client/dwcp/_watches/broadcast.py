@@ -117,7 +117,8 @@ class SubscriberIndex:
 
     def remove(self, subscriber: Subscriber) -> None:
         """Remove a subscriber."""
-        interest, prefix = subscriber.interest, _common_prefix(subscriber.interest)
+        interest = subscriber.interest
+        prefix = _common_prefix(subscriber.interest)
         self._count -= 1
         del self._by_interest[interest][subscriber]
         if not self._by_interest[interest]:
@@ -150,7 +151,8 @@ class SubscriberIndex:
 
 def _common_prefix(interest: Interest) -> bytes:
     """A prefix that all keys in the interval share."""
-    first, end = interest.key[:PREFIX_BYTES_MAX], interest.end or b""
+    first = interest.key[:PREFIX_BYTES_MAX]
+    end = interest.end or b""
     pairs = enumerate(zip(first, end, strict=False))
     return first[
         : next((at for at, (one, other) in pairs if one != other), min(len(first), len(end)))
@@ -325,7 +327,8 @@ class Streams:
     # --- inside ------------------------------------------------------------------------------
 
     def _find(self, subscriber: Subscriber) -> EventStream | None:
-        wanted, position = subscriber.interest, subscriber.position
+        wanted = subscriber.interest
+        position = subscriber.position
         streams = self._streams.values()
         return next((stream for stream in streams if stream.can_serve(wanted, position)), None)
 

@@ -522,7 +522,8 @@ class WatchCore:
     def _restart_part(claims: _Claims) -> None:
         """Drop an incomplete revision. The member will send it again if needed."""
         if claims.part:
-            claims.part, claims.part_bytes = [], 0
+            claims.part = []
+            claims.part_bytes = 0
             claims.after = (claims.last_complete, LAST)
 
     def _close_part(self, watch: _Watch, claims: _Claims) -> None:
@@ -674,7 +675,8 @@ def _page_problem(
         return "sent less than was requested"
     before = claims.after[0] + (claims.after[1] == LAST)
     for event in events:
-        key, revision = event.kv.key, event.kv.mod_revision
+        key = event.kv.key
+        revision = event.kv.mod_revision
         if not before <= revision <= page.upto[0]:
             return "sent events out of order"
         before = revision
@@ -701,6 +703,7 @@ def _agree(one: RevisionEvents | None, other: RevisionEvents | None) -> bool:
         return True
     if one is None or other is None or one[0] != other[0]:
         return False
-    first, second = decode_events(one[1]), decode_events(other[1])
+    first = decode_events(one[1])
+    second = decode_events(other[1])
     is_compacted = any(map(_lacks_previous, (*first, *second)))
     return is_compacted and _without_previous(first) == _without_previous(second)

@@ -111,7 +111,8 @@ class ThreeWayMerge:
 
     def resolve(self, conflict: Conflict) -> Value:
         """Merge the candidates one after another, in order. Raises OverBudget."""
-        merged, meter = conflict.candidates[0].value, Meter(MERGE_STEPS_MAX)
+        merged = conflict.candidates[0].value
+        meter = Meter(MERGE_STEPS_MAX)
         for candidate in conflict.candidates[1:]:
             merged = merge3(conflict.base, merged, candidate.value, meter)
         return merged

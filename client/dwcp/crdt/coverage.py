@@ -108,7 +108,8 @@ class Coverage(Struct, frozen=True, array_like=True):
         self, dots: Iterable[bytes], retired: Container[bytes] = (), *, forgets: bool = False
     ) -> Coverage:
         """The coverage with these operations, too. `retired` authors keep no session open."""
-        sessions, floors = dict(self.sessions), dict(self.floors)
+        sessions = dict(self.sessions)
+        floors = dict(self.floors)
         for dot in dots:
             if not self.covers(dot):
                 new = floors.get(author_of(dot), -1), 0

@@ -177,7 +177,8 @@ class Document:
     """
 
     def __init__(self, name: str, rules: Rules, incarnation: int = 0) -> None:
-        self.name, self.incarnation = name, incarnation
+        self.name = name
+        self.incarnation = incarnation
         self.graph = Graph()
         self.held = PendingOperations()
         self.refused: Tally[str] = Tally()
@@ -323,7 +324,8 @@ class Document:
 
     def _missing(self, body: OperationHeader) -> bytes | None:
         """The first predecessor that has not arrived."""
-        numbers, coverage = self.graph.numbers, self.graph.coverage
+        numbers = self.graph.numbers
+        coverage = self.graph.coverage
         for at, name in enumerate((*body.heads, *body.names)):
             if name in numbers or name == NO_HASH:
                 continue
@@ -333,7 +335,8 @@ class Document:
 
     def _predecessors(self, body: OperationHeader) -> list[int]:
         """An operation's predecessors by hash. None may be missing. Raises OperationRefused."""
-        graph, numbers = self.graph, []
+        graph = self.graph
+        numbers = []
         for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
             number = graph.numbers.get(name)
             if number is None or graph.dot(number) != dot:
@@ -349,7 +352,8 @@ class Document:
         """Complete the predecessors with those that only their dots identify."""
         if FORGOTTEN not in by_hash:
             return by_hash
-        graph, numbers = self.graph, list(by_hash)
+        graph = self.graph
+        numbers = list(by_hash)
         past: dict[bytes, int] | None = None
         for at, dot in enumerate(dots_in(body)):
             if by_hash[at] != FORGOTTEN:
@@ -578,7 +582,8 @@ class Document:
         Signatures are valid in one cluster only, so the image replaces all operations. Raises
         Refused.
         """
-        whole, scratch = self.image_input(self.heads), Document(self.name, self.rules)
+        whole = self.image_input(self.heads)
+        scratch = Document(self.name, self.rules)
         scratch.build_image(whole.last, whole.operations)
         scratch.graph.restart(self.client_of)
         return scratch.heads[0], encode_image(scratch.graph, scratch.state)
@@ -628,7 +633,8 @@ class Document:
 
     def parts(self) -> Dump:
         """The document as a struct, for `dump`."""
-        operations, held = tuple(self._operations), tuple(self.held)
+        operations = tuple(self._operations)
+        held = tuple(self.held)
         return Dump(self.name, self._image, operations, held, self.incarnation)
 
     @classmethod

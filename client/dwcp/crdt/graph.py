@@ -149,7 +149,8 @@ class Graph:
     def links(self, number: int) -> Links:
         """Return an operation's author, counters and epoch."""
         author = self._authors[self._author[number]]
-        counter, lamport = self._counter[number], self._lamport[number]
+        counter = self._counter[number]
+        lamport = self._lamport[number]
         return Links(author, counter, lamport, self._epoch[number], self.dot(number))
 
     def dot(self, number: int) -> bytes:
@@ -233,7 +234,8 @@ class Graph:
         assert name not in self.numbers, "an operation is added once"
         number = len(self.hashes)
         self.hashes.append(name)
-        session, stamp = session_of(links.dot), stamp_of(links.dot)
+        session = session_of(links.dot)
+        stamp = stamp_of(links.dot)
         if session not in self._session_numbers:
             self._session_numbers[session] = len(self._sessions)
             self._sessions.append(session)

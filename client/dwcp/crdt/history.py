@@ -228,7 +228,8 @@ def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:
     """
     resolved: dict[Any, Value] = {}
     strategies = resolutions.strategies
-    paths, custom = set(), 0
+    paths = set()
+    custom = 0
     for conflict in conflicts(document):
         paths.add(conflict.path)
         if conflict.kind == "mv" and not strategies.has_choice(document.name, conflict.path):

@@ -139,7 +139,8 @@ def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
     Each pays in full for what several have touched, so none can add to the sum of another.
     """
     image = _decode(decompress_image(data))
-    table, sums = image.table, Tally[str]()
+    table = image.table
+    sums = Tally[str]()
     payers = [payer_of(author) for author in table.authors]
     rows = [payers[author] for author in table.author.numbers()]
     for payer in rows:
@@ -184,7 +185,8 @@ class _Pruner:
     """Makes the images of objects, without what only old operations needed."""
 
     def __init__(self, graph: Graph, coverage: Coverage) -> None:
-        self._graph, self._coverage = graph, coverage
+        self._graph = graph
+        self._coverage = coverage
         self.writers: set[int] = set()
         """The operations whose writes count. Any of them can become part of a conflict."""
 
@@ -243,7 +245,8 @@ class _Pruner:
 
     def _writes(self, register: Register) -> tuple[tuple[int, Any, tuple[int, ...], bool], ...]:
         """The writes that count, and those that can be the base of a conflict."""
-        history, floor = register.history, self._graph.floor
+        history = register.history
+        floor = self._graph.floor
         base = register.base()
         bases = set() if base is None else {base}
         kept = {*register.writes, *bases}

@@ -104,7 +104,8 @@ def _steps_of_items(data: bytes) -> int:
     Without a limit on the depth, the stack would decide whether an operation is refused or held.
     """
     at = steps = 0
-    left, is_map = 1, False
+    left = 1
+    is_map = False
     outer: list[tuple[int, bool]] = []
     while (left or outer) and steps <= OPERATION_STEPS_MAX:
         if not left:

@@ -31,8 +31,10 @@ def resign(
     renamed: dict[bytes, tuple[bytes, bytes]] = {}
     applied = []
     for operation in operations:
-        body, graph = decode_operation_body(operation.body), document.graph
-        names, dots = [*body.heads, *body.names], dots_in(body)
+        body = decode_operation_body(operation.body)
+        graph = document.graph
+        names = [*body.heads, *body.names]
+        dots = dots_in(body)
         last = graph.last_stamp(dot_of(signer.public_key, body)) if body.session == session else -1
         for at, name in enumerate(names):
             if name in renamed:

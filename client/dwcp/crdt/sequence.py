@@ -75,11 +75,14 @@ class SequenceImage(Struct, frozen=True, array_like=True):
 
     def pieces(self) -> Iterator[tuple[int, int, str | tuple[Any, ...]]]:
         """The spans, cut between insertions: (operation, number of elements, visible content)."""
-        firsts, owners, at = self.first.numbers(), self.owner.numbers(), 0
+        firsts = self.first.numbers()
+        owners = self.owner.numbers()
+        at = 0
         for start, length, flags in zip(
             self.starts.numbers(), self.lengths, self.flags, strict=True
         ):
-            low, high = bisect_right(firsts, start), bisect_left(firsts, start + length)
+            low = bisect_right(firsts, start)
+            high = bisect_left(firsts, start + length)
             cuts = pairwise((start, *firsts[low:high], start + length))
             for index, (first, end) in enumerate(cuts, low - 1):
                 visible = end - first if flags & _VISIBLE else 0
@@ -259,11 +262,13 @@ class ElementSequence:
         """Bring back a run that `runs` returned before it was deleted."""
         while content:
             span = self._replace(element, element + len(content), content)
-            element, content = span.end, content[span.length :]
+            element = span.end
+            content = content[span.length :]
 
     def uninsert(self, first: int) -> None:
         """Forget the newest run. `place` must have chosen its parent, so that it has no sibling."""
-        element, end = first, len(self._span_of)
+        element = first
+        end = len(self._span_of)
         while element < end:
             span = self._replace(element, end, None)
             self.spans.remove(span)
@@ -292,9 +297,11 @@ class ElementSequence:
         for index, element, length, content in self._pieces(bounds, flattened):
             if index not in shifts:
                 continue
-            start, is_flat = renumbered(element), element < old_end or element in flattened
+            start = renumbered(element)
+            is_flat = element < old_end or element in flattened
             if is_flat:
-                place, last_flat = (last_flat, True), start + length - 1
+                place = (last_flat, True)
+                last_flat = start + length - 1
             else:
                 parent, right = self._parents.get(element, (element - 1, True))
                 place = renumbered(parent), right
@@ -339,7 +346,8 @@ class ElementSequence:
         if self._run_continues(old_end - 1):
             parents.append(old_end - 1)
         needed = {bisect_right(bounds, parent) - 1 for parent in parents}
-        shifts, shift = {}, 0
+        shifts = {}
+        shift = 0
         for index, (first, end) in enumerate(pairwise(bounds)):
             if first >= old_end or index in needed or self._was_visible.find(1, first, end) >= 0:
                 shifts[index] = shift
@@ -352,7 +360,8 @@ class ElementSequence:
     ) -> Iterator[tuple[int, int, int, Content | None]]:
         """The spans in order, cut between insertions: (insertion, start, length, content)."""
         for span in self.spans:
-            start, content = span.start, span.content
+            start = span.start
+            content = span.content
             while start < span.end:
                 index = bisect_right(bounds, start) - 1
                 end = start + 1 if start in alone else min(span.end, bounds[index + 1])
@@ -372,11 +381,15 @@ class ElementSequence:
         count = 1 + sum(image.lengths)
         self._span_of = [None] * count
         self._visible, self._flat = bytearray(count), bytearray(count)
-        spans, flat, recent, position = [], [], [], 0
+        spans = []
+        flat = []
+        recent = []
+        position = 0
         for start, length, flags in zip(
             image.starts.numbers(), image.lengths, image.flags, strict=True
         ):
-            span, end = Span(start, length, None, 0, 0), start + length
+            span = Span(start, length, None, 0, 0)
+            end = start + length
             spans.append(span)
             self._span_of[start:end] = [span] * length
             if flags & _VISIBLE:
@@ -395,7 +408,8 @@ class ElementSequence:
         for span in flat + sorted(recent, key=attrgetter("start")):
             parent, right = self._parents.get(span.start) or (span.start - 1, True)
             lefts, rights = self._depth(parent)
-            span.lefts, span.rights = lefts + (not right), rights + right
+            span.lefts = lefts + (not right)
+            span.rights = rights + right
         self.spans.fill(spans)
         for child, (parent, right) in self._parents.items():
             self._adopt(child, parent, right=right)

@@ -61,7 +61,8 @@ class Leaf:
 
     def set_spans(self, spans: list[Span]) -> None:
         """Replace the leaf's spans. The caller updates the nodes above it."""
-        self.spans, self.visible = spans, 0
+        self.spans = spans
+        self.visible = 0
         self.lefts, self.rights = _shallowest(spans)
         for span in spans:
             span.leaf = self
@@ -191,7 +192,8 @@ class Spans:
             leaf = Leaf() if nodes else self.first
             leaf.set_spans(spans[at : at + LEAF_SPANS_MAX])
             if nodes:
-                leaf.before, nodes[-1].after = nodes[-1], leaf
+                leaf.before = nodes[-1]
+                nodes[-1].after = leaf
             nodes.append(leaf)
         while len(nodes) > 1:
             nodes = [Branch(nodes[at : at + FANOUT_MAX]) for at in range(0, len(nodes), FANOUT_MAX)]

@@ -163,7 +163,8 @@ class Transaction:
             >>> doc.view()
             {'window': {'size': [800, 600]}}
         """
-        keys, value = path_of(path), checked_copy(value)
+        keys = path_of(path)
+        value = checked_copy(value)
         objects, _ = self._at(keys)
         register = self._state.find(keys, kind)
         over = register.writes if isinstance(register, Register) else ()
@@ -225,7 +226,8 @@ class Transaction:
             >>> doc.view()
             {'tags': ['draft']}
         """
-        keys, value = path_of(path), checked_copy(value)
+        keys = path_of(path)
+        value = checked_copy(value)
         self._at(keys, kind)
         members = self._state.find(keys, kind)
         if isinstance(members, SetObject) and members.is_barred(value):
@@ -256,7 +258,8 @@ class Transaction:
             >>> doc.view()
             {'tags': ['urgent']}
         """
-        keys, value = path_of(path), checked_copy(value)
+        keys = path_of(path)
+        value = checked_copy(value)
         self._at(keys, kind)
         members = self._state.find(keys, kind)
         if isinstance(members, SetObject) and (additions := members.additions(value)):

@@ -67,7 +67,8 @@ class Expression:
 
     def evaluate(self, values: Sequence[Value]) -> Value:
         """Return the result as JSON. Raises BadValue for every failure."""
-        steps, given = _Steps(self._steps_max), list(values)
+        steps = _Steps(self._steps_max)
+        given = list(values)
         functions: dict[str, Any] = {
             "_*_": partial(_of_numbers, operator.mul),
             "_%_": partial(_of_numbers, operator.mod),
@@ -110,7 +111,9 @@ class _Steps:
         """Spend steps for the size of a value, unless a node only passes it on."""
         if value is self._last:
             return
-        self._last, size, parts = value, 0, [value]
+        self._last = value
+        size = 0
+        parts = [value]
         while parts:
             part = parts.pop()
             if isinstance(part, CELEvalError):
@@ -155,7 +158,8 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
         The library would quote each error in the next one, which doubles its length every time.
         """
         condition = super().build_ss_macro_eval(child)
-        neutral, has_failed = celtypes.BoolType(child.children[1] == "all"), False
+        neutral = celtypes.BoolType(child.children[1] == "all")
+        has_failed = False
 
         def checked(value: Any) -> Any:
             nonlocal has_failed
@@ -207,7 +211,9 @@ def _short(text: str) -> str:
 
 def _matches(steps: _Steps, text: str, pattern: str) -> Any:
     options = re2.Options()
-    options.max_mem, options.log_errors, options.never_capture = PATTERN_BYTES_MAX, False, True
+    options.max_mem = PATTERN_BYTES_MAX
+    options.log_errors = False
+    options.never_capture = True
     steps.take(2 * len(pattern))
     try:
         compiled = re2.compile(pattern, options)

@@ -86,7 +86,8 @@ class DocumentFile:
 
     def load(self, rules: Rules) -> Loaded:
         """All documents. Raises DocumentFileError."""
-        store, damaged = DocumentStore(rules), 0
+        store = DocumentStore(rules)
+        damaged = 0
         with _as_file_errors(self.path):
             rows = self._db.execute("SELECT name, image, incarnation, crc FROM documents")
             heads = {row[0]: row for row in rows}
@@ -128,7 +129,8 @@ class DocumentFile:
         return damaged
 
     def _operations(self, name: str) -> tuple[tuple[Operation, ...], int]:
-        operations, damaged = [], 0
+        operations = []
+        damaged = 0
         query = "SELECT operation, crc FROM operations WHERE name = ? ORDER BY number"
         for data, crc in self._db.execute(query, (name,)):
             if zlib.crc32(data) == crc:

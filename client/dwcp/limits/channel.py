@@ -51,7 +51,8 @@ class Channel:
     _parts_per_window = inf
 
     def __init__(self, spare: Callable[[], bytes | None], on_drop: Callable[[int], None]) -> None:
-        self._spare, self._on_drop = spare, on_drop
+        self._spare = spare
+        self._on_drop = on_drop
         self._queue: deque[tuple[bytes, float]] = deque()
         self._queue_bytes = 0
         self.connect(None)
@@ -64,12 +65,14 @@ class Channel:
             self._pop()
             self._on_drop(1)
         self._under_way = {frame[: self._head_bytes] for frame, _ in self._queue}
-        self._frame, self._offset = b"", 0
+        self._frame = b""
+        self._offset = 0
         self._parts: deque[tuple[float, int, bytes]] = deque()
         """Each unconfirmed part: when it left, `_sent_bytes` then, and the frame that it ends."""
         self._sent_bytes = self._marked_bytes = self._confirmed_bytes = 0
         self._window_bytes = 4 * PART_BYTES
-        self._round_trip_ms, self._measured_ms = inf, -inf
+        self._round_trip_ms = inf
+        self._measured_ms = -inf
 
     @property
     def is_busy(self) -> bool:
@@ -101,7 +104,8 @@ class Channel:
             return False
         sent_ms, self._confirmed_bytes, frame = self._parts.popleft()
         self._under_way.discard(frame)
-        took_ms, window = now_ms - sent_ms, self._window_bytes
+        took_ms = now_ms - sent_ms
+        window = self._window_bytes
         self._round_trip_ms = min(self._round_trip_ms, took_ms)
         # As in TCP Vegas, the extra part gives connections that share a link equal rates.
         if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
@@ -138,18 +142,21 @@ class Channel:
         return frame
 
     def _next_part(self, now_ms: float) -> bytes:
-        frame, data = self._frame, self._frame[self._offset : self._offset + self._part_bytes]
+        frame = self._frame
+        data = self._frame[self._offset : self._offset + self._part_bytes]
         head = frame[: self._head_bytes]
         self._offset += len(data)
         self._sent_bytes += len(data)
         if self._offset == len(frame):
-            self._frame, self._offset = b"", 0
+            self._frame = b""
+            self._offset = 0
         if len(frame) <= PART_BYTES and self._sent_bytes - self._marked_bytes < PART_BYTES:
             self._under_way.discard(head)
             return frame  # small frames share the receipt of a later one
         # The route may have changed. Only an idle connection shows its round trip without a queue.
         if not self._parts and now_ms - self._measured_ms > QUEUE_MS_MAX:
-            self._round_trip_ms, self._measured_ms = inf, now_ms
+            self._round_trip_ms = inf
+            self._measured_ms = now_ms
         self._marked_bytes = self._sent_bytes
         self._parts.append((now_ms, self._sent_bytes, b"" if self._frame else head))
         return (PART if self._frame else LAST_PART if self._queue else LAST_OF_QUEUE) + data

@@ -91,12 +91,14 @@ class Connection(Generic[MessageT]):
         self._trust = authority or certificate
         self._answer = answer
         self._on_change = on_change
-        self._on_message, self._until_ready = on_message, until_ready
+        self._on_message = on_message
+        self._until_ready = until_ready
         self._on_refusal = on_refusal
         self._decode: Callable[[bytes], MessageT] = decode or _decode_message
         self._socket: WebSocket | None = None
         self._is_key_unknown = False
-        self._assembler, self._receipts = Assembler(self._confirm), 0
+        self._assembler = Assembler(self._confirm)
+        self._receipts = 0
 
     @property
     def problem(self) -> str:
@@ -172,7 +174,8 @@ class Connection(Generic[MessageT]):
             return not self._is_key_unknown
         finally:
             self._socket = None
-            self._assembler, self._receipts = Assembler(self._confirm), 0
+            self._assembler = Assembler(self._confirm)
+            self._receipts = 0
             await socket.close()
         return True
 

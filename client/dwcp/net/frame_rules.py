@@ -21,7 +21,8 @@ class FrameError(Exception):
 
     def __init__(self, reason: str, code: int = 1008) -> None:
         super().__init__(reason)
-        self.reason, self.code = reason, code
+        self.reason = reason
+        self.code = code
 
 
 def ping_allowance() -> Allowance[None]:

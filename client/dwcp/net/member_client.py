@@ -61,7 +61,8 @@ class MemberError(Exception):
     """
 
     def __init__(self, what: str, reason: str = "", status: int | None = None) -> None:
-        self.reason, self.status = plain(reason, 500), status
+        self.reason = plain(reason, 500)
+        self.status = status
         super().__init__(f"{what}: {self.reason}" if reason else what)
 
 
@@ -187,7 +188,8 @@ class MemberClient:
         member's, and are raised unchanged.
         """
         await wait_for_first_lookup(self.url)
-        now_s, silent = asyncio.get_running_loop().time, f"{self.name} does not answer"
+        now_s = asyncio.get_running_loop().time
+        silent = f"{self.name} does not answer"
         ends_s = now_s() + self.timeout_s + transfer_ms(len(data)) / 1000
         pause_s_max = self.timeout_s + transfer_ms(TLS_RECORD_BYTES) / 1000
 
@@ -196,14 +198,17 @@ class MemberClient:
                 async with asyncio.timeout_at(ends_s):
                     return await step
 
-        url, tls = self.url.rstrip("/") + path, self.tls or False
+        url = self.url.rstrip("/") + path
+        tls = self.tls or False
         if tls and not url.startswith("https://"):  # aiohttp would skip the check
             raise MemberError(silent, "its address does not begin with https://")
         asking = self.http.request(method, url, data=data or None, headers=headers, ssl=tls)
         async with await in_time(asking) as response:
-            body, size = bytearray(), 0
+            body = bytearray()
+            size = 0
             if is_refusal := response.status not in accepted:
-                sink, bytes_max = None, BRIEF_BYTES_MAX
+                sink = None
+                bytes_max = BRIEF_BYTES_MAX
             while piece := await in_time(response.content.readany()):
                 if (size := size + len(piece)) > bytes_max:
                     raise MemberError(f"the answer of {self.name} is longer than {bytes_max} bytes")

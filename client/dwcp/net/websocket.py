@@ -51,7 +51,8 @@ class WebSocket(asyncio.Protocol):
         """Reset to None on close, because uvloop raises RuntimeError for any later call."""
         self._unread = bytearray()
         self._frames: deque[Frame] = deque()
-        self._changed, self._lost = asyncio.Event(), asyncio.Event()
+        self._changed = asyncio.Event()
+        self._lost = asyncio.Event()
         self._pings = frame_rules.ping_allowance()
         self._frame_count = self._silent_heartbeats = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -97,7 +98,8 @@ class WebSocket(asyncio.Protocol):
             while not self._frames:
                 await self._parse_more()
             frame = self._frames.popleft()
-            kind, data = frame.opcode, bytes(frame.data)
+            kind = frame.opcode
+            data = bytes(frame.data)
             self.held_bytes = max(0, self.held_bytes - len(data) - frame_rules.HEADER_BYTES_MAX)
             if kind is Opcode.BINARY and frame.fin:
                 return data

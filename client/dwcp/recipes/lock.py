@@ -87,8 +87,11 @@ class Lock:
         self.token = 0
         self.key = b""
         self.lost = LostSignal()
-        self._calls, self._store = calls, _RetryingStore(calls)
-        self._name, self._value, self._ttl_s = name, value, ttl_s
+        self._calls = calls
+        self._store = _RetryingStore(calls)
+        self._name = name
+        self._value = value
+        self._ttl_s = ttl_s
         self._label = repr(name.decode(errors="backslashreplace"))
         self._timeout_s = None if timeout_ms is None else max(timeout_ms, 0) / 1000
         self._own: KeyValue | None = None
@@ -105,7 +108,8 @@ class Lock:
     async def __aenter__(self) -> Self:
         if self._is_entered:
             raise RuntimeError(f"{self._label} is in use: get a new object for each block")
-        self._keeper, self._is_entered = self._new_keeper(), True
+        self._keeper = self._new_keeper()
+        self._is_entered = True
         try:
             async with asyncio.timeout(self._timeout_s or None):
                 while not await self._acquire():

@@ -54,7 +54,8 @@ def created_at(key: bytes, revision: int) -> Compare:
 async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> KeyValue:
     """Add a lease to the queue, and return its key. If it is there already, update its value."""
     key = b"%s/%x" % (name, lease)
-    put, read = PutRequest(key, value, lease), RangeRequest(key, keys_only=True)
+    put = PutRequest(key, value, lease)
+    read = RangeRequest(key, keys_only=True)
     update = TxnRequest((Compare(key, "VALUE", "NOT_EQUAL", value=value),), (put,))
     request = TxnRequest((created_at(key, 0),), (put, read), (update, read))
     _, done = await store.ask(request, TxnResponse)

@@ -82,7 +82,9 @@ class Mirror:
     def __init__(self, calls: Calls, prefix: bytes, max_age_ms: int) -> None:
         if max_age_ms <= 0:
             raise ValueError(f"max_age_ms must be above 0, not {max_age_ms}")
-        self._calls, self._prefix, self._max_age_ms = calls, prefix, max_age_ms
+        self._calls = calls
+        self._prefix = prefix
+        self._max_age_ms = max_age_ms
         self._label = f"the mirror of {prefix.decode(errors='backslashreplace')!r}"
         self._values: dict[bytes, bytes] = {}
         self._revision = 0
@@ -261,7 +263,8 @@ class Mirror:
 
     async def _load(self) -> None:
         """Replace the copy in one step, and prepare a watch that continues from it."""
-        asked_s, scan = time.monotonic(), self._calls.scan(prefix=self._prefix)
+        asked_s = time.monotonic()
+        scan = self._calls.scan(prefix=self._prefix)
         values = {kv.key: kv.value async for kv in scan}
         if values != self._values or not self._revision:
             self._values, self._revision, self._snapshot = values, scan.revision, None
@@ -294,7 +297,8 @@ class Mirror:
             else:
                 self._values.pop(event.kv.key, None)
         if response.events:
-            self._revision, self._snapshot = response.revision, None
+            self._revision = response.revision
+            self._snapshot = None
         self._advanced.set()
 
     async def _confirm(self) -> None:

@@ -303,7 +303,8 @@ def successor_fault(
         return fault
     if record.start_index < previous.start_index or _contradicts_itself(record):
         return f"record {record.epoch} contradicts itself"
-    scope, ended = Scope(genesis.hash(), record.previous), record.epoch - 1
+    scope = Scope(genesis.hash(), record.previous)
+    ended = record.epoch - 1
     signed = slot_signing_bytes(scope, "slot-commit", ended, certified.view, record.hash())
     members = previous.members
     voters = [vote.member for vote in certified.votes]
@@ -449,7 +450,8 @@ class RecordChain:
 
     def gap_fault(self, certified: CertifiedRecord) -> str | None:
         """Check a missing record of an earlier epoch. Returns what is wrong, or None."""
-        record, position = certified.record, self._position(certified.record.epoch)
+        record = certified.record
+        position = self._position(certified.record.epoch)
         following = self._records[position + 1]
         is_last = following.epoch == record.epoch + 1
         if (is_last and following.previous != record.hash()) or (

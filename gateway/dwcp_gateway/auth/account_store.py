@@ -73,7 +73,9 @@ class AccountStore:
         limits: GatewayLimits,
     ) -> None:
         self._limits = limits
-        self._driver, self._timeout_ms, self._newest = driver_of(client), timeout_ms, newest
+        self._driver = driver_of(client)
+        self._timeout_ms = timeout_ms
+        self._newest = newest
         self._file = file
         self._accounts = Accounts(revision=0) if file is None else file.accounts()
         self._problem = ""
@@ -81,7 +83,8 @@ class AccountStore:
         self._valid_until_s = -math.inf if file is None else math.inf
         self._is_final = False
         self._reads_begun = self._last_read = 0
-        self._wanted, self._read_ended = asyncio.Event(), asyncio.Event()
+        self._wanted = asyncio.Event()
+        self._read_ended = asyncio.Event()
         self._secret_of = lru_cache(1)(partial(_token_secret, client.genesis.hash()))
         self.tokens = Tokens(self._password_hash, self._secret, self._now_s)
 

@@ -175,8 +175,10 @@ class AccountRights(Rights):
     def __init__(
         self, caller: Caller, store: AccountStore, client: Client, client_name: str, timeout_ms: int
     ) -> None:
-        self.caller, self._store = caller, store
-        self._client, self._timeout_ms = client, timeout_ms
+        self.caller = caller
+        self._store = store
+        self._client = client
+        self._timeout_ms = timeout_ms
         self.client_name = client_name
         self.owner = Owner("address", caller.address)
         self._accounts = Accounts()
@@ -198,7 +200,8 @@ class AccountRights(Rights):
             # An open stream would keep the rights of the user's former client.
             if user is not None and self._store.client_of(user) != self.client_name:
                 raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
-            self._user, self._accounts = user, accounts
+            self._user = user
+            self._accounts = accounts
             if user is not None and user != ANYBODY:
                 self.owner = Owner("user", user)
         return self._user
@@ -261,7 +264,8 @@ class AccountRights(Rights):
         return bool(keys)
 
     async def _keys_of(self, lease: int) -> tuple[bytes, ...]:
-        ask, request = driver_of(self._client).ask, LeaseTimeToLiveRequest(lease, keys=True)
+        ask = driver_of(self._client).ask
+        request = LeaseTimeToLiveRequest(lease, keys=True)
         return (await ask(request, LeaseTimeToLiveResponse, self._timeout_ms, self.owner))[1].keys
 
     def _limited_user(self) -> str | None:
@@ -281,7 +285,8 @@ class WatchRights:
     """The Guard of a running watch: checks it again whenever users or roles have changed."""
 
     def __init__(self, rights: Rights, watched: RangeRequest) -> None:
-        self._rights, self._watched = rights, watched
+        self._rights = rights
+        self._watched = watched
         self._checked = rights.version()
         if not rights.permits_now(watched):
             raise errors.TimedOut(UNKNOWN)

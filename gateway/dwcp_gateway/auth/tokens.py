@@ -66,7 +66,8 @@ def caller_of(token: str, transport: asyncio.BaseTransport | None, dialed: str =
     """The caller who sent this token over this connection."""
     if transport is None:
         return Caller(token)
-    certificate, peer = transport.get_extra_info("peercert"), transport.get_extra_info("peername")
+    certificate = transport.get_extra_info("peercert")
+    peer = transport.get_extra_info("peername")
     fields = (field for part in (certificate or {}).get("subject", ()) for field in part)
     common_name = next((value for key, value in fields if key == "commonName"), "")
     address = source_of(peer[0], lambda: transport.get_extra_info("sockname")[0]) if peer else ""
@@ -84,7 +85,9 @@ class Tokens:
     def __init__(
         self, stored: Callable[[str], str], secret: Callable[[], bytes], now_s: Callable[[], float]
     ) -> None:
-        self._stored, self._secret, self._now_s = stored, secret, now_s
+        self._stored = stored
+        self._secret = secret
+        self._now_s = now_s
         self._dummy_hash = hash_password("")
         self._threads = ThreadPoolExecutor(THREADS, "dwcp-passwords")
         self._waiting: FairQueue[str, asyncio.Event] = FairQueue()

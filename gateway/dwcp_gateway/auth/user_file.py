@@ -76,7 +76,8 @@ class UserFile:
     """
 
     def __init__(self, path: Path, clients: Collection[str]) -> None:
-        self._path, self._clients = path, clients
+        self._path = path
+        self._clients = clients
         self._version = file_stamp(self._path)
         self._accounts = self._read()
 

@@ -30,7 +30,8 @@ _UNIT_S: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b
 
 def timeout_s(header: bytes) -> float:
     """Parse `grpc-timeout`: up to eight digits and a unit. Raises errors.Refused."""
-    digits, unit_s = header[:-1], _UNIT_S.get(header[-1:])
+    digits = header[:-1]
+    unit_s = _UNIT_S.get(header[-1:])
     if unit_s is None or len(digits) > 8 or not digits.isdigit():
         raise errors.Refused(Code.INTERNAL, f"malformed grpc-timeout: {_quoted(header)}")
     return int(digits) * unit_s
@@ -75,7 +76,8 @@ async def compressed(message: bytes, port: Accepted) -> bytes:
         return message
     await port.turn(min(len(message), _SLICE_BYTES))
     began_s = port.clock()
-    compressor, parts = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP), list[bytes]()
+    compressor = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=_GZIP)
+    parts = list[bytes]()
     for at in range(PREFIX.size, len(message), _SLICE_BYTES):
         if parts:
             port.charge(port.clock() - began_s)
@@ -105,7 +107,8 @@ def plain_size(data: bytes, bytes_max: int) -> int:
 async def decompressed(data: bytes, size_bytes: int, port: Accepted) -> bytes:
     """Decompress at most the announced size, in the connection's turn. Raises errors.Refused."""
     await port.turn(max(size_bytes, len(data)))
-    decompressor, began_s = zlib.decompressobj(_GZIP), port.clock()
+    decompressor = zlib.decompressobj(_GZIP)
+    began_s = port.clock()
     try:
         plain = decompressor.decompress(data, size_bytes + 1)
         if decompressor.eof and not decompressor.unused_data:

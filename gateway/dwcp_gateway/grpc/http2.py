@@ -250,7 +250,8 @@ class Http2Connection(asyncio.Protocol):
         """Handle every complete frame. The caller has already removed the preface."""
         if self._rest:
             data = self._rest + data
-        at, end = 0, len(data)
+        at = 0
+        end = len(data)
         try:
             while (start := at + FRAME.size) <= end:
                 high, low, kind, flags, number = FRAME.unpack_from(data, at)
@@ -361,7 +362,9 @@ class Http2Connection(asyncio.Protocol):
 
     def answer(self, stream: Stream, head: bytes, data: bytes, tail: bytes) -> None:
         """See Stream.answer. Data beyond the client's windows is sent later."""
-        number, size, pack = stream.number, len(data), FRAME.pack
+        number = stream.number
+        size = len(data)
+        pack = FRAME.pack
         if number not in self._streams:
             return
         stream.begun = True
@@ -375,7 +378,8 @@ class Http2Connection(asyncio.Protocol):
             if data:
                 stream.unsent.append(memoryview(data))
                 self._count_unsent(stream, size)
-            stream.tail, self._turns[number] = tail, stream
+            stream.tail = tail
+            self._turns[number] = stream
             self._push()
             self._report()
             return
@@ -429,7 +433,8 @@ class Http2Connection(asyncio.Protocol):
         if self._pong_timer is not None:
             self._pong_timer.cancel()
         self._send(self._pong)
-        self._pong, self._pong_timer = b"", None
+        self._pong = b""
+        self._pong_timer = None
         self._pong_due_s = self.loop.time() + PING_GAP_S
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
@@ -443,7 +448,8 @@ class Http2Connection(asyncio.Protocol):
             return
         if flags & PADDED:
             payload = _unpadded(payload)
-        size, ended = len(payload), bool(flags & END_STREAM)
+        size = len(payload)
+        ended = bool(flags & END_STREAM)
         # A client that ignores flow control must not fill our memory (section 6.9.1).
         if len(stream.body) + size > STREAM_WINDOW:
             raise Http2Error(FLOW_CONTROL_ERROR, "more data than was allowed")
@@ -525,7 +531,8 @@ class Http2Connection(asyncio.Protocol):
             if name == _SETTINGS_WINDOW:
                 if value > WINDOW_MAX:
                     raise Http2Error(FLOW_CONTROL_ERROR, "a window is too large")
-                self.stream_window, self._have_windows_changed = value, True
+                self.stream_window = value
+                self._have_windows_changed = True
             elif (name == _SETTINGS_PUSH and value > 1) or (
                 name == _SETTINGS_FRAME and not FRAME_BYTES_MAX <= value < 2**24
             ):
@@ -625,7 +632,8 @@ class Http2Connection(asyncio.Protocol):
         self._out.append(data)
 
     def _flush(self) -> None:
-        data, self._pushed_bytes = b"".join(self._out), 0
+        data = b"".join(self._out)
+        self._pushed_bytes = 0
         self._out.clear()
         if data and not self.transport.is_closing():
             self.transport.write(data)

@@ -48,7 +48,8 @@ class HeaderDecoder:
     """
 
     def __init__(self, *, is_client: bool) -> None:
-        self._is_client, self._number = is_client, -1
+        self._is_client = is_client
+        self._number = -1
         self._lenient: hpack.Decoder | None = None
         role, preface = (ngh2.Role.CLIENT, b"") if is_client else (ngh2.Role.SERVER, PREFACE)
         self._session = session = ngh2.Connection(role, _CONFIGURATION)
@@ -59,7 +60,9 @@ class HeaderDecoder:
 
     def decode(self, block: bytes, *, is_trailers: bool) -> dict[bytes, bytes] | None:
         """The fields by name, or None if HTTP forbids them. Raises Http2Error."""
-        session, flags, pack = self._session, END_HEADERS, FRAME.pack
+        session = self._session
+        flags = END_HEADERS
+        pack = FRAME.pack
         self._number = number = self._number + 2
         if self._lenient is not None:
             block = _repaired(block, self._lenient)
@@ -122,7 +125,8 @@ def _length(size: int) -> bytes:
     """RFC 7541, section 5.1, with a prefix of 7 bits."""
     if size < 127:
         return bytes((size,))
-    encoded, rest = bytearray((127,)), size - 127
+    encoded = bytearray((127,))
+    rest = size - 127
     while rest >= 128:
         encoded.append(rest % 128 + 128)
         rest //= 128

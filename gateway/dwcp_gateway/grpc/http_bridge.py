@@ -25,7 +25,9 @@ class HttpBridge(asyncio.Transport):
 
     def __init__(self, stream: Stream, port: Accepted, http1: Http1) -> None:
         super().__init__()
-        self._stream, self._port, self._is_paused = stream, port, False
+        self._stream = stream
+        self._port = port
+        self._is_paused = False
         stream.reserve(_HANDLER_BYTES + 2 * stream.held_bytes)  # it copies the headers
         # A refused request can be repeated. The port would close the whole connection.
         if not port.is_trusted and stream.connection.requests_bytes > STRANGERS.held_bytes // 8:
@@ -35,7 +37,8 @@ class HttpBridge(asyncio.Transport):
         self._task = stream.work = asyncio.create_task(self._serve(http1))
 
     async def _serve(self, http1: Http1) -> None:
-        stream, has_ended = self._stream, False
+        stream = self._stream
+        has_ended = False
         await self._port.turn()
         self._protocol = protocol = http1()
         protocol.connection_made(self)
@@ -57,7 +60,8 @@ class HttpBridge(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         """Send a part of the answer. aiohttp writes all headers at once."""
-        block, data = b"", bytes(data)
+        block = b""
+        data = bytes(data)
         if not self._stream.begun:
             head, _, data = data.partition(b"\r\n\r\n")
             block = _answer_head(*head.split(b"\r\n"))

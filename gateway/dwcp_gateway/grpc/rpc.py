@@ -82,7 +82,8 @@ class RpcServer:
         self._presence = backends.presence
         # Behind a Service or a proxy, only a new connection gets a client to another gateway.
         self._presence.on_lost = self._go_away
-        self.metrics, self.limits = metrics, backends.limits
+        self.metrics = metrics
+        self.limits = backends.limits
         served = (*METHODS.values(), health.CHECK, health.WATCH)
         self._methods = {method.path.encode(): method for method in served}
         self._connections: set[_RpcConnection] = set()
@@ -192,7 +193,8 @@ class RpcServer:
         await _send(stream, call.encode(answer), _OK)
 
     async def _stream(self, stream: Stream, method: Method, call: _Call) -> None:
-        backend, requests = await self._choose(stream, method), _requests(stream, method, call)
+        backend = await self._choose(stream, method)
+        requests = _requests(stream, method, call)
         if method is health.WATCH:
             answers = health.watch(self._backends.health, requests)
         else:
@@ -214,8 +216,11 @@ class _Call:
     """
 
     def __init__(self, metrics: GatewayMetrics, stream: Stream, method: Method) -> None:
-        self._metrics, self._stream, self._method = metrics, stream, method
-        self._began_s, self.timeout_s = time.monotonic(), math.inf
+        self._metrics = metrics
+        self._stream = stream
+        self._method = method
+        self._began_s = time.monotonic()
+        self.timeout_s = math.inf
         self._stop: Callable[[], object] | None = None
         self._is_counted = False
         metrics.calls[method].started += 1
@@ -236,9 +241,12 @@ class _Call:
 
     def submit(self, direct: Direct, backend: Backend, operation: Operation) -> None:
         """Send the call's only operation. Raises errors.DWCPError."""
-        self._direct, self._backend, self._operation = direct, backend, operation
+        self._direct = direct
+        self._backend = backend
+        self._operation = operation
         timeout_ms = int(min(backend.timeout_ms, self.timeout_s * 1000 + _AFTER_DEADLINE_MS))
-        owner, wait_ms = backend.rights.owner, join_wait_ms(backend, operation, timeout_ms)
+        owner = backend.rights.owner
+        wait_ms = join_wait_ms(backend, operation, timeout_ms)
         ticket = backend.driver.submit((operation,), self, timeout_ms, owner, wait_ms)
         self._stop = partial(backend.driver.withdraw, ticket)
 
@@ -281,7 +289,9 @@ class _Call:
 
     def set_result(self, answered: Answered) -> None:
         """See Waiter."""
-        backend, direct, result = self._backend, self._direct, answered.results[0]
+        backend = self._backend
+        direct = self._direct
+        result = answered.results[0]
         if type(result) is not type(direct.empty):
             return self._handle_failure(result)
         backend.newest = max(backend.newest, answered.revision)
@@ -295,7 +305,8 @@ class _Call:
 
     def set_exception(self, error: Exception) -> None:
         """End the call with an error."""
-        stream, failure = self._stream, self._metrics.failed(error, self._method.name)
+        stream = self._stream
+        failure = self._metrics.failed(error, self._method.name)
         if time.monotonic() >= self._began_s + self.timeout_s:
             self._expire()
         else:
@@ -319,7 +330,8 @@ class _Call:
 
     async def send_list(self, backend: Backend, asked: RangeRequest) -> None:
         """Answer with the encoded pages as they are, without copying them into one message."""
-        stream, parts = self._stream, await read_list(backend, asked)
+        stream = self._stream
+        parts = await read_list(backend, asked)
         parts.insert(0, prefix_of(size_bytes := sum(map(len, parts))))
         self._metrics.sent(self._method, size_bytes)
         if size_bytes <= _LARGE_BYTES:
@@ -370,13 +382,15 @@ async def _requests(stream: Stream, method: Method, call: _Call) -> AsyncGenerat
 
     A message counts against the connection until the next one, because handlers keep their last.
     """
-    port, data = _port(stream), b""
+    port = _port(stream)
+    data = b""
     while True:
         if (end := message_end(stream.body, _bytes_max(method))) is not None:
             port.charge(_TASK_S)
             await port.turn(end)
             stream.reserve(-len(data))
-            is_compressed, data = stream.body[0], stream.take(end)[PREFIX.size :]
+            is_compressed = stream.body[0]
+            data = stream.take(end)[PREFIX.size :]
             if is_compressed:
                 data = await _decompress(stream, method, data)
             else:

@@ -217,7 +217,8 @@ class JsonServer:
             return _error(Code.PERMISSION_DENIED, text)
         if request.path not in _PATHS:
             return await _with_etcd_errors(request, handler)
-        calls, began_s = self._metrics.calls[method_of(request)], time.monotonic()
+        calls = self._metrics.calls[method_of(request)]
+        began_s = time.monotonic()
         calls.started += 1
         code: int = Code.CANCELLED
         try:
@@ -280,7 +281,8 @@ def _request_of(request: web.Request, data: bytes) -> Message:
 
 async def _messages(request: web.Request) -> AsyncGenerator[Message, None]:
     """The requests in a body, each as soon as it has arrived. Raises BadMessageError."""
-    objects, empty = ObjectSplitter(), True
+    objects = ObjectSplitter()
+    empty = True
     while part := await request.content.read(_PART_BYTES):
         await take_turn(request, len(part), len(part) * _PART_BYTE_S)
         for one in objects.feed(part):

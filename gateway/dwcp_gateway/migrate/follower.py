@@ -98,7 +98,8 @@ class Follower:
         self.own_revision = 0
         self.problem = ""
         """Why copying has stopped. Empty while it works."""
-        self._leader, self._follower = leader, follower
+        self._leader = leader
+        self._follower = follower
         self._cluster = 0
         self._written_at = 0
         """The follower's revision at which the position was written."""
@@ -171,7 +172,8 @@ class Follower:
         self.problem = str(error)
 
     def _advance(self, revision: int, own_revision: int) -> None:
-        self.revision, self.own_revision = revision, own_revision
+        self.revision = revision
+        self.own_revision = own_revision
         self._written_at = own_revision
         self.problem = ""
         advanced, self._advanced = self._advanced, asyncio.Event()

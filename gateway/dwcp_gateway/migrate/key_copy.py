@@ -106,7 +106,8 @@ def split(operations: Sequence[pb.RequestOp]) -> Iterator[list[pb.RequestOp]]:
         bytes_ = operation.ByteSize()
         if part and (len(part) >= OPERATIONS_MAX or size + bytes_ > TRANSACTION_BYTES):
             yield part
-            part, size = [], 0
+            part = []
+            size = 0
         part.append(operation)
         size += bytes_
     if part:
@@ -128,7 +129,8 @@ class Digest:
 
 async def digest(store: EtcdApi, revision: int = 0) -> Digest:
     """The digest of a store at a revision; 0 is the newest. Raises errors.DWCPError."""
-    sha256, keys = hashlib.sha256(), 0
+    sha256 = hashlib.sha256()
+    keys = 0
     async for page in pages(store, revision):
         revision = revision or page.header.revision
         for kv in page.kvs:

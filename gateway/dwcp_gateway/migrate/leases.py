@@ -42,7 +42,8 @@ class LeaseCopier:
     """Copies the leader's leases. `reached` says whether the follower has reached a revision."""
 
     def __init__(self, leader: EtcdApi, follower: EtcdApi, reached: Callable[[int], bool]) -> None:
-        self._leader, self._follower = leader, follower
+        self._leader = leader
+        self._follower = follower
         self._reached = reached
         self._copies: dict[int, _Copy] = {}
         self._limit = asyncio.Semaphore(CONCURRENT_CALLS_MAX)

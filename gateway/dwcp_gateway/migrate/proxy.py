@@ -75,7 +75,8 @@ class Proxy:
         self.pause_s = 0.0
         """How long writes waited at the last change of the roles."""
         self.finished = False
-        self._etcd, self._dwcp = etcd, dwcp
+        self._etcd = etcd
+        self._dwcp = dwcp
         self._following: asyncio.Task[None] | None = None
         self._changing = asyncio.Lock()
         self._writes_allowed = asyncio.Event()
@@ -185,7 +186,8 @@ class Proxy:
         await self._writes_allowed.wait()
         self._writing += 1
         self._idle.clear()
-        roles, follower = self.roles, self.follower
+        roles = self.roles
+        follower = self.follower
         try:
             answer = await roles.leader.call(method, roles.revisions.for_leader(request), token)
         finally:
@@ -251,7 +253,8 @@ class Proxy:
 
     async def _cut_over(self, last: int, cluster: int, follower: Follower) -> None:
         """Record the new roles and switch to them. `cluster` is DWCP's id."""
-        floor, revisions = self.follower.own_revision, self.roles.revisions
+        floor = self.follower.own_revision
+        revisions = self.roles.revisions
         record = LeaderRecord("DWCP", revisions.offset + last, floor)
         position = Position(cluster, floor)
         recorded = await self._record(record, position)
@@ -302,7 +305,8 @@ class Proxy:
         offset = self.roles.revisions.offset + seen
         self.roles.abandoned = not last
         await self._stop_following()
-        recorded, record = 0, LeaderRecord()
+        recorded = 0
+        record = LeaderRecord()
         while recorded != record.floor or not recorded:  # a late write of the follower may arrive
             header = await _until_answered(header_of, self._etcd)
             record = LeaderRecord("etcd", offset, header.revision + 1)
@@ -326,7 +330,8 @@ class Proxy:
         """The leader's and the follower's keys at one moment, by hash. Raises errors.DWCPError."""
         async with asyncio.timeout(CATCH_UP_S):
             await self.follower.reached((await header_of(self.roles.leader)).revision)
-        revision, own_revision = self.follower.revision, self.follower.own_revision
+        revision = self.follower.revision
+        own_revision = self.follower.own_revision
         return await asyncio.gather(
             key_copy.digest(self.roles.leader, revision),
             key_copy.digest(self.roles.follower, own_revision),
@@ -383,7 +388,8 @@ class Proxy:
         self.roles = Roles(*stores, Revisions(record.offset, record.floor))
         self.reads.percent = 0
         self.finished = record.finished
-        self._answered, self._follower_is_late = 0, False
+        self._answered = 0
+        self._follower_is_late = False
         self.follower = follower or Follower(*stores)
         if not self.finished:
             self._following = asyncio.create_task(self._follow(self.follower, position))
@@ -442,7 +448,8 @@ async def _next(answers: AsyncIterator[_T]) -> _T | None:
 
 async def _unless_roles_change(roles: Roles, work: Coroutine[Any, Any, _T]) -> _T:
     """Return the work's result, unless the roles change first. Raises errors.Indeterminate."""
-    task, moved = asyncio.create_task(work), asyncio.create_task(roles.moved.wait())
+    task = asyncio.create_task(work)
+    moved = asyncio.create_task(roles.moved.wait())
     try:
         await asyncio.wait((task, moved), return_when=asyncio.FIRST_COMPLETED)
         if not task.done():

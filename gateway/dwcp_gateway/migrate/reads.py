@@ -59,11 +59,15 @@ class MovedReads:
         except TimeoutError:
             self.late += 1
             return None
-        revision, own_revision = follower.revision, follower.own_revision
-        keys, values = pb.RangeRequest(), pb.RangeRequest()
+        revision = follower.revision
+        own_revision = follower.own_revision
+        keys = pb.RangeRequest()
+        values = pb.RangeRequest()
         keys.CopyFrom(request)
         values.CopyFrom(request)
-        keys.revision, keys.keys_only, values.revision = revision, True, own_revision
+        keys.revision = revision
+        keys.keys_only = True
+        values.revision = own_revision
         asking = asyncio.create_task(roles.leader.call("KV.Range", keys, token))
         try:
             copied = await roles.follower.call("KV.Range", values)

@@ -44,8 +44,10 @@ class _Clients(Backends):
     """Admits every caller with its token. The stores check the token."""
 
     def __init__(self, proxy: Proxy) -> None:
-        self._proxy, self.limits = proxy, GatewayLimits()
-        self.health, self.presence = Health(self._check), proxy.presence
+        self._proxy = proxy
+        self.limits = GatewayLimits()
+        self.health = Health(self._check)
+        self.presence = proxy.presence
 
     async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 both alike
         try:
@@ -85,8 +87,10 @@ class _Http(JsonServer):
 
 def servers(proxy: Proxy) -> tuple[web.AppRunner, RpcServer]:
     """The proxy's HTTP/1 and gRPC servers, for `dwcp_gateway.port.open_port`."""
-    clients, metrics = _Clients(proxy), GatewayMetrics()
-    http, rpc = _Http(clients, metrics), RpcServer(clients, metrics)
+    clients = _Clients(proxy)
+    metrics = GatewayMetrics()
+    http = _Http(clients, metrics)
+    rpc = RpcServer(clients, metrics)
     for server in (http, rpc):
         server.unary = {name: (partial(_call, proxy, name), "") for name in UNARY}
         server.streams = {name: (partial(_stream, proxy, name), "") for name in STREAMS}
@@ -121,8 +125,10 @@ class MigrationStatus(msgspec.Struct, frozen=True):
 
 async def status(proxy: Proxy) -> MigrationStatus:
     """The current status."""
-    follower, reads = proxy.follower, proxy.reads
-    newest, problem = follower.revision, follower.problem
+    follower = proxy.follower
+    reads = proxy.reads
+    newest = follower.revision
+    problem = follower.problem
     try:
         async with asyncio.timeout(STATUS_S):
             newest = (await header_of(proxy.roles.leader)).revision
@@ -174,7 +180,8 @@ async def serve(
 
 def _control_runner(proxy: Proxy) -> web.AppRunner:
     """The aiohttp runner for the control port."""
-    app, handler = web.Application(), partial(_control, proxy)
+    app = web.Application()
+    handler = partial(_control, proxy)
     app.router.add_get("/status", handler)
     app.router.add_post("/{step:reads|compare|cut-over|roll-back|finish}", handler)
     return web.AppRunner(app, access_log=None)

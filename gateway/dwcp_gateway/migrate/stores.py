@@ -219,7 +219,8 @@ class ResponseQueue(Generic[_Item]):
 
     def __init__(self, bytes_max: int) -> None:
         self._items = asyncio.Queue[_Item]()
-        self._room_bytes, self._taken = bytes_max, asyncio.Event()
+        self._room_bytes = bytes_max
+        self._taken = asyncio.Event()
         self.empty = self._items.empty
 
     async def put(self, item: _Item) -> None:

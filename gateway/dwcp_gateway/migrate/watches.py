@@ -161,7 +161,8 @@ class _Relay:
 
     async def _pump(self) -> None:
         """Queue the leader's answers, and the error that ended them."""
-        answers, token = self._answers, self._token
+        answers = self._answers
+        token = self._token
         try:
             stream = self._roles.leader.stream("Watch.Watch", self._taken(self._requests), token)
             async with aclosing(stream):

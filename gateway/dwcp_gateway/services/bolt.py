@@ -69,7 +69,8 @@ class _Writer:
             self._file.write(meta.ljust(PAGE_BYTES, b"\0"))
 
     def _leaf(self, pairs: list[Pair], flags: int) -> int:
-        elements, data = bytearray(), bytearray()
+        elements = bytearray()
+        data = bytearray()
         for at, (key, value) in enumerate(pairs):
             place = (len(pairs) - at) * _ELEMENT_BYTES + len(data)
             elements += _LEAF_ELEMENT.pack(flags, place, len(key), len(value))
@@ -77,7 +78,8 @@ class _Writer:
         return self._page(_LEAF, len(pairs), elements + data)
 
     def _branch(self, children: list[tuple[bytes, int]]) -> int:
-        elements, data = bytearray(), bytearray()
+        elements = bytearray()
+        data = bytearray()
         for at, (key, page) in enumerate(children):
             place = (len(children) - at) * _ELEMENT_BYTES + len(data)
             elements += _BRANCH_ELEMENT.pack(place, len(key), page)
@@ -100,7 +102,8 @@ def _by_page(items: Iterable[_T], size: Callable[[_T], int], count_min: int) -> 
     for item in items:
         if len(page) >= count_min and used + _ELEMENT_BYTES + size(item) > PAGE_BYTES:
             yield page
-            page, used = [], _HEADER.size
+            page = []
+            used = _HEADER.size
         page.append(item)
         used += _ELEMENT_BYTES + size(item)
     yield page

@@ -41,7 +41,8 @@ EMPTY_BUCKETS: Final = (
 async def snapshot_file(backend: Backend) -> IO[bytes]:
     """The file with all keys of the newest revision. Raises errors.DWCPError."""
     header, whole = await read_range(backend, RangeRequest(b"\0", b"\0"))
-    revision, kvs = header.revision, whole.kvs
+    revision = header.revision
+    kvs = whole.kvs
     leases: dict[bytes, bytes] = {}
     for number in sorted({kv.lease for kv in kvs if kv.lease}):
         _, lifetime = await backend.ask(LeaseTimeToLiveRequest(number), LeaseTimeToLiveResponse)
@@ -72,7 +73,8 @@ async def snapshot_file(backend: Backend) -> IO[bytes]:
 
 def _history(kvs: Sequence[KeyValue]) -> Iterator[tuple[bytes, bytes]]:
     """The keys sorted by revision, as in etcd's bucket."""
-    last, sub = 0, 0
+    last = 0
+    sub = 0
     for kv in sorted(kvs, key=lambda kv: (kv.mod_revision, kv.key)):
         sub = sub + 1 if kv.mod_revision == last else 0
         last = kv.mod_revision

@@ -78,7 +78,8 @@ def random_lease_id() -> int:
 
 async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     """Lease.LeaseGrant."""
-    now_s, request = time.monotonic(), LeaseGrantRequest(m.TTL, m.ID or random_lease_id())
+    now_s = time.monotonic()
+    request = LeaseGrantRequest(m.TTL, m.ID or random_lease_id())
     header, result = await backend.ask(request, LeaseGrantResponse)
     # Its stream does not know the TTL yet.
     is_long = result.ttl / WAITS_PER_TTL >= backend.limits.renewal_wait_s_max
@@ -113,7 +114,8 @@ def keep_alive(
     async def renew(m: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
         nonlocal answered_s, ttl_s
         backend.rights.use_token()
-        now_s, request = time.monotonic(), LeaseKeepAliveRequest(m.ID)
+        now_s = time.monotonic()
+        request = LeaseKeepAliveRequest(m.ID)
         spare_s = min(backend.halfway_s.get(m.ID, 0) - now_s, now_s - answered_s)
         wait_s = min(spare_s, ttl_s / WAITS_PER_TTL, backend.limits.renewal_wait_s_max)
         wait_ms = int(1000 * max(0, wait_s))

@@ -44,7 +44,8 @@ CHECKSUM_BYTES: Final = 32
 async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
     """Maintenance.Status: the store's status, and the leader."""
     read, result = await backend.ask(StatusRequest(), StatusResponse)
-    header, size_bytes = backend.header(read.revision), max(result.db_size, DB_BYTES_MIN)
+    header = backend.header(read.revision)
+    size_bytes = max(result.db_size, DB_BYTES_MIN)
     return pb.StatusResponse(
         header=header,
         version=ETCD_VERSION,

@@ -51,7 +51,8 @@ def enum_name(names: tuple[_T, ...], number: int, where: str) -> _T:
 
 def range_of(m: pb.RangeRequest) -> RangeRequest:
     """Convert a range request. Raises BadMessageError."""
-    order, target = m.sort_order, m.sort_target
+    order = m.sort_order
+    target = m.sort_target
     if not (0 <= order < len(_ORDERS) and 0 <= target < len(_SORT_TARGETS)):
         raise BadMessageError("etcdserver: invalid sort option")
     return RangeRequest(
@@ -87,7 +88,9 @@ def txn_of(m: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
     `left` holds how many more items the outer transaction may have. A million items fit into one
     request, and converting them would stall all other callers.
     """
-    compare, success, failure = m.compare, m.success, m.failure
+    compare = m.compare
+    success = m.success
+    failure = m.failure
     left = left or [ITEMS_MAX]
     left[0] -= len(compare) + len(success) + len(failure)
     if left[0] < 0 or max(len(compare), len(success), len(failure)) > MAX_TXN_OPERATIONS:
@@ -166,7 +169,8 @@ def delete_response(
 
 def txn_response(result: TxnResponse, header: pb.ResponseHeader) -> pb.TxnResponse:
     """etcd's answer to a transaction. The inner answers' headers contain only a revision."""
-    answer, revision = pb.TxnResponse(header=header), header.revision
+    answer = pb.TxnResponse(header=header)
+    revision = header.revision
     _fill_txn(answer, result, revision, revision - writes(result))
     return answer
 

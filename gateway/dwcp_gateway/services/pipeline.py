@@ -31,7 +31,8 @@ async def pipelined(
 
     An error of `requests` is raised after the results of the requests that came before it.
     """
-    running, room = asyncio.Queue[asyncio.Task[Any]](), asyncio.Semaphore(AHEAD_MAX)
+    running = asyncio.Queue[asyncio.Task[Any]]()
+    room = asyncio.Semaphore(AHEAD_MAX)
     ahead = _ahead.setdefault(rights.user() or rights.caller.address, set())
 
     async def read() -> None:

@@ -121,7 +121,8 @@ async def _try_pages(
     request = replace(first_page(asked), count=known is None)
     header, page = await backend.ask(request, PageResponse)
     pages = _Pages(header, [convert(page.kvs)])
-    revision, before = asked.revision if asked.revision > 0 else header.revision, 0
+    revision = asked.revision if asked.revision > 0 else header.revision
+    before = 0
     while page.next_key and not 0 < request.limit == page.length:
         before += page.length
         request = next_page(request, page, revision)
@@ -151,7 +152,8 @@ def _protobuf_of(data: bytes) -> bytes:
     parts: list[bytes | memoryview] = []
     varint = _Varints()
     for kv in _decode_uncopied(data):
-        key, value = kv.key, kv.value
+        key = kv.key
+        value = kv.value
         head = b"\n%b%b\x10%b\x18%b\x20%b" % (
             varint[len(key)],
             key,

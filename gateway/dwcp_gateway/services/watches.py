@@ -72,7 +72,8 @@ def _reason(refused: errors.Refused) -> str:
     """Why a watch was refused. Clients compare this text with etcd's."""
     if refused.code == Code.INVALID_ARGUMENT and str(refused) != NO_NAME:
         return EMPTY_RANGE
-    code, text = refused.code, refused.message
+    code = refused.code
+    text = refused.message
     return f"rpc error: code = {Code(code).go_name} desc = {text}" if code in _AUTH_CODES else text
 
 
@@ -117,7 +118,8 @@ class WatchCall:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        user, address = backend.rights.user(), backend.rights.caller.address
+        user = backend.rights.user()
+        address = backend.rights.caller.address
         self._caller = Owner("user", user) if user else Owner("address", address)
         self._evicted: list[int] = []
         """Watches that the quota has ended, and whose cancellation has not been sent yet."""
@@ -176,7 +178,8 @@ class WatchCall:
         async with aclosing(pipelined(requests, numbered, self._backend.rights)) as arriving:
             async for number, request in arriving:
                 if number > batch:
-                    batch, self._history = number, None
+                    batch = number
+                    self._history = None
                 await self.handle(request)
 
     async def handle(self, request: pb.WatchRequest) -> None:
@@ -235,7 +238,8 @@ class WatchCall:
         if self._closing:
             return None
         entry = _Entry(number, watch, request)
-        evict, quota = partial(self._evict, entry), self._backend.watch_quota
+        evict = partial(self._evict, entry)
+        quota = self._backend.watch_quota
         if not quota.add(self._caller, evict, len(request.key) + len(request.range_end)):
             return await self._put(self._over_quota(number))
         watch.begin(revision, compacted)
@@ -381,9 +385,11 @@ class WatchCall:
             self._advanced.set()
 
     def _responses_of(self, entry: _Entry, update: WatchResponse) -> Sequence[pb.WatchResponse]:
-        backend, shared = self._backend, self._backend.shared
+        backend = self._backend
+        shared = self._backend.shared
         if shared.last_watch_response is None or shared.last_watch_response[0] is not update:
-            header, events = backend.header(update.revision), event_messages(update.events)
+            header = backend.header(update.revision)
+            events = event_messages(update.events)
             shared.last_watch_response = (update, pb.WatchResponse(header=header, events=events))
         whole = pb.WatchResponse()
         whole.CopyFrom(shared.last_watch_response[1])
@@ -435,7 +441,8 @@ class WatchCall:
                     self._advanced.clear()
                     await self._advanced.wait()
             async with self._announcing:
-                entries, newest = self._watches.values(), self._backend.newest
+                entries = self._watches.values()
+                newest = self._backend.newest
                 # After a reconnect, Go's client resumes all watches after the reported revision.
                 # One that starts in the future would then get events that it has not asked for.
                 if any(entry.start_revision > newest + 1 for entry in entries):

@@ -37,7 +37,8 @@ async def newest_chain(
 
     `with_recent` also fetches the recent records that the directory has skipped.
     """
-    known, trust = load_records(data_dir, warn), load_trust(data_dir)
+    known = load_records(data_dir, warn)
+    trust = load_trust(data_dir)
     if with_recent:
         pairs = zip([genesis, *(one.record for one in known)], known, strict=False)
         known = tuple(one for last, one in pairs if one.record.configuration != last.configuration)

@@ -170,7 +170,8 @@ def _text(data: bytes) -> str | None:
 
 def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
     """What has changed from one record to the next: phrases, by the operation to show."""
-    before, after = sites_of(old), sites_of(new)
+    before = sites_of(old)
+    after = sites_of(new)
     policy = []
     if after and not (before and before.policy == after.policy):
         # The settings have their own row.
@@ -191,7 +192,8 @@ def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
 def _changed(
     old: Sequence[Member | ClientIdentity], new: Sequence[Member | ClientIdentity]
 ) -> list[str]:
-    before, after = {one.name for one in old}, {one.name for one in new}
+    before = {one.name for one in old}
+    after = {one.name for one in new}
     added = (one.name for one in new if one not in old)
     phrases = [f"{'changed' if name in before else 'with'} {name}" for name in added]
     return phrases + [f"without {name}" for name in sorted(before - after)]
@@ -210,7 +212,8 @@ def _rights(record: EpochRecord) -> list[str]:
 
 def _approvers(old: EpochRecord, new: EpochRecord) -> list[str]:
     """Who has signed the order. Honest members certify a record only after checking that."""
-    before, after = sites_of(old), sites_of(new)
+    before = sites_of(old)
+    after = sites_of(new)
     if before is None or after is None:
         return ["the admin"]  # no site can have this name
     if before.policy != after.policy:

@@ -23,7 +23,8 @@ TIMEOUT_S: Final = 60.0
 def main() -> None:
     """Take the backup. On an error, print it and exit with 1."""
     data_dir, target = map(Path, sys.argv[1:])
-    catalog, warn = Catalog(DirectoryStorage(target), None), logging.getLogger(__name__).warning
+    catalog = Catalog(DirectoryStorage(target), None)
+    warn = logging.getLogger(__name__).warning
     try:
         with TemporaryDirectory() as scratch:
             attempt = Attempt(data_dir, None, catalog, Path(scratch), "", warn)

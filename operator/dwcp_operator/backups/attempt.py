@@ -90,7 +90,8 @@ class Attempt:
         self._known = known.certified
         self._trusted = TrustedHistory.of(known)
         self._trust = trust_in(data_dir)
-        self._data_dir, self._permit_file = data_dir, permit_file
+        self._data_dir = data_dir
+        self._permit_file = permit_file
         self._catalog = catalog
         self._tip_file = TipFile(catalog, self._name)
         self._warn = warn
@@ -107,7 +108,8 @@ class Attempt:
         """A new one for each request: a download can outlast it. The operator renews the file."""
         if self._permit_file is not None:
             return self._permit_file.read_bytes()
-        key, sites = load_admin_key(self._data_dir, self._record), sites_of(self._record)
+        key = load_admin_key(self._data_dir, self._record)
+        sites = sites_of(self._record)
         return download.make_permit(self._genesis, key, sites.policy.version if sites else 0)
 
     def run(
@@ -378,7 +380,8 @@ class Attempt:
         records = await self._follow()
         record = records.current
         async with http_session() as http:
-            folder, sources = self.file.parent, self._sources(record)
+            folder = self.file.parent
+            sources = self._sources(record)
             # They are asked first, so that our own members have their edits by then.
             others = [member for member in record.members if member not in sources]
             down = down_max(len(record.members), record.trust)

@@ -79,7 +79,8 @@ class _Images:
 
     def __init__(self, store: DocumentStore, replay: Replay) -> None:
         self._store = store
-        self._documents, self._frontiers = replay.importer.documents, replay.importer.frontiers
+        self._documents = replay.importer.documents
+        self._frontiers = replay.importer.frontiers
         self._holders: defaultdict[tuple[str, bytes], set[bytes]] = defaultdict(set)
 
     def _wanted(self, name: str) -> Frontier | None:
@@ -91,7 +92,8 @@ class _Images:
         return self._documents.is_attested(holders)
 
     def take_agreed(self, key: bytes, holding: Holding) -> None:
-        name, image = holding.name, image_digest(holding.image or b"")
+        name = holding.name
+        image = image_digest(holding.image or b"")
         if any(held and held.image == image for held in holding.versions):
             self._holders[name, image].add(key)
         if (frontier := self._wanted(name)) is not None and frontier.image == image:
@@ -109,7 +111,8 @@ class _Images:
 
     def take_attested(self, _key: bytes, holding: Holding) -> None:
         """Members may compact during the backup. Then only the newer image has all edits."""
-        known, image = self._store.find(holding.name), holding.image
+        known = self._store.find(holding.name)
+        image = holding.image
         if image is not None and image != known.image and self._is_attested(holding):
             attested = Document(holding.name, self._documents.rules, known.incarnation)
             attested.adopt(image)

@@ -174,7 +174,8 @@ async def members_of(
     The last value is whether a quorum has answered. If not, the index may be far too low.
     """
     record = chain.current
-    clients, enough = clients_of(http, record.members, trust), partial(is_quorum, record)
+    clients = clients_of(http, record.members, trust)
+    enough = partial(is_quorum, record)
     statuses, _ = await ask_statuses(chain, clients, is_enough=enough, patience_s=PATIENCE_S)
     members = random.sample(record.members, len(record.members))
     members.sort(key=lambda member: member.name not in statuses)

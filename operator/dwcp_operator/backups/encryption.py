@@ -91,7 +91,8 @@ def _key_id(key: bytes) -> bytes:
 
 def _chunks(pieces: Iterable[bytes], first_bytes: int, later_bytes: int) -> Iterator[bytes]:
     """Regroup a stream. The last chunk is always shorter than asked for, and may be empty."""
-    buffer, size = bytearray(), first_bytes
+    buffer = bytearray()
+    size = first_bytes
     for piece in pieces:
         buffer += piece
         while len(buffer) >= size:

@@ -53,13 +53,17 @@ def prepare_restore(
     with claim(new_dir) as draft:
         verified = sources.assemble([name], draft)
         record = verified.record
-        cluster, namespace, spec = record.cluster, record.namespace, spec_of(record)
+        cluster = record.cluster
+        namespace = record.namespace
+        spec = spec_of(record)
         spec = spec.model_copy(update={"append_only": verified.origin.append_only or None})
         if sources.at is not None and (machine := verified.origin.machine):
             # The record may be newer, and would repeat the migration that the user wants to undo.
             spec = spec.model_copy(update={"machine": MachineSpec(**asdict(machine))})
         if wanted is not None:  # its annotations are left out: they are orders to another cluster
-            cluster, namespace, spec = wanted.metadata.name, wanted.metadata.namespace, wanted.spec
+            cluster = wanted.metadata.name
+            namespace = wanted.metadata.namespace
+            spec = wanted.spec
         if (problem := restore_problem(verified.origin, spec)) is not None:
             raise BackupError(f"{problem}. Name such a manifest with -f")
         metadata: dict[str, Any] = {"name": cluster, "namespace": namespace}
@@ -125,7 +129,8 @@ def claim(new_dir: Path) -> Iterator[Path]:
         with suppress(OSError):
             new_dir.rmdir()
 
-    is_new, scratch = not new_dir.exists(), new_dir / _SCRATCH
+    is_new = not new_dir.exists()
+    scratch = new_dir / _SCRATCH
     new_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     with ExitStack() as stack:
         descriptor = os.open(new_dir, os.O_RDONLY)

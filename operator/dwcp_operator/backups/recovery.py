@@ -158,7 +158,8 @@ async def _check_no_quorum(chain: RecordChain) -> None:
     async with http_session() as http:
         await follow_chain(chain, partial(clients_of, http, trust=pinned))
         statuses, _ = await ask_statuses(chain, clients_of(http, chain.current.members, pinned))
-    alive, n = len(statuses), len(chain.current.members)
+    alive = len(statuses)
+    n = len(chain.current.members)
     if any(status.divergence is not None for status in statuses.values()):
         raise QuorumAliveError("the members still run: stop the cluster with `dwcp down` first")
     # A quorum would go on accepting writes beside the new cluster, and the two would diverge.

@@ -353,11 +353,16 @@ def keep_newest(
 
     Raises BackupError if that log does not continue all others, and OSError.
     """
-    best, best_name, highest, logs = None, "", (-1, -1), {}
+    best = None
+    best_name = ""
+    highest = (-1, -1)
+    logs = {}
     for name, one in backups:
         logs[name] = one.origin, one.importer.documents.chain, one.importer.checkpoint
         if (position := (one.origin.index, one.origin.epoch)) > highest:
-            best, best_name, highest = one, name, position
+            best = one
+            best_name = name
+            highest = position
             draft.replace(file)
     for name, log in logs.items():
         if best is not None and (problem := best.lacking(*log)):

@@ -69,7 +69,8 @@ class Sources:
                 yield name, verified
 
         with TemporaryDirectory() as scratch, self._replay(path) as replay:
-            draft, newest = Path(scratch, "draft"), Path(scratch, "newest")
+            draft = Path(scratch, "draft")
+            newest = Path(scratch, "newest")
             keep_newest(read_all(draft), draft, newest)
             replay.take("the newest source", pieces_of(newest))
             parts = (*documents.joined_parts(files, replay), replay.end)
@@ -109,7 +110,8 @@ class Sources:
 
     def _backup_of(self, volume: Path) -> Iterator[bytes]:
         with TemporaryDirectory() as scratch:
-            file, genesis = Path(scratch, "backup"), load_genesis(volume).record
+            file = Path(scratch, "backup")
+            genesis = load_genesis(volume).record
             volumes = Volumes(volume, None, ENTRY_S_MAX, "--until", self.warn)
             try:
                 self.trusted.check_genesis(genesis)

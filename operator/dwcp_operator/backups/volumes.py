@@ -180,7 +180,8 @@ class Volumes:
         if voters and not self._states and not trusted.judge("the state", voters).is_proven:
             self._read_states(documents.chain.genesis)  # only then, because it copies each volume
         # The members do not run, so we sign for them, and only what could be verified.
-        genesis, now_ms = documents.rules.genesis, int(time.time() * 1000)
+        genesis = documents.rules.genesis
+        now_ms = int(time.time() * 1000)
         signed = (
             witness_of(joined, genesis, signer, now_ms, self._states.get(signer.public_key, b""))
             for _, signer in self._held

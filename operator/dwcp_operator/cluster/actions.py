@@ -68,7 +68,8 @@ def change_of(action: Action) -> ClusterChange:
 
 def offers_of(now: Resource) -> list[ActionOffer]:
     """The actions that change the resource, each with the reason if its check fails."""
-    sizes, replicas = tuple(map(str, SIZES[now.spec["trust"]])), now.spec["replicas"]
+    sizes = tuple(map(str, SIZES[now.spec["trust"]]))
+    replicas = now.spec["replicas"]
     mode = now.spec.get("policy", now.spec).get("mode", "Auto")
     return [
         ActionOffer("scale", sizes, str(replicas), _refusal(Scale(replicas), now)),

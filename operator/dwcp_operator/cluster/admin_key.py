@@ -54,17 +54,20 @@ class AdminKey:
 
     def pending(self) -> tuple[str, ...]:
         """A phrase for the status while a rotation is wanted and possible."""
-        chain, keys = self._chain(), self._stored()
+        chain = self._chain()
+        keys = self._stored()
         if chain is None or keys is None or keys.find(chain.current.admin) is None:
             return ()
         return ("a new admin key",) if keys.successor or self._is_requested(keys) else ()
 
     async def round(self, *, votes: bool) -> None:
         """Take the next step of a rotation. `votes` is true with a quorum. Raises ActionError."""
-        chain, platform = self._chain(), self._platform
+        chain = self._chain()
+        platform = self._platform
         if chain is None or not (self.pending() or self._is_requested(self._stored())):
             return
-        admin, keys = self._genesis.admin_key(), self._keyring.admin()
+        admin = self._genesis.admin_key()
+        keys = self._keyring.admin()
         if keys.successor is not None and keys.successor.public_key == admin.public_key:
             await self._keyring.promote_admin()
             note = f"the new admin key counts since epoch {chain.current.admin_epoch}"
@@ -79,14 +82,17 @@ class AdminKey:
 
     def status(self) -> AdminKeyStatus | None:
         """The key in force, and the changes that the operator did not order."""
-        before, chain, keys = self._platform.state.status, self._chain(), self._stored()
+        before = self._platform.state.status
+        chain = self._chain()
+        keys = self._stored()
         known = None if before is None else before.admin_key
         if chain is None:
             return known if self._genesis.is_admin else None
         self._first_seen = self._first_seen or (chain.current.epoch, time.monotonic())
         members = None if before is None else before.membership
         self._remember_own(keys, () if members is None else members.joining)
-        record, foreign = chain.current, [] if known is None else [*known.foreign_changes]
+        record = chain.current
+        foreign = [] if known is None else [*known.foreign_changes]
         if members is not None:
             later = [one for one in chain.records if one.epoch > members.epoch]
             for old, new in pairwise([chain.at(members.epoch) or record, *later]):

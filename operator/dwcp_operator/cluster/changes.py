@@ -70,7 +70,8 @@ class Resource:
     @property
     def is_settled(self) -> bool:
         """True if the operator is idle. Other sites, or Raft's cool-down, can take days."""
-        doing, long_waits = self.condition("Progressing"), (WaitReason.SITES, Reason.SWITCHING_MODE)
+        doing = self.condition("Progressing")
+        long_waits = (WaitReason.SITES, Reason.SWITCHING_MODE)
         is_idle = doing["status"] != "True" and bool(self.status.get("conditions"))
         return is_idle or doing["reason"] in long_waits
 
@@ -244,7 +245,8 @@ class Restart(ClusterChange):
 
     def is_done(self, before: Resource, now: Resource) -> bool:
         """True when all run the newest request, because a later restart includes ours."""
-        upgrade, degraded = now.status.get("upgrade", {}), now.condition("Degraded")
+        upgrade = now.status.get("upgrade", {})
+        degraded = now.condition("Degraded")
         is_ours = upgrade.get("revision") != before.status.get("upgrade", {}).get("revision")
         if is_ours and degraded["reason"] in (Reason.ROLL_FAILED, Reason.ROLLED_BACK):
             raise ChangeError(degraded["message"])
@@ -314,7 +316,8 @@ class Hibernate(ClusterChange):
 
 def new_backup(cluster: Tree, store: Tree) -> Tree:
     """A DWCPBackup that takes one full backup. `store` has the fields that say where it goes."""
-    name, namespace = cluster["metadata"]["name"], cluster["metadata"]["namespace"]
+    name = cluster["metadata"]["name"]
+    namespace = cluster["metadata"]["namespace"]
     return {
         "apiVersion": cluster["apiVersion"],
         "kind": "DWCPBackup",
@@ -361,7 +364,8 @@ def _check_still(now: Resource, field: str, wanted: object) -> None:
 
 
 def _is_rotating(now: Resource) -> bool:
-    asked, keys = now.annotations.get(ROTATE_KEYS_ANNOTATION, ""), now.membership.get("keys", {})
+    asked = now.annotations.get(ROTATE_KEYS_ANNOTATION, "")
+    keys = now.membership.get("keys", {})
     return asked[:64] != keys.get("asked", "") or bool(keys.get("pending"))
 
 
@@ -381,7 +385,9 @@ def wait_until(
     `emit` gets the message of the condition when it changes, and every few seconds. `see` tells the
     user where to look after a timeout.
     """
-    began_s, report_s, last = time.monotonic(), 0.0, ""
+    began_s = time.monotonic()
+    report_s = 0.0
+    last = ""
     timed_out = f"the change was not complete within {timeout_s:g} s, and goes on: {see}"
     problem = timed_out
     while (spent_s := time.monotonic() - began_s) < timeout_s:
@@ -401,7 +407,8 @@ def wait_until(
             step = now.condition(condition)
             is_due = step["message"] != last or spent_s >= report_s
             if is_due and step["reason"] not in ("", Reason.SETTLED):
-                last, report_s = step["message"], spent_s + PROGRESS_S
+                last = step["message"]
+                report_s = spent_s + PROGRESS_S
                 emit(f"{last} ({_time_left(now, spent_s, timeout_s)})")
         time.sleep(POLL_S)
     raise ChangeError(problem)
@@ -409,7 +416,8 @@ def wait_until(
 
 def _time_left(now: Resource, spent_s: float, timeout_s: float) -> str:
     """Estimate a rolling restart from the members that are done. Otherwise name the timeout."""
-    upgrade, count = now.status.get("upgrade", {}), len(now.own_members)
+    upgrade = now.status.get("upgrade", {})
+    count = len(now.own_members)
     restarts = upgrade.get("stable", {}).get("restart") != now.annotations.get(RESTART_ANNOTATION)
     # The member that was started last may not vote yet.
     if restarts and (done := upgrade.get("updated", 0) - 1) > 0:

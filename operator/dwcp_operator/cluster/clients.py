@@ -82,7 +82,8 @@ class Clients:
         """Create the keys that are missing, were revoked, or that an annotation asks to replace."""
         for name, public_key in self._lost().items():
             await self._keyring.restore_client(name, public_key)
-        cluster, lost = self._platform.state.cluster, self._lost()
+        cluster = self._platform.state.cluster
+        lost = self._lost()
         self._removed -= {*cluster.spec.client_names}
         for name in cluster.spec.client_names:
             asked = cluster.metadata.annotations.get(rotation_annotation(name))

@@ -63,5 +63,6 @@ class AgreedSettings:
                 self._report(problem)
             self.problem, self._next_s = problem, time.monotonic() + RETRY_S
             return
-        self._applied, self.problem = settings, ""
+        self._applied = settings
+        self.problem = ""
         self._next_s = time.monotonic() + RECHECK_S

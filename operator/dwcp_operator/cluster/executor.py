@@ -61,7 +61,8 @@ class Executor:
 
         The platform was read in this round. Raises LeaseLostError.
         """
-        self.failures, self.files_changed = {}, False
+        self.failures = {}
+        self.files_changed = False
         votes = len(seen.good) >= seen.quorum and not seen.desired.hibernate
         may_change_keys = seen.inconsistency is None
         if may_change_keys:
@@ -71,7 +72,8 @@ class Executor:
             await self._try(what, action)
         for step in seen.steps:
             if isinstance(step, steps.PlanAction):
-                name, member = type(step).__name__, getattr(step, "member", "")
+                name = type(step).__name__
+                member = getattr(step, "member", "")
                 if await self._try(f"{name} {member}".rstrip(), self._do(step, seen, target)):
                     self._metrics.steps.labels(name).inc()
         if may_change_keys:
@@ -101,7 +103,8 @@ class Executor:
         return True
 
     async def _do(self, step: PlanStep, seen: Situation, target: Rollout) -> None:
-        platform, report = self._platform, self._platform.report
+        platform = self._platform
+        report = self._platform.report
         match step:
             case steps.EnsureKeys():
                 await self._keyring.create_missing()
@@ -172,7 +175,8 @@ class Executor:
 
     async def _agree(self, step: PlanStep) -> None:
         """Run a step towards a genesis that all members have signed and clients can read."""
-        genesis, report = self._genesis, self._platform.report
+        genesis = self._genesis
+        report = self._platform.report
         match step:
             case steps.CreateGenesis():
                 await genesis.create(self._observer.identities)
@@ -200,7 +204,8 @@ class Executor:
 
     async def _change(self, step: PlanStep, seen: Situation) -> None:
         """Run a step that changes the members (docs/how-to/members.md)."""
-        changes, report = self._changes, self._platform.report
+        changes = self._changes
+        report = self._platform.report
         match step:
             case steps.InviteMember(member):
                 await self._platform.keep_volume(member)
@@ -252,7 +257,8 @@ class MemberChanges:
 
     async def invite(self, member: str) -> None:
         """Invite a new replica to the cluster. Raises ActionError, MemberError."""
-        signed, token = self._genesis.signed, Keyring(self._platform).token(member)
+        signed = self._genesis.signed
+        token = Keyring(self._platform).token(member)
         assert signed is not None, "there is a cluster to join"
         probe = self._observer.probe(member)
         if probe is None or token is None:
@@ -283,7 +289,8 @@ class MemberChanges:
 
         Raises ActionError, MemberError.
         """
-        probe, record = self._observer.probe(name), self._chain.current
+        probe = self._observer.probe(name)
+        record = self._chain.current
         if probe is None:
             raise MemberError(f"{name} has no address")
         key = await next_key(probe, self._chain.genesis, record, self._genesis.admin_key())

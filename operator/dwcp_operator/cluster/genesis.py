@@ -56,11 +56,13 @@ class Genesis:
         self.published = False
         """True when clients can read the complete genesis."""
         self._site: Standing | None = None
-        self._epoch, self._epoch_since_s = 0, time.monotonic()
+        self._epoch = 0
+        self._epoch_since_s = time.monotonic()
 
     def refresh(self) -> None:
         """Load the stored genesis. Raises StoreError if it belongs to another cluster."""
-        stored, cluster = self._platform.state.genesis, self._platform.state.cluster
+        stored = self._platform.state.genesis
+        cluster = self._platform.state.cluster
         if (site := cluster.spec.site) is not None:
             self._site = Standing(
                 cluster=cluster.metadata.name,
@@ -70,9 +72,12 @@ class Genesis:
                 wanted=cluster.spec.policy.encoded() if cluster.spec.policy else None,
             )
         if stored is None:
-            self.signed, self.chain, self.published = None, None, False
+            self.signed = None
+            self.chain = None
+            self.published = False
             return
-        signed, status = self._checked(stored.record, stored.place), self._platform.state.status
+        signed = self._checked(stored.record, stored.place)
+        status = self._platform.state.status
         if self.signed is None or self.signed.record.hash() != signed.record.hash():
             self.signed, self.chain, self.published = signed, _chain(signed, stored.epochs), False
         # The clients' copy can be deleted. If the cluster then counted as new, all members would be
@@ -234,7 +239,8 @@ class Genesis:
 
     def _record(self, identities: Mapping[str, Identity], admin: bytes) -> EpochRecord:
         cluster = self._platform.state.cluster
-        spec, cluster_id = cluster.spec, bytes.fromhex(self._platform.state.cluster_id)
+        spec = cluster.spec
+        cluster_id = bytes.fromhex(self._platform.state.cluster_id)
         members = (member_of(identities[name], self._platform) for name in cluster.member_names)
         version = min(CLUSTER_VERSION, *(one.cluster_version for one in identities.values()))
         return EpochRecord(
@@ -287,7 +293,8 @@ class Genesis:
         await self._platform.store_genesis(msgspec.msgpack.encode(signed), epochs)
         # Only now may members receive it. If they signed a record that a crash then lost, the next
         # operator could create a second genesis.
-        self.signed, self.chain = signed, chain
+        self.signed = signed
+        self.chain = chain
 
     async def publish(self) -> bool:
         """Give every client that the current epoch names its key, the genesis and the epochs.
@@ -325,7 +332,8 @@ class Genesis:
     def _foreign(self, record: EpochRecord) -> str | None:
         """Why a genesis record belongs to another cluster, or None if it belongs to this one."""
         state = self._platform.state
-        metadata, cluster_id = state.cluster.metadata, state.cluster_id
+        metadata = state.cluster.metadata
+        cluster_id = state.cluster_id
         if self._site is not None:  # it has not chosen the id, the namespace or the other members
             return None if record.cluster == metadata.name else f"it belongs to {record.cluster}"
         if record.cluster_id.hex() != cluster_id:

@@ -61,7 +61,8 @@ class Keyring:
 
     def missing(self, *, tokens: bool) -> list[Secret]:
         """The keys that a genesis needs and that do not exist, and with `tokens` the tokens."""
-        state, get = self._platform.state, self._platform.secret
+        state = self._platform.state
+        get = self._platform.secret
         names = [] if state.cluster.spec.site else [ADMIN]
         names += [SecretId("token", member) for member in state.members if tokens]
         absent = [secret for secret in map(get, names) if secret.problem]
@@ -70,7 +71,8 @@ class Keyring:
 
     async def create_missing(self) -> None:
         """Create the missing keys and tokens. Raises StoreError if a genesis names a lost key."""
-        state, missing = self._platform.state, self.missing(tokens=False)
+        state = self._platform.state
+        missing = self.missing(tokens=False)
         clients = state.cluster.spec.client_names
         published = [name for name in clients if self._copy(name).valid_key()]
         was_founded = published or state.is_adopted or (state.status and state.status.membership)
@@ -151,7 +153,8 @@ class Keyring:
 
     async def restore_client(self, client: str, public_key: bytes) -> None:
         """Restore a lost key from the published copy, if that has the public key in force."""
-        name, copy = SecretId("client", client), self._copy(client)
+        name = SecretId("client", client)
+        copy = self._copy(client)
         # Without this check, whoever may write the copy could choose the client's key.
         if (key := copy.valid_key()) and key.public_key == public_key:
             await self._platform.put_secret(name, {name.file: copy.files[name.file]}, copy.request)

@@ -82,7 +82,8 @@ class Observer:
 
     async def close(self) -> None:
         """Stop waiting for late answers."""
-        tasks, self._asking = self._asking.values(), {}
+        tasks = self._asking.values()
+        self._asking = {}
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -188,7 +189,8 @@ class Observer:
 
     async def _observe_remote(self) -> list[MemberObserved]:
         """Their latest answers. Records come along, so a false epoch delays only its sender."""
-        chain, members = self._genesis.chain, self._remote_members().values()
+        chain = self._genesis.chain
+        members = self._remote_members().values()
         if chain is None:
             return []
         asked = {m: partial(self._ask_remote, m, chain) for m in members}
@@ -238,7 +240,8 @@ class Observer:
 
         Raises MemberError when the member that holds this genesis shows epochs that do not verify.
         """
-        chain, probe = RecordChain(signed.record, Ed25519Verifier()), self.probe(member)
+        chain = RecordChain(signed.record, Ed25519Verifier())
+        probe = self.probe(member)
         has_begun = is_complete(signed)  # before that there is no later epoch, and no answer
         shown = await probe.records(0) if probe is not None and has_begun else ()
         if (fault := chain.extend(shown)) is not None:
@@ -329,7 +332,9 @@ class Observer:
 
     async def _ask(self, name: str) -> _Shown:
         """A running member's key, genesis and report. Raises MemberError."""
-        probe, signed, chain = self.probe(name), self._genesis.signed, self._genesis.chain
+        probe = self.probe(name)
+        signed = self._genesis.signed
+        chain = self._genesis.chain
         if probe is None:
             return None, None, None
         known_key = None

@@ -76,7 +76,8 @@ class OtherSites:
         return Probe(self._http, url, url, recent=self._recent)
 
     async def _ask(self, standing: Standing, site: Site) -> Heard:
-        last, is_signer = self._heard.get(site.key, Heard()), site in standing.signers
+        last = self._heard.get(site.key, Heard())
+        is_signer = site in standing.signers
         if not is_signer and standing.sites and (listed := standing.sites.list_of(site.name)):
             members = (entry.member for entry in listed.members)
             known = [remote_probe(self._http, member, self._recent) for member in members]
@@ -88,7 +89,8 @@ class OtherSites:
         if heard.notice is None:
             heard = await _first_notice(site, map(self._probe, slot_urls(site.address)))
         # All members that we know may have been replaced while this site was down.
-        record, notice = standing.record, heard.notice
+        record = standing.record
+        notice = heard.notice
         if record and notice and notice.configuration not in (None, record.configuration):
             with suppress(MemberError):
                 heard = replace(heard, records=await self._probe(heard.url).records(record.epoch))

@@ -41,7 +41,8 @@ class Polls(Generic[K, V]):
             self._answers.pop(key, None)
         started = []
         for key, question in questions.items():
-            last, now_s = self._asked.get(key), time.monotonic()
+            last = self._asked.get(key)
+            now_s = time.monotonic()
             every_s = REST_S if key in resting else self._every_s
             if last is None or (last[0].done() and now_s - last[1] >= every_s):
                 started.append(task := asyncio.create_task(self._ask(key, question, now_s)))

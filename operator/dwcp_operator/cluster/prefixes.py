@@ -29,14 +29,16 @@ async def _examples(client: Client, prefixes: tuple[str, ...]) -> AsyncIterator[
     for start, end in gaps(prefixes):
         for one in (await client.range(start, end, limit=1, keys_only=True)).kvs:
             yield keys_text(one.key, b"")
-    after, has_more = "", not "documents/".startswith(prefixes)
+    after = ""
+    has_more = not "documents/".startswith(prefixes)
     while has_more:
         page = await client.list_documents(after=after)
         for name in page.names:
             if not f"documents/{name}".startswith(prefixes):
                 yield f"the document {name!r}"
                 return
-        after, has_more = page.after, page.more
+        after = page.after
+        has_more = page.more
 
 
 def gaps(prefixes: tuple[str, ...]) -> Iterator[tuple[bytes, bytes]]:

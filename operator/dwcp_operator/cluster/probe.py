@@ -103,7 +103,8 @@ class Probe(MemberClient):
         # A waiting member knows no admin key yet. The MAC keeps others from giving it a genesis of
         # their own.
         mac = hmac.digest(token or b"", b"genesis" + signed.record.hash(), hashlib.sha256)
-        body, headers = msgspec.msgpack.encode(signed), {"DWCP-Token-MAC": mac.hex()}
+        body = msgspec.msgpack.encode(signed)
+        headers = {"DWCP-Token-MAC": mac.hex()}
         bytes_max = len(body) + BRIEF_BYTES_MAX
         answer = await self.request(
             "PUT", "/dwcp/v1/genesis", body, headers=headers, bytes_max=bytes_max

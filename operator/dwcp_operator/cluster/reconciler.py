@@ -258,7 +258,8 @@ class Reconciler:
         if may_change and await self._executor.act_for(self._site):
             return await self._round(full=True)
         state = self._platform.state
-        documents, before = state.cluster.spec.documents, state.status
+        documents = state.cluster.spec.documents
+        before = state.status
         ready = self._genesis.published and has_quorum(before)
         can_write = seen.begun and len(seen.good) >= seen.quorum and may_change
         if documents is not None and can_write and self._genesis.is_admin:
@@ -328,7 +329,8 @@ class Reconciler:
         self._genesis.refresh()
         standing = self._genesis.standing
         self._check.site_count = len(standing.agreed.sites) if standing and standing.agreed else 0
-        known, status = self._genesis.membership(), self._platform.state.status
+        known = self._genesis.membership()
+        status = self._platform.state.status
         if known is None:
             self._platform.set_members(None, ())
         else:
@@ -338,7 +340,8 @@ class Reconciler:
             members = self._genesis.chain.current.members if self._genesis.chain else ()
             urls = dict.fromkeys(known.members, "") | {m.name: m.client for m in members}
             self._platform.set_members(own, joining, urls, known.used if known.is_current else None)
-        self._read_at, self._stale = began, False
+        self._read_at = began
+        self._stale = False
         return True
 
     def _export_certificates(self, *, exists: bool) -> None:
@@ -353,7 +356,8 @@ class Reconciler:
 
     async def _observe_and_plan(self, target: Rollout) -> Situation:
         """Observe the members, and plan."""
-        wanted, standing = self._wanted(target), self._genesis.standing
+        wanted = self._wanted(target)
+        standing = self._genesis.standing
         watched_s = time.monotonic() - (self._quorum_since or time.monotonic())
         observed = await self._observer.observe()
         self._site.follow()
@@ -371,7 +375,8 @@ class Reconciler:
 
     def _failure_times(self, observed: Observed) -> tuple[ClusterStatus | None, str]:
         """The last status and the time of this observation, by the same wall clock."""
-        status, now = self._platform.state.status, observed_at(observed, utc_now())
+        status = self._platform.state.status
+        now = observed_at(observed, utc_now())
         return self._failure_clock.adjusted(status, now, time.monotonic()), now
 
     async def _with_request(self, seen: Situation, *, full: bool) -> Situation:
@@ -404,13 +409,16 @@ class Reconciler:
 
     @property
     def _request_timeout_ms(self) -> int:
-        standing, spec = self._genesis.standing, self._platform.state.cluster.spec
+        standing = self._genesis.standing
+        spec = self._platform.state.cluster.spec
         source = standing.agreed if standing and standing.agreed else spec
         return source.settings.request_timeout_ms
 
     def _wanted(self, target: Rollout) -> Desired:
-        cluster, chain = self._platform.state.cluster, self._genesis.chain
-        known, record = self._genesis.membership(), None if chain is None else chain.current
+        cluster = self._platform.state.cluster
+        chain = self._genesis.chain
+        known = self._genesis.membership()
+        record = None if chain is None else chain.current
         members = None if known is None else known.members
         asked = desired(cluster, target, time.time_ns() // 1_000_000, members)
         state = self._platform.state
@@ -465,7 +473,8 @@ class Reconciler:
 
     async def _write(self, seen: Situation, target: Rollout, trouble: str) -> None:
         """Write the status if it has changed, and report the changes as events."""
-        before, after = self._platform.state.status, self._status(seen, target, trouble)
+        before = self._platform.state.status
+        after = self._status(seen, target, trouble)
         if before is None or before.membership != after.membership:
             self._stale = True  # what is created for new members is looked up by name
         elif seen.desired.settings and before.upgrade != after.upgrade:
@@ -500,9 +509,11 @@ class Reconciler:
         if after.last_seen and is_renewal_due(before.last_seen, after.last_seen):
             return True
         age_s = time.monotonic() - self._written_at
-        old, new = _without_noise(before), _without_noise(after)
+        old = _without_noise(before)
+        new = _without_noise(after)
         if age_s < self._progress_s:
-            old, new = _without_progress(old), _without_progress(new)
+            old = _without_progress(old)
+            new = _without_progress(new)
         is_old = age_s >= self._progress_s * NOISE_PERIODS
         return is_old or self._platform.as_stored(old) != self._platform.as_stored(new)
 
@@ -511,8 +522,10 @@ class Reconciler:
             await self._platform.report(event.reason, event.note, kind=event.kind)
 
     def _status(self, seen: Situation, target: Rollout, trouble: str = "") -> ClusterStatus:
-        state, now = self._platform.state, utc_now()
-        before, generation = state.status, state.cluster.metadata.generation
+        state = self._platform.state
+        now = utc_now()
+        before = state.status
+        generation = state.cluster.metadata.generation
         if seen.desired.paused:
             # The current spec is not being applied, and observedGeneration must show that.
             generation = before.observed_generation if before is not None else 0
@@ -524,7 +537,8 @@ class Reconciler:
             now=now,
             failing=failing_since(seen, *self._failure_times(seen.observed)),
         )
-        admin_key, certificates = self._admin_key.status(), state.certificates
+        admin_key = self._admin_key.status()
+        certificates = state.certificates
         update = {
             "upgrade": upgrade_status(state.cluster, target, seen),
             "membership": self._membership(before, seen),
@@ -570,7 +584,8 @@ class Reconciler:
 
     def _membership(self, before: ClusterStatus | None, seen: Situation) -> MembershipStatus | None:
         """The membership section of the status."""
-        known, chain = seen.observed.membership, self._genesis.chain
+        known = seen.observed.membership
+        chain = self._genesis.chain
         remembered = before.membership if before is not None else None
         if known is None or chain is None or not known.is_current:
             return remembered
@@ -659,7 +674,9 @@ def _with_trouble(
     old = next((c for c in before.conditions if c.type == "Degraded"), None) if before else None
     shown = {c.type: c for c in after.conditions}
     if (known := shown["Degraded"]).status == "True":
-        reason, trouble, old = known.reason, f"{known.message}; {trouble}", known
+        reason = known.reason
+        trouble = f"{known.message}; {trouble}"
+        old = known
     generation = after.observed_generation
     shown["Degraded"] = condition("Degraded", ("True", reason, trouble), generation, old, utc_now())
     return after.model_copy(update={"conditions": tuple(shown.values())})

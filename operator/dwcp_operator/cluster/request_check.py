@@ -112,7 +112,9 @@ class RequestCheck:
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
-        self._task, self.result, self._pause_s = None, None, 0.0
+        self._task = None
+        self.result = None
+        self._pause_s = 0.0
 
     async def run(self, request_timeout_ms: int) -> None:
         """Check now, and set `result`. It fails if no client's request gets through."""
@@ -122,7 +124,8 @@ class RequestCheck:
         # A limit that refuses only one client is no outage of the cluster.
         for name in self._names():
             try:
-                connection, was_sent = self._connect(name), True
+                connection = self._connect(name)
+                was_sent = True
                 async with connection as client:
                     await client.execute(PROBE, timeout_ms=timeout_ms)
                     return self._note(RequestResult())

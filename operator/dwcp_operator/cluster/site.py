@@ -95,7 +95,8 @@ class SiteAgent:
     @property
     def was_listed(self) -> bool:
         """True if any record has named this site."""
-        standing, chain = self._genesis.standing, self._genesis.chain
+        standing = self._genesis.standing
+        chain = self._genesis.chain
         past = (sites_of(record) for record in reversed(chain.records if chain else ()))
         return standing is not None and any(one and standing.line_in(one.policy) for one in past)
 
@@ -152,13 +153,15 @@ class SiteAgent:
         waits: list[WaitFor] = []
         if standing.listed and standing.is_founded:
             if standing.must_sign or not members:  # its clients can change meanwhile
-                members, is_learning = standing.listed.members, False
+                members = standing.listed.members
+                is_learning = False
             wanted = ListContent(members, tuple(self._clients(standing)), is_learning)
             waits += self._change_list(notices, wanted)
         return (*waits, *self._change_policy(notices, notice))
 
     def _notice(self, notices: Notices) -> Notice:
-        standing, signed = notices.standing, self._genesis.signed
+        standing = notices.standing
+        signed = self._genesis.signed
         record = standing.record if standing.is_founded else None
         is_early = standing.is_admin and standing.pending is None
         return Notice(
@@ -172,7 +175,8 @@ class SiteAgent:
 
     def _with_consent(self, notices: Notices, notice: Notice, observed: Observed) -> Notice:
         """Add the genesis or the approval. Others can use them, so all checks come first."""
-        standing, policy = notices.standing, notices.standing.pending
+        standing = notices.standing
+        policy = notices.standing.pending
         if policy is None or notices.lists() is None:
             return replace(notice, obstacle=plain("; ".join(notices.obstacles())))
         target = rollout(self._platform.state.cluster, self._platform.state.status)
@@ -180,7 +184,8 @@ class SiteAgent:
             up = (m.identity and m.revision == target.template.revision for m in observed.members)
             if policy.settings.machine and not all(up):  # a typo must not reach the genesis
                 return replace(notice, obstacle=LACKS_CODE)
-            proposal, origin = notices.proposal(), self._genesis.origin
+            proposal = notices.proposal()
+            origin = self._genesis.origin
             if proposal and policy.origin != (origin and origin.hash()):
                 return replace(notice, obstacle="it has not verified the backup in the policy")
             return replace(notice, genesis=proposal.hash() if proposal else None)
@@ -230,7 +235,8 @@ class SiteAgent:
                 yield SiteClient(name, client.key, proof, client.rights)
 
     def _list(self, notices: Notices, policy: Policy, content: ListContent) -> SiteList | None:
-        standing, expires_ms = notices.standing, 0
+        standing = notices.standing
+        expires_ms = 0
         if standing.record is not None:
             if not standing.is_founded:
                 return standing.listed  # the stored genesis contains it, so it must not change
@@ -246,7 +252,8 @@ class SiteAgent:
         ).signed(standing.genesis or ZERO_HASH, self._keyring.site())
 
     def _change_list(self, notices: Notices, wanted: ListContent) -> Iterator[WaitFor]:
-        policy, before = notices.standing.agreed, notices.standing.listed
+        policy = notices.standing.agreed
+        before = notices.standing.listed
         assert policy is not None, "the site is listed"
         assert before is not None, "the site is listed"
         for what, content in own_changes(before, wanted):
@@ -257,7 +264,9 @@ class SiteAgent:
                 return
 
     def _change_policy(self, notices: Notices, own: Notice) -> Iterator[WaitFor]:
-        standing, lists, problem = notices.standing, notices.lists(), None
+        standing = notices.standing
+        lists = notices.lists()
+        problem = None
         if (policy := standing.pending) is None:
             if standing.record is None:
                 yield WaitFor(WaitReason.SITES, ("add their lines and ours to spec.policy",))
@@ -278,7 +287,8 @@ class SiteAgent:
 
     def _prepare(self, notices: Notices, order: SitesOrder) -> str | None:
         """Keep an order for `act`, or return why the members would refuse it."""
-        genesis, record = notices.standing.genesis, notices.standing.record
+        genesis = notices.standing.genesis
+        record = notices.standing.record
         if genesis is None or record is None or notices.clock_ms is None:
             return None
         problem = order_problem(genesis, record, order, notices.clock_ms, notices.verifier)
@@ -292,7 +302,8 @@ class SiteAgent:
         """Publish what `observe` has prepared. Raises ActionError."""
         if (notices := self.notices) is None:
             return
-        standing, key = notices.standing, self._keyring.site()
+        standing = notices.standing
+        key = self._keyring.site()
         notice = notices.heard[standing.key].notice
         assert notice is not None, "our own"
         signed = sign_notice(notice, key)
@@ -323,7 +334,8 @@ class SiteAgent:
             await self._platform.report(EventReason.GENESIS_ADOPTED, note)
             return
         # A member signs only one genesis. Until all sites name the same, a list may still change.
-        record, all_notices = notices.proposal(), map(notices.of, notices.standing.everybody)
+        record = notices.proposal()
+        all_notices = map(notices.of, notices.standing.everybody)
         if record is None or not all(one and one.genesis == record.hash() for one in all_notices):
             return
         unsigned = (b"",) * len(record.members)

@@ -229,7 +229,8 @@ def _doubts(
     seen: Situation, silent: Mapping[str, str], request: RequestResult | None
 ) -> dict[str, dict[str, str]]:
     """What differs in the conditions that a client cannot decide, by their type."""
-    need, votes = seen.quorum, f"{len(seen.good)} of {seen.n} members are seen to vote"
+    need = seen.quorum
+    votes = f"{len(seen.good)} of {seen.n} members are seen to vote"
     why = {}
     could_vote = len(seen.good) + len(silent) >= need or seen.n - len(silent) < need
     if silent and len(seen.good) <= need and could_vote:

@@ -39,7 +39,8 @@ async def ask_speed(
 
     `reachable` gives the URL at which this machine reaches a member's endpoint. Extends `chain`.
     """
-    leader, members = status["leader"], (m for m in status["members"] if m.get("endpoint"))
+    leader = status["leader"]
+    members = (m for m in status["members"] if m.get("endpoint"))
 
     def is_enough(reports: dict[str, StatusView]) -> bool:
         return leader in reports and is_quorum(chain.current, reports)

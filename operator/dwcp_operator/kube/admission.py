@@ -149,7 +149,8 @@ class PodPolicy:
             raise RefusedError(
                 f"{role.field} has the label {RESTORED_LABEL}, which stops a member: remove it"
             )
-        spec, place = template.spec or {}, f"{role.field}.spec"
+        spec = template.spec or {}
+        place = f"{role.field}.spec"
         for problem in _problems(spec, place, role):
             raise RefusedError(problem)
         for container in _containers(spec):

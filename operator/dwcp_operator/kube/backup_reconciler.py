@@ -159,7 +159,8 @@ class BackupReconciler:
         genesis = bytes.fromhex(cluster["status"]["genesisHash"])
         is_signed = Ed25519Verifier.check(key.public_key, old.signing_bytes(genesis), old.sig)
         if is_signed and old.expires_ms > time.time() * 1000:
-            same, new = {"uid": secret["metadata"]["uid"]}, _permit(attempt, key, cluster["status"])
+            same = {"uid": secret["metadata"]["uid"]}
+            new = _permit(attempt, key, cluster["status"])
             await self._writer.merge(secret, {"metadata": same, "data": new["data"]})
 
     async def _finish_attempt(self, raw: Object, pod: Object) -> None:
@@ -322,7 +323,8 @@ class BackupReconciler:
 
     async def _admit(self, subject: Subject, wanted: DWCPBackup) -> None:
         """Raise RefusedError unless the Pod's template and volumes are allowed."""
-        api, source = self._writer.api, wanted.spec.from_volume
+        api = self._writer.api
+        source = wanted.spec.from_volume
         await PodPolicy(api, self._settings.pod, subject).job(wanted.spec)
         if source is not None:
             claim = await api.get(CLAIM, self._namespace, subject.claim(source.member))
@@ -485,7 +487,8 @@ def _unix_s(moment: str) -> float:
 
 
 def _permit(attempt: build.BackupJob, admin: Ed25519Signer, status: Object) -> Object:
-    genesis, version = bytes.fromhex(status["genesisHash"]), status.get("policy", {}).get("version")
+    genesis = bytes.fromhex(status["genesisHash"])
+    version = status.get("policy", {}).get("version")
     unsigned = Permit(int(time.time() * 1000) + PERMIT_MS, bytes(64))
     signed = unsigned.signed(genesis, admin, version or 0)
     return build.permit(attempt, msgspec.msgpack.encode(signed))

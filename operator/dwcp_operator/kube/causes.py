@@ -146,12 +146,15 @@ def age_s(resource: Mapping[str, Any]) -> float:
 
 
 def _of_containers(pod: Object) -> Iterator[Cause]:
-    status, spec = pod.get("status", {}), pod.get("spec", {})
+    status = pod.get("status", {})
+    spec = pod.get("spec", {})
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
     images = {container["name"]: container.get("image") for container in containers}
     for one in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
-        name, waiting = one.get("name"), one.get("state", {}).get("waiting", {})
-        reason, detail = waiting.get("reason"), _detail(waiting.get("message", ""))
+        name = one.get("name")
+        waiting = one.get("state", {}).get("waiting", {})
+        reason = waiting.get("reason")
+        detail = _detail(waiting.get("message", ""))
         if reason in _IMAGE:
             advice = "check its name and the pull secrets"
             text = f"cannot get the image {images.get(name)} ({detail or reason}): {advice}"
@@ -165,7 +168,8 @@ def _of_containers(pod: Object) -> Iterator[Cause]:
 
 def _of_exit(container: Object) -> Iterator[Cause]:
     """Why a container has ended, if it has not finished starting since."""
-    name, state = container.get("name"), container.get("state", {})
+    name = container.get("name")
+    state = container.get("state", {})
     ended = state.get("terminated") or container.get("lastState", {}).get("terminated")
     # A member may replay its log for a while before it refuses again.
     if ended and (name, ended.get("exitCode")) == (CONTAINER, EXIT_MACHINE):

@@ -53,7 +53,8 @@ def given_secret(
 
 def certificates(snapshot: KubeSnapshot, now_s: float) -> dict[tuple[str, str], Validity]:
     """The certificates in the user's Secrets and in ours, by the name of their Secret and file."""
-    subject, held = snapshot.subject, dict(snapshot.given)
+    subject = snapshot.subject
+    held = dict(snapshot.given)
     for name in map(subject.gateway_secret, ("ca", "tls", "client")):
         if (own := snapshot.find(SECRET, name)) is not None:
             held[name] = own

@@ -84,7 +84,8 @@ class Gateways:
         # A new client gets into the Deployment only in the round after its Secret was written.
         if not build.mounts_clients(deployment, snapshot.subject, asked):
             return True
-        status, metadata = deployment.get("status", {}), deployment["metadata"]
+        status = deployment.get("status", {})
+        metadata = deployment["metadata"]
         # The snapshot is older than a change that this round has applied.
         applied = self._applied if self._applied.get("uid") == metadata["uid"] else metadata
         generation = max(one.get("generation", 0) for one in (metadata, applied))
@@ -116,7 +117,8 @@ class Gateways:
         Parts are removed in reverse order. Before the genesis is published none is created: a
         gateway could only wait.
         """
-        subject, asked = snapshot.subject, snapshot.subject.cluster.spec.gateway
+        subject = snapshot.subject
+        asked = snapshot.subject.cluster.spec.gateway
         has_authority = asked is not None and asked.tls.secret_name is None
         has_budget = asked is not None and asked.replicas > 1
         if asked is not None and published:
@@ -150,7 +152,8 @@ class Gateways:
 
     async def _service(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
         """A Service that was deleted gets its node port back, unless another one has taken it."""
-        subject, last = snapshot.subject, snapshot.status.gateway if snapshot.status else None
+        subject = snapshot.subject
+        last = snapshot.status.gateway if snapshot.status else None
         if last and last.node_port and snapshot.find(SERVICE, subject.gateway_name) is None:
             try:
                 await self._writer.ensure(snapshot, build.service(subject, asked, last.node_port))
@@ -162,7 +165,8 @@ class Gateways:
         await self._writer.ensure(snapshot, build.service(subject, asked))
 
     async def _deployment(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
-        subject, name = snapshot.subject, asked.tls.secret_name
+        subject = snapshot.subject
+        name = asked.tls.secret_name
         if name is not None:
             if name not in snapshot.given and is_being_issued(snapshot, subject.gateway_name):
                 return

@@ -67,7 +67,8 @@ def _admin_problem(snapshot: KubeSnapshot) -> Iterator[str]:
 
 
 def _given_problems(snapshot: KubeSnapshot) -> Iterator[str]:
-    subject, gateway = snapshot.subject, snapshot.subject.cluster.spec.gateway
+    subject = snapshot.subject
+    gateway = snapshot.subject.cluster.spec.gateway
     problem = members_tls_problem(snapshot)
     if problem and not is_being_issued(snapshot, subject.name):
         yield f"{problem}. Until then, no member can start"
@@ -78,7 +79,8 @@ def _given_problems(snapshot: KubeSnapshot) -> Iterator[str]:
     if problem and not is_being_issued(snapshot, subject.gateway_name):
         yield f"{problem}. {until}"
     if gateway.users is not None:
-        name, field = gateway.users.secret_name, "spec.gateway.users"
+        name = gateway.users.secret_name
+        field = "spec.gateway.users"
         try:
             text = credentials.given_secret(snapshot, name, field, ("users",))["users"]
             read_users(text.decode(errors="replace"), clients(subject, gateway))

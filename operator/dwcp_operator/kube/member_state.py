@@ -47,7 +47,8 @@ class Ages:
 
     def age_ms(self, member: str, field: str, timestamp: str | None) -> int:
         """Milliseconds since a timestamp, or 0 if there is none."""
-        now_s, key = time.monotonic(), (member, field)
+        now_s = time.monotonic()
+        key = (member, field)
         if key not in self._known:
             self._known = {k: one for k, one in self._known.items() if now_s - one[2] < FORGET_S}
         before, began_s, looked_s = self._known.get(key, (None, now_s, -math.inf))
@@ -169,9 +170,11 @@ def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) 
 
 def _with_pod(member: MemberObserved, pod: Object, age_ms: _Age) -> MemberObserved:
     """Add the state of the member's Pod. A terminating Pod does not count as running."""
-    metadata, ready = pod.get("metadata", {}), condition_of(pod, "Ready")
+    metadata = pod.get("metadata", {})
+    ready = condition_of(pod, "Ready")
     if not member.running:
-        deleted, why = metadata.get("deletionTimestamp"), condition_of(pod, "DisruptionTarget")
+        deleted = metadata.get("deletionTimestamp")
+        why = condition_of(pod, "DisruptionTarget")
         evicted = deleted is not None and why.get("reason") == "EvictionByEvictionAPI"
         return replace(member, unready_for_ms=age_ms("pod", deleted), evicted=evicted)
     # A Pod whose annotation was removed must still take part in updates.

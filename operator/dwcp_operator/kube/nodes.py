@@ -65,7 +65,8 @@ class KubeNode:
 
     def _meets(self, rule: Object) -> bool:
         value = self.labels.get(rule.get("key", ""))
-        is_in, exists = value in rule.get("values", ()), value is not None
+        is_in = value in rule.get("values", ())
+        exists = value is not None
         results = {"In": is_in, "NotIn": not is_in, "Exists": exists, "DoesNotExist": not exists}
         return results.get(rule.get("operator", ""), True)
 
@@ -103,7 +104,8 @@ class NodeCache:
 
 
 def _node(raw: Object) -> KubeNode:
-    spec, conditions = raw.get("spec", {}), raw.get("status", {}).get("conditions", ())
+    spec = raw.get("spec", {})
+    conditions = raw.get("status", {}).get("conditions", ())
     is_ready = any((c["type"], c["status"]) == ("Ready", "True") for c in conditions)
     health = NodeState.READY if is_ready else NodeState.NOT_READY
     taints = spec.get("taints", [])

@@ -65,7 +65,8 @@ class Places:
         volumes: Mapping[str, KubeVolume],
     ) -> None:
         """Take in a new snapshot, which has its causes."""
-        subject, now_s = snapshot.subject, time.monotonic()
+        subject = snapshot.subject
+        now_s = time.monotonic()
         if self._generation is None and snapshot.status is not None:
             self._last = {m.name: Node(m.node, m.zone) for m in snapshot.status.members}
         if self._generation != snapshot.generation:  # the new spec may need less room
@@ -109,7 +110,8 @@ class Places:
     def _suitable(self, snapshot: KubeSnapshot) -> list[Node]:
         if is_local(snapshot.subject):
             return []  # its members belong on one node
-        spec, known = _template(snapshot), self._nodes
+        spec = _template(snapshot)
+        known = self._nodes
         nodes = [Node(name, self._zone(n.labels)) for name, n in known.items() if n.suits(spec)]
         for zone, labels in self._zones.items():
             # We may not list its nodes, or an autoscaler has yet to create the first.
@@ -139,7 +141,8 @@ class Places:
     def located(self, snapshot: KubeSnapshot, member: MemberObserved) -> MemberObserved:
         """The member with its node and zone. A Pod whose place was refused counts as ended."""
         pod = snapshot.find(POD, member.name) or {"metadata": {}, "spec": {}}
-        place, last = _place_of(pod), self._last.get(member.name, Node(None, None))
+        place = _place_of(pod)
+        last = self._last.get(member.name, Node(None, None))
         name = pod["spec"].get("nodeName") or last.name
         state: NodeState | None
         if node := self._nodes.get(name or ""):

@@ -130,7 +130,8 @@ class KubePlatform:
         self.state: ClusterState
         self._restarts: dict[str, int] = {}
         self._ages = Ages()
-        self._nodes, self._places = nodes or NodeCache(), Places()
+        self._nodes = nodes or NodeCache()
+        self._places = Places()
         self._volumes = VolumeCache()
         self._new_claims: set[str] = set()
         self._refused_pods: set[str] = set()
@@ -185,7 +186,8 @@ class KubePlatform:
         """
         # Look for unwanted objects once, and then for as long as any remain.
         extras = self._snapshot is None or has_optional_objects(self._snapshot)
-        api, before = self._writer.api, self._snapshot
+        api = self._writer.api
+        before = self._snapshot
         try:
             snapshot = await read(api, self._namespace, self._name, extras=extras, before=before)
         except UndecidedError as doubt:
@@ -241,7 +243,8 @@ class KubePlatform:
         raw = await self._writer.api.get(CLUSTER, self._namespace, self._name)
         if raw is None:
             return
-        status, generation = raw.get("status") or {}, raw["metadata"].get("generation", 0)
+        status = raw.get("status") or {}
+        generation = raw["metadata"].get("generation", 0)
         previous: tuple[StatusCondition, ...] = ()
         with suppress(ValidationError):
             previous = tuple(map(StatusCondition.model_validate, status.get("conditions", ())))
@@ -257,7 +260,8 @@ class KubePlatform:
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
         """Reconcile Services, policies, the budget, monitoring, gateways and owner references."""
-        snapshot, subject = self._current, self._subject
+        snapshot = self._current
+        subject = self._subject
         faulty = sum(m.ready and m.name in seen.agreed.faulty for m in seen.observed.members)
         yield from takeover.actions(self._writer, self._events, snapshot)
         for body in (
@@ -309,7 +313,8 @@ class KubePlatform:
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
         """Lost or nearly full Secrets, and why gateways or the restore server do not run."""
-        snapshot, name = self._current, self._subject.restore_name
+        snapshot = self._current
+        name = self._subject.restore_name
         yield from lost_secrets.concerns(snapshot, begun=self.state.genesis is not None)
         yield from sites.concerns(snapshot)
         if (stored := self.state.genesis) and len(stored.epochs or b"") > EPOCHS_WARNING_BYTES:
@@ -358,7 +363,8 @@ class KubePlatform:
             status = container_status(member_pod or {}, CONTAINER)
             if member_pod is None or not status:
                 continue
-            uid, count = member_pod["metadata"]["uid"], status["restartCount"]
+            uid = member_pod["metadata"]["uid"]
+            count = status["restartCount"]
             seen[uid] = count
             if count > self._restarts.get(uid, count):
                 terminated = status.get("lastState", {}).get("terminated", {})
@@ -403,7 +409,8 @@ class KubePlatform:
 
     async def ensure_volume(self, name: str) -> None:
         """Create the member's PersistentVolumeClaim, or request the size in the resource."""
-        subject, claim = self._subject, self._current.find(CLAIM, self._subject.claim(name))
+        subject = self._subject
+        claim = self._current.find(CLAIM, self._subject.claim(name))
         if claim is None or self.member(name).volume is Volume.ABSENT:
             await self._writer.create(storage.claim(subject, name, self._settings.access_mode))
             self._new_claims.add(name)
@@ -434,7 +441,8 @@ class KubePlatform:
         place: Place | None = None,
     ) -> None:
         """Create the member's Pod. A Pod that has ended is deleted, and replaced next round."""
-        subject, existing = self._subject, self._current.find(POD, name)
+        subject = self._subject
+        existing = self._current.find(POD, name)
         if existing is not None:
             if not self.member(name).running and not is_terminating(existing):
                 await self._writer.delete(existing)
@@ -464,12 +472,14 @@ class KubePlatform:
     def _pod(
         self, subject: Subject, name: str, template: PodTemplate, *, with_token: bool
     ) -> Object:
-        settings, exposure = self._settings.pod, sites.exposure(self._current, name)
+        settings = self._settings.pod
+        exposure = sites.exposure(self._current, name)
         return pod(subject, name, settings, template, with_token=with_token, exposure=exposure)
 
     def _would_wait(self, name: str) -> bool:
         """True while a new Pod would cause Warnings, because what it mounts is being created."""
-        snapshot, subject = self._current, self._subject
+        snapshot = self._current
+        subject = self._subject
         claim = snapshot.find(CLAIM, subject.claim(name))
         if name in self._new_claims or (claim is not None and is_being_provisioned(claim)):
             return True
@@ -534,7 +544,8 @@ class KubePlatform:
 
     async def stop_member(self, name: str) -> bool:
         """Delete the member's Pod, and the token of a replica that will never be a member."""
-        existing, subject = self._current.find(POD, name), self._subject
+        existing = self._current.find(POD, name)
+        subject = self._subject
         is_running = existing is not None and not is_terminating(existing)
         if existing and is_running:
             await self._writer.delete(existing)
@@ -593,7 +604,8 @@ class KubePlatform:
             record, epochs = self._records
         elif kept is not None:
             stored = secrets.data_of(kept)
-            record, epochs = stored.get(genesis.RECORD, b""), stored.get(genesis.RECORDS)
+            record = stored.get(genesis.RECORD, b"")
+            epochs = stored.get(genesis.RECORDS)
         else:
             return None
         return StoredGenesis(

@@ -94,7 +94,8 @@ async def stop(writer: Writer, snapshot: KubeSnapshot) -> None:
 
 def advice(pod: Object, claim: str) -> str:
     """What the user can do about a Pod of a recovery that has failed."""
-    name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
+    name = pod["metadata"]["name"]
+    namespace = pod["metadata"]["namespace"]
     return (
         f"To try again: `kubectl delete pod {name} -n {namespace}`. To accept the loss of a "
         f"volume's data, first run `kubectl label pvc {claim} -n {namespace} dwcp.dev/cluster-`"

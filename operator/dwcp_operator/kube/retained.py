@@ -75,7 +75,8 @@ async def identify(
 
     Raises ApiError, and UndecidedError if the user has to decide.
     """
-    own, status = replace(subject, adopted_id=None), raw.get("status") or {}
+    own = replace(subject, adopted_id=None)
+    status = raw.get("status") or {}
     settled = Counter(
         (cluster_id, label(one, RECOVERED_LABEL))
         for one in objects
@@ -240,7 +241,8 @@ def concerns(
             f"`kubectl delete pod {pods} -n {subject.namespace}`"
         )
         yield Concern(EventReason.RETAINED_VOLUMES, "Waiting for Velero", message)
-    resource, created = _new_resource(raw, subject), raw["metadata"].get("creationTimestamp", "")
+    resource = _new_resource(raw, subject)
+    created = raw["metadata"].get("creationTimestamp", "")
     copies = [claim for claim in claims if not is_original(subject, claim)]
     again = "delete this resource and create it again: its status then says how"
     if subject.cluster.spec.storage.reclaim == "Delete":

@@ -32,7 +32,8 @@ async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
 
     Raises ApiError, RefusedError and StoreError.
     """
-    subject, spec = snapshot.subject, snapshot.subject.cluster.spec
+    subject = snapshot.subject
+    spec = snapshot.subject.cluster.spec
     if spec.site is None:
         return snapshot
     records = records_in(snapshot.find(CONFIG_MAP, subject.genesis_map))
@@ -44,7 +45,8 @@ async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
             body = secrets.named(subject, SITE, {SITE.file: new_key()})
             snapshot = snapshot.with_object(await writer.create(body))
     is_creator = records is not None and records[0].cluster_id.hex() == subject.cluster_id
-    key, newest = _public_key(snapshot), records[-1] if records else None
+    key = _public_key(snapshot)
+    newest = records[-1] if records else None
     if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
         raise RefusedError(problem)
     return snapshot
@@ -83,7 +85,8 @@ def exposure(snapshot: KubeSnapshot, member: str) -> Exposure | None:
 
 def must_restart(snapshot: KubeSnapshot, member: str) -> bool:
     """True if the member's Pod has the wrong address or site key."""
-    subject, site = snapshot.subject, snapshot.subject.cluster.spec.site
+    subject = snapshot.subject
+    site = snapshot.subject.cluster.spec.site
     if site is None or not subject.is_exposed(member) or not (pod := snapshot.find(POD, member)):
         return False
     allowed = (subject.urls[member],) if member in subject.urls else slot_urls(site.address)

@@ -111,7 +111,8 @@ class KubeSnapshot:
     def retained(self) -> dict[str, str]:
         """The claims of replicas that are neither members nor joining, by the replica's name."""
         names = sorted(name for kind, name in (*self.objects, *self.taken) if kind == CLAIM.kind)
-        subject, end = self.subject, self.subject.claim("")
+        subject = self.subject
+        end = self.subject.claim("")
         claims = {name.removesuffix(end): name for name in names if name.endswith(end)}
         return {member: name for member, name in claims.items() if member not in subject.everyone}
 
@@ -144,8 +145,10 @@ def cluster_domain(resolv_conf: Path = Path("/etc/resolv.conf")) -> str:
 def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
     """The cluster that a resource and its status describe. Raises UnreadableError."""
     plain = {key: raw[key] for key in ("apiVersion", "kind", "metadata", "spec")}
-    status, uid = raw.get("status") or {}, raw["metadata"]["uid"]
-    known, cluster_id = status.get("membership") or {}, retained.id_in(status)
+    status = raw.get("status") or {}
+    uid = raw["metadata"]["uid"]
+    known = status.get("membership") or {}
+    cluster_id = retained.id_in(status)
     try:
         cluster = DWCPCluster.model_validate(plain)
     except ValidationError as error:
@@ -187,7 +190,8 @@ async def read(
     if before and subject.uid in map(retained.controller_of, earlier):
         subject = retained.bound(subject, before.subject.cluster_id, before.subject.recovered_from)
     else:
-        subject, earlier = await retained.identify(api, raw, subject, objects), []
+        subject = await retained.identify(api, raw, subject, objects)
+        earlier = []
     by_name = [*_wanted_by_name(subject), *extra_objects(subject, only_asked=not extras)]
     by_name += gateway_objects(subject, only_asked=not extras)
     named = asyncio.gather(*(api.get(kind, namespace, wanted) for kind, wanted in by_name))
@@ -195,7 +199,8 @@ async def read(
     single, given = await asyncio.gather(named, theirs)
     objects += [item for item in single if item is not None]
     unlisted = await _unlisted(api, subject, objects, earlier)
-    known, every = {o["metadata"]["uid"] for o in earlier}, objects + unlisted
+    known = {o["metadata"]["uid"] for o in earlier}
+    every = objects + unlisted
     ours = {_key(o): o for o in every if is_ours(subject, o, every, known)}
     by_key = {_key(o): o for o in objects} | ours
     taken = frozenset(by_key.keys() - ours.keys())
@@ -269,7 +274,8 @@ def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
 
 def extra_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, str]]:
     """Kinds and names of the optional objects: the requested ones, or all possible ones."""
-    asked, spec = subject.cluster.spec.monitoring, subject.cluster.spec
+    asked = subject.cluster.spec.monitoring
+    spec = subject.cluster.spec
     gateway_tls = None if spec.gateway is None else spec.gateway.tls
     places = (
         (asked.pod_monitor, POD_MONITOR, subject.name),

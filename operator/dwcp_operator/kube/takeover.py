@@ -49,7 +49,8 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
         yield "event", events.post(snapshot.raw, EventReason.VOLUMES_ADOPTED, note)
     is_restoring = any(map(is_being_restored, snapshot.leftovers))
     for one in snapshot.leftovers:
-        kind, name = one["kind"], one["metadata"]["name"]
+        kind = one["kind"]
+        name = one["metadata"]["name"]
         if (kind, name) in snapshot.objects or kind not in _WITH_KEYS:
             yield f"takeover of {kind} {name}", writer.merge(one, _owner_patch(subject, one))
         elif not (is_restoring and kind == SECRET.kind):  # Velero's Pods need them to start
@@ -104,7 +105,8 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
     raw = await writer.api.get(CLUSTER, namespace, name)
     if raw is None:
         return
-    subject, before = subject_of(raw), raw.get("status") or {}
+    subject = subject_of(raw)
+    before = raw.get("status") or {}
     first, *_ = before.get("conditions") or [{}]
     was_waiting = first.get("reason") == EventReason.RETAINED_VOLUMES
     since = first["lastTransitionTime"] if was_waiting else utc_now()

@@ -56,7 +56,8 @@ class Writer:
 
         Raises ApiError, TakenError.
         """
-        kind, name = kind_of(body), body["metadata"]["name"]
+        kind = kind_of(body)
+        name = body["metadata"]["name"]
         key = (kind.kind, name)
         existing = snapshot.find(kind, name)
         wanted = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()

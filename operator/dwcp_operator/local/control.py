@@ -279,7 +279,8 @@ class _Start:
 
     def progress(self) -> str:
         """Describe which members the start is waiting for, and how much time is left."""
-        status, left_s = self._status, max(0, self.deadline - time.monotonic())
+        status = self._status
+        left_s = max(0, self.deadline - time.monotonic())
         line = f"waiting for {'all members' if has_quorum(status) else 'a quorum'}"
         line += f" ({left_s:.0f} s left)"
         for one in status.conditions if status else ():
@@ -325,7 +326,8 @@ async def run_here(
 
     Raises StartFailedError if a new cluster does not start within `timeout_s`.
     """
-    available, start = asyncio.Event(), _Start(timeout_s)
+    available = asyncio.Event()
+    start = _Start(timeout_s)
 
     def on_status(status: ClusterStatus) -> None:
         if not available.is_set() and start.is_complete(status):
@@ -395,7 +397,8 @@ def wait_available(
     is_temporary: bool = False,
 ) -> ClusterStatus:
     """Wait until the cluster serves. Raises StartFailedError, and stops a new or temporary one."""
-    start, report_at = _Start(timeout_s), time.monotonic() + PROGRESS_S
+    start = _Start(timeout_s)
+    report_at = time.monotonic() + PROGRESS_S
     while time.monotonic() < start.deadline:
         status = read_status(layout)
         if start.is_complete(status) and status is not None:

@@ -79,7 +79,8 @@ def main() -> None:
         asyncio.run(asyncio.wait_for(_create(layout), START_S_MAX))
         cluster = open_layout(layout.root)[1]
         (place,) = cluster.members
-        command, volume = member_command(layout, cluster, place), layout.volume(place.name)
+        command = member_command(layout, cluster, place)
+        volume = layout.volume(place.name)
         arguments = command[command.index(REPLICA_MODULE) + 1 :]
         empty = volume.rename(Path(folder, "empty"))
         while sys.stdin.readline() == "reset\n":

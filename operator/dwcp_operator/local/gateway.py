@@ -117,7 +117,8 @@ class LocalGateway:
             self._attempts = 0
             terminate(self._process.process)
         elif not self._answers and answers(self._port):
-            self._answers, self.problem = True, ""
+            self._answers = True
+            self.problem = ""
             self._emit(f"etcd's clients can use http://{ports.LOOPBACK}:{self._port}")
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
 
@@ -140,10 +141,12 @@ class LocalGateway:
             self._port = requested_port(self._layout)
         except (OSError, ValueError):
             return
-        self._requested_ns, self.problem = written_ns, ""
+        self._requested_ns = written_ns
+        self.problem = ""
         if self._port is None:
             self.stop()
-            self._process, self._answers = None, False
+            self._process = None
+            self._answers = False
 
     def stop(self) -> None:
         """Ask it to stop, if it runs."""
@@ -190,7 +193,8 @@ class LocalGateway:
         replace_file(self._layout.gateway_file, msgspec.json.encode(file))
 
     def _note_stop(self, code: int | None) -> None:
-        self._process, self._answers = None, False
+        self._process = None
+        self._answers = False
         self._attempts += 1
         self._stopped_at = time.monotonic()
         self._emit(f"the gateway stopped (exit code {code}) and is started again")

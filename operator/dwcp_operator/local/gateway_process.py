@@ -130,7 +130,8 @@ def main() -> int:
     parser.add_argument("--key-file", required=True)
     parser.add_argument("--progress-notify-ms", type=int, default=PROGRESS_NOTIFY_MS)
     arguments = parser.parse_args()
-    listen, notify_ms = split_address(arguments.listen), arguments.progress_notify_ms
+    listen = split_address(arguments.listen)
+    notify_ms = arguments.progress_notify_ms
     options = process.Options(
         arguments.data, listen, progress_notify_ms=notify_ms, key_file=arguments.key_file
     )

@@ -385,11 +385,9 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     before = open_layout(layout.root)[2]
     if wanted == before:  # the stored manifest itself, and not the user's file
         return Update(before, [], [], [])
-    current, asked, old = (
-        before.spec.manifest(),
-        wanted.spec.manifest(),
-        before.metadata.annotations,
-    )
+    current = before.spec.manifest()
+    asked = wanted.spec.manifest()
+    old = before.metadata.annotations
     if "bootstrap" in current and _is_founded(layout):
         # A restore has added this field to the user's manifest, and it has no effect any more.
         asked.setdefault("bootstrap", current["bootstrap"])
@@ -536,7 +534,8 @@ def read_process(file: Path) -> SupervisorFile | None:
 
 def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -> None:
     """Check spec.site and spec.policy against this directory. Raises RefusedChangeError."""
-    site, has_begun = spec.site, layout.record.exists() or layout.genesis.exists()
+    site = spec.site
+    has_begun = layout.record.exists() or layout.genesis.exists()
     old = before.site if before else None
     # With another name and another address, this is no correction, but another site's manifest.
     if old and (site is None or (site.name != old.name and site.address != old.address)):
@@ -554,7 +553,8 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
     newest = _newest_record(layout) if has_begun else None
     if newest and newest.has_sites:
         return  # a site may approve its own eviction, or its next key
-    key, is_creator = _public_key(layout.site_key), has_begun and layout.admin_key.exists()
+    key = _public_key(layout.site_key)
+    is_creator = has_begun and layout.admin_key.exists()
     if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
         raise RefusedChangeError(problem)
 

@@ -59,7 +59,8 @@ class MemberProcesses:
 
     def poll(self, name: str) -> Run:
         """The current state of a member's process. Detects that it has stopped."""
-        run, now = self._runs.setdefault(name, Run()), time.monotonic()
+        run = self._runs.setdefault(name, Run())
+        now = time.monotonic()
         if run.process is not None and not run.process.running():
             code = run.process.exit_code
             attempts = run.attempts if run.stop_asked_at is not None else run.attempts + 1
@@ -79,11 +80,13 @@ class MemberProcesses:
 
     def note_ready(self, name: str, *, ready: bool) -> None:
         """Remember since when a member is ready."""
-        run, now = self.poll(name), time.monotonic()
+        run = self.poll(name)
+        now = time.monotonic()
         if not ready:
             run.ready_since = None
         elif run.ready_since is None:
-            run.ready_since, run.cause = now, None
+            run.ready_since = now
+            run.cause = None
         elif now - run.ready_since >= STEADY_S:
             run.attempts = 0
 
@@ -110,7 +113,8 @@ class MemberProcesses:
 
     def stop(self, name: str) -> bool:
         """Ask a member to stop, or kill it if it takes too long. True for the first request."""
-        run, now = self.poll(name), time.monotonic()
+        run = self.poll(name)
+        now = time.monotonic()
         if run.process is None:
             return False
         if run.stop_asked_at is None:

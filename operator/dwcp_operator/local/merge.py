@@ -33,7 +33,9 @@ def merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
 def _merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
     tree = {}
     for key in {**wanted, **current}:
-        was, now, asked = applied.get(key), current.get(key), wanted.get(key)
+        was = applied.get(key)
+        now = current.get(key)
+        asked = wanted.get(key)
         if isinstance(now, dict) and isinstance(asked, dict):
             tree[key] = _merged(was or {}, now, asked)
         elif (value := now if asked == was else asked) is not None:

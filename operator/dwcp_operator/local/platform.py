@@ -146,7 +146,8 @@ class LocalPlatform:
 
     async def write_status(self, status: ClusterStatus) -> bool:
         """Write status.json, with the other fields that `dwcp status` shows."""
-        self.status, self.problem = status, ""
+        self.status = status
+        self.problem = ""
         self._is_file_current = False
         with suppress(OSError):  # a full disk is no reason to stop supervising
             write_status(self._layout, self._file, status, self._processes.pids())
@@ -212,14 +213,16 @@ class LocalPlatform:
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
         del urls, used  # cluster.json has the addresses
-        self._members, self._joining = members, joining
+        self._members = members
+        self._joining = joining
 
     def _ports(self, name: str) -> MemberPorts | None:
         return next((m for m in (*self._file.members, *self._file.stopped) if m.name == name), None)
 
     def member(self, name: str) -> MemberObserved:
         """The state of the member's directory and process."""
-        run, place = self._processes.poll(name), self._ports(name)
+        run = self._processes.poll(name)
+        place = self._ports(name)
         ready_ms = 0 if run.ready_since is None else _ms_since(run.ready_since)
         running = run.process is not None
         return MemberObserved(
@@ -240,7 +243,8 @@ class LocalPlatform:
 
     def _must_move(self, name: str) -> bool:
         """True if the site's address was corrected before any record names the member."""
-        site, place = self._cluster.spec.site, self._ports(name)
+        site = self._cluster.spec.site
+        place = self._ports(name)
         if site is None or place is None or self._stored_genesis is not None:
             return False
         return place.client_url not in slot_urls(site.address)
@@ -371,7 +375,8 @@ class LocalPlatform:
     # --- secrets ---------------------------------------------------------------------------------
 
     def _paths(self, name: SecretId) -> dict[str, Path]:
-        layout, is_first = self._layout, name.owner == self._cluster.spec.client_names[0]
+        layout = self._layout
+        is_first = name.owner == self._cluster.spec.client_names[0]
         match name.kind:
             case "admin":  # in this order, a reader cannot miss a key that is being promoted
                 return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}
@@ -385,7 +390,8 @@ class LocalPlatform:
 
     def secret(self, name: SecretId) -> Secret:
         """Read the secret's files. Its request is in cluster.json."""
-        paths, request = self._paths(name), self._file.key_requests.get(name.annotation)
+        paths = self._paths(name)
+        request = self._file.key_requests.get(name.annotation)
         files = {file: data for file, path in paths.items() if (data := _read(path)) is not None}
         return Secret(name, str(paths.get(name.file)), files, request, "" if files else MISSING)
 
@@ -393,7 +399,8 @@ class LocalPlatform:
         self, name: SecretId, files: Mapping[str, bytes], request: str | None = None
     ) -> None:
         """Write the files that differ, then remove the others, then store the request."""
-        paths, before = self._paths(name), self.secret(name)
+        paths = self._paths(name)
+        before = self.secret(name)
         for file, data in files.items() - before.files.items():
             make_directory(paths[file].parent, 0o700)
             replace_file(paths[file], data)

@@ -59,8 +59,10 @@ def choose(
     `taken` are ports that are assigned, although nobody may be listening on them yet.
     """
     draw = draw or random.SystemRandom()
-    low, high = PORT_MIN, max(PORT_MIN + 1000, min(ephemeral_start(), 65_000))
-    start, free = draw.randrange(low, high), []
+    low = PORT_MIN
+    high = max(PORT_MIN + 1000, min(ephemeral_start(), 65_000))
+    start = draw.randrange(low, high)
+    free = []
     for offset in range(high - low):
         port = low + (start - low + offset) % (high - low)
         if port not in taken and _reserve(port):

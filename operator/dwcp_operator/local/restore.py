@@ -22,7 +22,8 @@ _log = logging.getLogger(__name__)
 
 def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     """Verify that spec.bootstrap fits, and write it to `copy`. Raises RefusedChangeError."""
-    source, agreed = spec.restore, spec.policy.origin if spec.policy else None
+    source = spec.restore
+    agreed = spec.policy.origin if spec.policy else None
     assert source is not None, "the cluster starts from a backup"
     assert source.file is not None, "a local cluster refuses all other sources"
     trusted = TrustedHistory(bytes.fromhex(source.genesis_hash), machines=spec.machine_names)

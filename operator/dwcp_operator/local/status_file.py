@@ -23,7 +23,8 @@ def status_tree(
     file: ClusterFile, status: ClusterStatus, pids: Mapping[str, int], *, supervised: bool = True
 ) -> dict[str, Any]:
     """The status with the cluster's name, process ids, and replicas that are not members."""
-    tree, names = status.manifest(), {member.name for member in status.members}
+    tree = status.manifest()
+    names = {member.name for member in status.members}
     return {
         "cluster": file.name,
         "namespace": file.namespace,

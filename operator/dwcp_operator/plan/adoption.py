@@ -154,7 +154,8 @@ def _sentences(resource: NewResource, retained: Sequence[Retained]) -> Iterator[
 
 
 def _options(resource: NewResource, one: Retained) -> Iterator[str]:
-    originals, copies = one.last(one.originals), one.last(one.copies)
+    originals = one.last(one.originals)
+    copies = one.last(one.copies)
     missing = "" if one.members is None else len(one.members) - len(originals) - len(copies)
     counts = f"{len(originals)} original, {len(copies)} copied"
     yield f"Volumes of cluster {one.tag}: {counts}{f', {missing} missing' if missing else ''}."

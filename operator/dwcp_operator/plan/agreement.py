@@ -130,7 +130,8 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
             if witness not in (*witnesses[key], seen.member):
                 witnesses[key].append(witness)
             place.setdefault(key, f"term {seen.view}, index {seen.index}")
-    proven, claimed = {}, []
+    proven = {}
+    claimed = []
     for key, names in sorted(witnesses.items()):
         member, kind = key
         sentence = f"{member}: {kind} ({place[key]}), shown by {', '.join(names)}"

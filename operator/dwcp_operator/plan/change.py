@@ -45,7 +45,8 @@ class MembershipChange:
 
 def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | None:
     """The next change of members; None if they are as they should be."""
-    known, begun = observed.membership, observed.begun
+    known = observed.membership
+    begun = observed.begun
     if not begun or known is None or not known.is_current or desired.hibernate or not desired.count:
         return None
     if find_inconsistency(desired, observed) is not None:
@@ -119,7 +120,8 @@ def change(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
 
 def next_own_members(desired: Desired, observed: Observed) -> tuple[tuple[str, ...], bool]:
     """The members for a site's next list, and whether some still learn. Empty if unknown."""
-    names, is_learning = desired.members, False
+    names = desired.members
+    is_learning = False
     if wanted_change(desired, observed) is not None:
         orders = [step for step in change(desired, observed) if isinstance(step, steps.ORDERS)]
         names = orders[0].members if orders else ()

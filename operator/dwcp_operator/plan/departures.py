@@ -170,7 +170,8 @@ def _outdated(
     desired: Desired, observed: Observed, members: list[MemberObserved], agreed: Agreement
 ) -> dict[str, DepartureReason]:
     """One member that differs from the spec in a way that no restart changes; the primary last."""
-    wanted, known = desired.storage_class, observed.membership
+    wanted = desired.storage_class
+    known = observed.membership
     other = [m.name for m in members if wanted and m.storage_class not in (None, wanted)]
     reasons = dict.fromkeys(other, DepartureReason.STORAGE_CLASS)
     reasons |= {m.name: DepartureReason.MISPLACED for m in members if desired.is_misplaced(m)}

@@ -124,7 +124,8 @@ def roll_reason(target: Rollout, member: MemberObserved) -> RollReason:
         return RollReason.VOLUME_GROWN if member.needs_restart else RollReason.HAND_OVER
     if target.failed is not None:
         return RollReason.ROLLED_BACK
-    old, new = target.stable, target.template
+    old = target.stable
+    new = target.template
     if old is None:
         return RollReason.CHANGED
     for before, after, reason in (

@@ -19,7 +19,8 @@ def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
             yield _phrase(name, value)
     for prefix in sorted({*before.append_only} ^ {*after.append_only}):
         yield f"{'with' if prefix in after.append_only else 'without'} append-only {prefix!r}"
-    old, new = before.modes, after.modes
+    old = before.modes
+    new = after.modes
     if (old.detect, old.first) != (new.detect, new.first):
         yield f"mode {'Auto' if new.detect else new.first}"
     elif old != new:

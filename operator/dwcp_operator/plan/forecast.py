@@ -110,7 +110,8 @@ class _Model:
             self.desired = replace(self.desired, hand_over=None)
 
     def _begin_epoch(self, names: tuple[str, ...]) -> None:
-        seen, known = self.observed, self.observed.membership
+        seen = self.observed
+        known = self.observed.membership
         assert known is not None, "members were ordered"
         self._set({member.name for member in seen.joining}, report=self.healthy)
         everyone = {member.name: member for member in (*seen.members, *self.observed.joining)}

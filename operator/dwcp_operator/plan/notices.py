@@ -56,8 +56,10 @@ class Notices:
 
     def problem(self, site: Site) -> str | None:
         """Why a site cannot take part in what this one wants. The text continues "SITE ..."."""
-        standing, heard = self.standing, self.heard.get(site.key, Heard())
-        notice, policy = heard.notice, standing.pending or standing.agreed
+        standing = self.standing
+        heard = self.heard.get(site.key, Heard())
+        notice = heard.notice
+        policy = standing.pending or standing.agreed
         if heard.problem or notice is None or policy is None:
             return heard.problem
         if notice.cluster != standing.cluster:
@@ -79,8 +81,10 @@ class Notices:
         return None
 
     def _list_fault(self, site: Site) -> str | None:
-        standing, notice = self.standing, self.of(site)
-        listed, policy = notice and notice.listed, standing.pending
+        standing = self.standing
+        notice = self.of(site)
+        listed = notice and notice.listed
+        policy = standing.pending
         if not listed or policy is None or listed.site != site.name:
             return "it is not its own"
         if standing.genesis is None and not is_founding(policy):
@@ -98,7 +102,8 @@ class Notices:
 
     def reports(self) -> dict[str, list[str]]:
         """The obstacles to the next policy that sites report, each with the names of these."""
-        policy, names = self.next_policy(), defaultdict(list)
+        policy = self.next_policy()
+        names = defaultdict(list)
         for site in self.standing.everybody:
             if (notice := self.of(site)) and notice.policy == policy and notice.obstacle:
                 names[notice.obstacle].append(site.name)
@@ -112,7 +117,8 @@ class Notices:
 
     def proposal(self) -> EpochRecord | None:
         """The genesis that follows from the lists of all sites."""
-        policy, lists = self.standing.pending, self.lists()
+        policy = self.standing.pending
+        lists = self.lists()
         if policy is None or lists is None or not is_founding(policy):
             return None
         if site_rules.keys_problem(Sites(policy, lists)):
@@ -137,7 +143,9 @@ class Notices:
 
     def keeps_quorum(self, ready: Collection[str]) -> bool:
         """True if a quorum of the members under the pending policy would work."""
-        sites, policy, signers = self.standing.sites, self.standing.pending, self.standing.signers
+        sites = self.standing.sites
+        policy = self.standing.pending
+        signers = self.standing.signers
         if sites is None or policy is None:
             return True
         lists = (sites.list_of(site.name) for site in policy.sites if site not in signers)
@@ -151,7 +159,8 @@ class Notices:
 
     def approvals(self, policy: Policy) -> tuple[Approval, ...]:
         """The valid approvals of a policy. A single bad one would spoil the order."""
-        agreed, genesis = self.standing.agreed, self.standing.genesis
+        agreed = self.standing.agreed
+        genesis = self.standing.genesis
         if agreed is None or genesis is None or self.clock_ms is None:
             return ()
         return tuple(

@@ -94,7 +94,8 @@ def moves(
 
 def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserved]) -> list[str]:
     """Of the members whose volumes keep them from a better place, those with the worst one."""
-    nodes, learner = observed.nodes, next(iter(observed.joining), None)
+    nodes = observed.nodes
+    learner = next(iter(observed.joining), None)
     # A running member's node is only missing from a list that is out of date.
     if any(not m.node or m.node_state is NodeState.GONE for m in members):
         return []

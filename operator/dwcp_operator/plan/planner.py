@@ -168,7 +168,8 @@ def _distribute_genesis(
     """A genesis is stored: collect signatures, publish it, give it to all, wait for votes."""
     if genesis.complete and not genesis.published:
         yield steps.CompleteGenesis()
-    silent, waiting = [], []
+    silent = []
+    waiting = []
     for member in members:
         if not member.running or member.ready:
             continue

@@ -110,7 +110,8 @@ def _next(
     recently_ready: tuple[str, ...],
 ) -> PlanStep:
     """Restart one member, or say why none can be restarted now."""
-    names, good = tuple(m.name for m in outdated), agreed.good
+    names = tuple(m.name for m in outdated)
+    good = agreed.good
     # Both signals must agree: a member that we cannot reach may still be voting.
     idle = [m.name for m in outdated if not m.serving and m.name not in good]
     if desired.has_policy:  # another site's restart can make ours look idle for a moment
@@ -133,8 +134,10 @@ def _has_turn(desired: Desired, observed: Observed, staying: frozenset[str]) -> 
     """Sites take turns by the cluster's clock. A hostile site could keep a lock forever."""
     if desired.site is None or desired.site.turn is None:
         return True
-    reports, n = verified_reports(observed), len(desired.members)
-    clock_ms, (position, sites) = cluster_clock_ms(reports, n), desired.site.turn
+    reports = verified_reports(observed)
+    n = len(desired.members)
+    clock_ms = cluster_clock_ms(reports, n)
+    (position, sites) = desired.site.turn
     # An older report may be of a member that its site has stopped in the turn before.
     fresh = [name for name in staying if reports[name].age_ms <= REPORT_AGE_MS_MAX]
     if clock_ms is None or len(fresh) < quorum(n):

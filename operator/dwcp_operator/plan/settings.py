@@ -42,7 +42,8 @@ def machine_obstacle(
 
     All members have voted with `template`, so those that still run it have its machine's code.
     """
-    old, new = record.settings.machine, wanted.machine
+    old = record.settings.machine
+    new = wanted.machine
     if template and machine_setting(template.machine) == new:
         members = [member for member in members if member.revision != template.revision]
     waits = LACKS_CODE if members else None

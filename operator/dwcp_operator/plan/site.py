@@ -69,7 +69,8 @@ class Standing:
     @property
     def pending(self) -> Policy | None:
         """The policy that this site works towards. None if it follows the agreed one."""
-        wanted, agreed = self.wanted, self.agreed
+        wanted = self.wanted
+        agreed = self.agreed
         if agreed is not None and not self.is_founded:
             return agreed
         if self.is_admin and self.record is not None:
@@ -141,7 +142,8 @@ def first_policy_problem(
     if (site := spec.site) is None or spec.policy is None:
         return None
     policy = spec.policy.encoded()
-    line, is_founder = policy.site(site.name), (policy.version, policy.founder) == (1, site.name)
+    line = policy.site(site.name)
+    is_founder = (policy.version, policy.founder) == (1, site.name)
     if line is None or (line.key, line.address) != (key, site.address):
         what = "no line" if not line else "another key" if line.key != key else "another address"
         own = policy_line(site, key)

@@ -622,11 +622,14 @@ class DWCPCluster(Model):
     @property
     def member_names(self) -> tuple[str, ...]:
         """The names of the initial members. A site has some only if it founds the cluster."""
-        name, site, count = self.metadata.name, self.spec.site, self.spec.replicas
+        name = self.metadata.name
+        site = self.spec.site
+        count = self.spec.replicas
         if site is not None:
             policy = self.spec.policy.encoded() if self.spec.policy else None
             line = policy.site(site.name) if policy and is_founding(policy) else None
-            name, count = f"{name}-{site.name}", line.members if line else 0
+            name = f"{name}-{site.name}"
+            count = line.members if line else 0
         return tuple(f"{name}-{number}" for number in range(count))
 
     @property

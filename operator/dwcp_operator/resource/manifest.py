@@ -159,13 +159,15 @@ def _construct(name: str, root: yaml.MappingNode) -> object:
 
 def _line_of(root: yaml.Node, location: Location) -> int:
     """The line of the deepest part of `location` that is written in the document."""
-    node, line = root, root.start_mark.line + 1
+    node = root
+    line = root.start_mark.line + 1
     for part in location:
         if isinstance(node, yaml.MappingNode):
             entry = next(((k, v) for k, v in node.value if k.value == str(part)), None)
             if entry is None:
                 break
-            line, node = entry[0].start_mark.line + 1, entry[1]
+            line = entry[0].start_mark.line + 1
+            node = entry[1]
         elif isinstance(node, yaml.SequenceNode) and isinstance(part, int):
             if part >= len(node.value):
                 break
@@ -233,7 +235,9 @@ _SENTENCES: Final = {
 
 
 def _sentence(details: ErrorDetails, location: Location) -> str:
-    where, value, kind = _dotted(location), details["input"], details["type"]
+    where = _dotted(location)
+    value = details["input"]
+    kind = details["type"]
     given = where if isinstance(value, Mapping | list) else f"{where}={_value(value)}"
     if kind == "extra_forbidden":
         return _unknown_field(location)

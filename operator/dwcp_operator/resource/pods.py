@@ -196,7 +196,8 @@ class PodTemplate(Model):
 
     def arguments(self) -> list[str]:
         """The command-line options of a member."""
-        size, machine = self.log_retention, self.machine
+        size = self.log_retention
+        machine = self.machine
         words = [] if size is None else ["--log-retention-bytes", str(rules.size_bytes(size))]
         return [*words, "--require", machine.name, str(machine.version)] if machine else words
 

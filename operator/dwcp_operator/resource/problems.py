@@ -12,6 +12,7 @@ _WARNINGS: Final = ("NearlyFull", "DiskLow", "EvidenceClaimed", "NotChecked")
 
 def is_notable(condition: Mapping[str, str]) -> bool:
     """True for Ready, for Available, and for a condition that reports a problem or a change."""
-    kind, status = condition["type"], condition["status"]
+    kind = condition["type"]
+    status = condition["status"]
     is_abnormal = status == ("False" if kind in _GOOD_IF_TRUE else "True")
     return kind in ("Ready", "Available") or is_abnormal or condition["reason"] in _WARNINGS

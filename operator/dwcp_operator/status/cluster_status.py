@@ -47,7 +47,8 @@ def cluster_status(
     `before` is the last one, `now` the time (RFC 3339); `failing` says since when members fail.
     """
     seen = with_history(seen, before.conditions if before else ())
-    genesis, agreed = seen.observed.genesis, seen.agreed
+    genesis = seen.observed.genesis
+    agreed = seen.agreed
     members = tuple(
         _member(seen, seen.observed.member(name), (failing or {}).get(name))
         for name in seen.desired.members
@@ -114,7 +115,8 @@ def _skew_s(skew_ms: int | None) -> int | None:
 
 
 def _member(seen: Situation, member: MemberObserved, failing_since: str | None) -> MemberStatus:
-    report, agreed = member.report, seen.agreed
+    report = member.report
+    agreed = seen.agreed
     role: Role = "leader" if agreed.primary == member.name else "follower"
     if report is None and member.name not in seen.good:
         awaits_genesis = not (seen.begun or member.is_remote)

@@ -320,7 +320,8 @@ def summary(seen: Situation) -> str:
 
 
 def _summary_while_available(seen: Situation, down: int) -> str:
-    runs, rule = seen.agreed.mode, seen.desired.mode
+    runs = seen.agreed.mode
+    rule = seen.desired.mode
     wanted = rule.fixed
     if seen.agreed.faulty:
         return f"{_members(len(seen.agreed.faulty))} convicted"
@@ -517,7 +518,8 @@ def _progressing(seen: Situation) -> Verdict:
         return "True", *(cause or (waits[0].reason, waiting(waits) + advice))
     if seen.steps:
         return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
-    rule, runs = seen.desired.mode, seen.agreed.mode
+    rule = seen.desired.mode
+    runs = seen.agreed.mode
     # After a fail-over, the members return to Raft by themselves.
     if runs and (seen.desired.settings or (rule.fixed or runs) != runs):
         why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)  # few status updates
@@ -560,7 +562,8 @@ def _described(seen: Situation, replicas: list[MemberObserved]) -> tuple[StrEnum
 def _degraded(seen: Situation) -> Verdict:
     if seen.inconsistency is not None:
         return "True", seen.inconsistency.reason, seen.inconsistency.message
-    fault, cause = _fault(seen), _causes(seen)
+    fault = _fault(seen)
+    cause = _causes(seen)
     if (problem := fault or cause) is not None:
         lost = [m for m in seen.observed.members if m.node_state not in (None, NodeState.READY)]
         parts = (_unreachable(lost), cause and cause[1], fault and fault[1])

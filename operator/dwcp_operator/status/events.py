@@ -225,7 +225,9 @@ def votes_needed(status: ClusterStatus, quorum: int) -> int:
 
 def _problems(status: ClusterStatus) -> Iterator[_Problem]:
     shown = {c.type: c for c in status.conditions}
-    available, degraded, risk = shown["Available"], shown["Degraded"], shown["QuorumAtRisk"]
+    available = shown["Available"]
+    degraded = shown["Degraded"]
+    risk = shown["QuorumAtRisk"]
     is_planned = degraded.status == "False" and degraded.reason in PLANNED
     has_begun = available.reason not in _EXPECTED
     has_stopped = not is_planned and any(member.role == "stopped" for member in status.members)

@@ -60,10 +60,12 @@ class Readiness:
         A problem that the operator works on stalls the cluster after `deadline_s`. A new spec may
         be the cure, so that time starts again with each generation.
         """
-        shown, generation = {c.type: c for c in after.conditions}, after.observed_generation
+        shown = {c.type: c for c in after.conditions}
+        generation = after.observed_generation
         old = {c.type: c for c in (before.conditions if before else ())}
         held = held_conditions(before, generation)
-        ready, problem = _ready(shown), _problem(shown)
+        ready = _ready(shown)
+        problem = _problem(shown)
         states = {"unready": ready[0] != "True", "problem": problem is not None}
         keys = [(name, generation) for name, holds in states.items() if holds]
         self._since = {key: self._since.get(key, monotonic_s) for key in keys}
@@ -108,7 +110,8 @@ def _ready(shown: Mapping[ConditionType, StatusCondition]) -> _Verdict:
 
 def _problem(shown: Mapping[ConditionType, StatusCondition]) -> StatusCondition | None:
     """The condition that says what is wrong, if anything is."""
-    available, progressing = shown["Available"], shown["Progressing"]
+    available = shown["Available"]
+    progressing = shown["Progressing"]
     if progressing.reason == Reason.PAUSED:
         return None
     if shown["Degraded"].status == "True":

@@ -27,7 +27,8 @@ from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
 
 def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> PolicyStatus:
     """The agreed policy and the next one. `origin` is that of the backup to start from."""
-    standing, following = notices.standing, notices.next_policy()
+    standing = notices.standing
+    following = notices.next_policy()
     agreed = standing.agreed if standing.is_founded else None
     return PolicyStatus(
         site=standing.name,
@@ -101,14 +102,17 @@ def site_status(
 
 def pending_text(notices: Notices) -> str | None:
     """How far the next policy has come, or None if there is none."""
-    standing, policy = notices.standing, notices.next_policy()
+    standing = notices.standing
+    policy = notices.next_policy()
     if policy is None:
         return None
     parts = []
     if standing.is_founded and standing.agreed is not None:
-        verb, names = "approved", [one.site for one in notices.approvals(policy)]
+        verb = "approved"
+        names = [one.site for one in notices.approvals(policy)]
         if not names:  # no site approves before it has checked the new sites
-            verb, names = "applied", [site.name for site in notices.supporters(policy)]
+            verb = "applied"
+            names = [site.name for site in notices.supporters(policy)]
         missing = approvals_missing(standing.agreed, names)
         more = f", {'one' if missing == 1 else missing} more needed" if missing else ""
         parts.append(f"{verb} by {listed(names) or 'no site'}{more}")
@@ -143,7 +147,8 @@ def _policy_differs(standing: Standing) -> bool:
 
 def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
     """Where this site's manifest and the agreed policy disagree."""
-    agreed, wanted = standing.agreed, standing.wanted
+    agreed = standing.agreed
+    wanted = standing.wanted
     if agreed is None or standing.pending is not None:
         return
     if standing.listed is None:

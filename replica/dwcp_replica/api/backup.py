@@ -69,7 +69,8 @@ class BackupHandler:
 
     async def get(self, request: web.Request) -> web.StreamResponse:
         """Stream a backup. If the connection ends before BackupEnd, the caller must retry."""
-        genesis, records = self._host.genesis(), self._host.certified()
+        genesis = self._host.genesis()
+        records = self._host.certified()
         if genesis is None or records is None:
             raise not_running(self._host.readiness())
         if problem := _permit_problem(request, genesis, records, self._host.identity()):
@@ -106,7 +107,8 @@ class BackupHandler:
 
     async def documents(self, request: web.Request) -> web.StreamResponse:
         """Stream all documents, or what is new in them."""
-        genesis, records = self._host.genesis(), self._host.certified()
+        genesis = self._host.genesis()
+        records = self._host.certified()
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
             raise not_running(self._host.readiness())
@@ -125,7 +127,8 @@ class BackupHandler:
 
     async def witness(self, request: web.Request) -> web.StreamResponse:
         """Stream the signed list of documents. The caller may be hostile, so its limits stay."""
-        genesis, records = self._host.genesis(), self._host.certified()
+        genesis = self._host.genesis()
+        records = self._host.certified()
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
             raise not_running(self._host.readiness())
@@ -208,7 +211,8 @@ def _permitting_site(
     request: web.Request, genesis: SignedGenesis, records: Sequence[CertifiedRecord]
 ) -> str | None:
     """The site of the current policy that has signed the request's permit for witnesses."""
-    sites, permit = sites_of((records[-1] if records else genesis).record), _permit_in(request)
+    sites = sites_of((records[-1] if records else genesis).record)
+    permit = _permit_in(request)
     if sites is None or permit is None or not _is_current(permit):
         return None
     signed = permit.witness_bytes(genesis.record.hash(), sites.policy.version), permit.witness_sig

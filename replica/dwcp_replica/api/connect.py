@@ -107,8 +107,10 @@ class ClientSockets:
     """The WebSockets of one path, each with frames of at most `size_max` bytes."""
 
     def __init__(self, host: Host, metrics: ReplicaMetrics, count_max: int, size_max: int) -> None:
-        self._host, self._metrics = host, metrics
-        self._limit, self._size_max = ConnectionLimit(count_max, host.limits), size_max
+        self._host = host
+        self._metrics = metrics
+        self._limit = ConnectionLimit(count_max, host.limits)
+        self._size_max = size_max
         self._sockets: set[FrameSocket] = set()
 
     async def close(self) -> None:
@@ -176,7 +178,8 @@ class _AnswerWriter:
         backlog: dict[_AnswerWriter, int],
         bytes_max: int,
     ) -> None:
-        self._backlog, self._bytes_max = backlog, bytes_max
+        self._backlog = backlog
+        self._bytes_max = bytes_max
         self._socket = socket
         self.on_overflow = on_overflow
         self._frames: list[tuple[bytes, Answer | None]] = []
@@ -297,7 +300,8 @@ class ConnectHandler:
     ) -> None:
         exempt(request)
         backlog = self._backlogs.setdefault(service.shares.owner(client), {})
-        limits, sites = self._host.limits, service.shares.sites
+        limits = self._host.limits
+        sites = service.shares.sites
         bytes_max = limits.site_unsent_bytes_max if sites else limits.client_unsent_bytes_max
         answers = _AnswerWriter(
             socket, partial(self._drop, request, socket, client), backlog, bytes_max

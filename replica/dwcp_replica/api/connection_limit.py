@@ -22,7 +22,8 @@ class ConnectionLimit:
     """Counts connections. The last eighth of `count_max` is reserved for clients with few."""
 
     def __init__(self, count_max: int, limits: NodeLimits) -> None:
-        self._count_max, self._limits = count_max, limits
+        self._count_max = count_max
+        self._limits = limits
         self._count = 0
         self._held: Counter[Owner] = Counter()
         self._unread_bytes: Counter[Owner] = Counter()
@@ -56,7 +57,8 @@ class ConnectionLimit:
         """Count a socket's buffer while the block runs. End it if it exceeds its owner's limit."""
         limits = self._limits
         bytes_max = limits.site_unread_bytes_max if shares.sites else limits.client_unread_bytes_max
-        owner, counted_bytes = shares.owner(client), 0
+        owner = shares.owner(client)
+        counted_bytes = 0
 
         def count(held_bytes: int) -> None:
             nonlocal counted_bytes

@@ -85,7 +85,9 @@ class _FrameSource:
     """
 
     def __init__(self, documents: DocumentService, client: bytes, link: int) -> None:
-        self._documents, self._client, self._link = documents, client, link
+        self._documents = documents
+        self._client = client
+        self._link = link
         self._rights = documents.rights(client)
 
     def __call__(self) -> bytes | None:
@@ -119,7 +121,8 @@ class DocumentsHandler:
 
     async def connect(self, request: web.Request) -> web.StreamResponse:
         """Serve one client until it disconnects."""
-        service, documents = self._host.service(), self._host.documents()
+        service = self._host.service()
+        documents = self._host.documents()
         if service is None or documents is None:
             raise not_running(self._host.readiness())
         return await self.sockets.accept(request, partial(self._serve, service, documents, request))

@@ -38,7 +38,8 @@ class NoticeHandler:
     async def put(self, request: web.Request) -> web.Response:
         """Replace the notice. Each nonce counts once, so nobody can put an old notice back."""
         body = await read_body(request, NOTICE_BYTES_MAX)
-        sig, notice = body[:SIGNATURE_BYTES], body[SIGNATURE_BYTES:]
+        sig = body[:SIGNATURE_BYTES]
+        notice = body[SIGNATURE_BYTES:]
         if not Ed25519Verifier.check(self._site_key, put_signing_bytes(self._nonce, notice), sig):
             raise RequestError(403, "permit", "sign the current nonce with the site's key")
         self._notice, self._until_s = notice, time.monotonic() + KEPT_S

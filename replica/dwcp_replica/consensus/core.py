@@ -189,7 +189,8 @@ class Core:
         self, passed_ms: int, arriving: set[int | None], leaving: set[int | None]
     ) -> None:
         """Extend the timeouts while large messages are under way (limits.md)."""
-        timers, leader = self.timers, self.view.primary
+        timers = self.timers
+        leader = self.view.primary
         self.peers.note_traffic(arriving, leaving, self.now_ms + timers.heartbeat_every_ms)
         # Entries that are here may still be on their way to the rest of a quorum.
         size_bytes = self.log.bytes_after(self.certificates.final)
@@ -387,7 +388,8 @@ class Core:
         """Sign and count this replica's COMMIT (Raft: cert-ack) for a prepared entry."""
         # A COMMIT promises that this replica shows the certificate to every later view and epoch.
         # Each quorum of statements then contains it, and keeps the entry (epochs.md, CERT-ACK).
-        prepared, view = self.certificates.highest_prepared, self.view.number
+        prepared = self.certificates.highest_prepared
+        view = self.view.number
         assert self.phase.active, "no commit outside an active view"
         assert header.term == view, "a commit is for the present view"
         assert prepared is not None, "a commit needs a prepared certificate"

@@ -414,7 +414,8 @@ class Ready(Struct):
         self.events += later.events
         self.reads += later.reads
         if later.transfer is not None:  # it replaces an older transfer, even a complete one
-            self.transfer, self.transferred = later.transfer, False
+            self.transfer = later.transfer
+            self.transferred = False
         self.transferred = self.transferred or later.transferred
 
     def take_early(self) -> list[Outbound]:

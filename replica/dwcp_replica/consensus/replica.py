@@ -133,7 +133,8 @@ class Replica:
         self._manager = EpochManager(genesis, verifier, MuteState(mute, mute_for_good), supported)
         self._draw = draw
         first_signer, _ = self._keys.of(genesis)
-        past, mute_state = self._manager.past, self._manager.mute_state
+        past = self._manager.past
+        mute_state = self._manager.mute_state
         pool = RequestPool(is_settled)
         setup = succession.first_setup(past, me, first_signer, mute_state, state, pool)
         self._core = self._create_core(setup)
@@ -438,7 +439,8 @@ class Replica:
 
     def _applied(self, index: int, state: bytes | None, saved: int) -> None:
         """The state machine has executed entries up to `index`."""
-        core, manager = self._core, self._manager
+        core = self._core
+        manager = self._manager
         manager.mark_applied(index)
         if index > core.record.start_index:
             checkpoints.on_applied(core, index, state, saved)
@@ -454,7 +456,8 @@ class Replica:
                 if not core.phase.waiting:
                     collection.collect(core)
                 if core.execution.saved > core.record.start_index:
-                    past, start = self._manager.past, core.record.start_index
+                    past = self._manager.past
+                    start = core.record.start_index
                     by_size = past.history.reach_back(start, collection.KEPT_BYTES_MAX)
                     past.collect(max(by_size, start - core.checkpoints.window))
                 self._drop_old_commands(index)
@@ -465,7 +468,8 @@ class Replica:
 
     def _restored(self, index: int) -> None:
         """A state transfer is complete. Execution continues after `index`."""
-        core, manager = self._core, self._manager
+        core = self._core
+        manager = self._manager
         # The shell may report a transfer that a newer one has replaced in the meantime.
         if core.execution.transfer is None or core.execution.transfer.index != index:
             return
@@ -487,17 +491,20 @@ class Replica:
             self._driver.restored(self._core)
 
     def _note_time(self, tick: Tick) -> None:
-        core, position = self._core, self._manager.directory.position_of
+        core = self._core
+        position = self._manager.directory.position_of
         passed_ms = tick.now_ms - core.now_ms
         core.set_time(tick.now_ms, tick.wall_ms)
         core.note_load(tick.delay_ms, frozenset(map(position, tick.connected)))
         core.timers.allow_for_network(tick.round_trip_ms)
-        arriving, leaving = set(map(position, tick.arriving)), set(map(position, tick.leaving))
+        arriving = set(map(position, tick.arriving))
+        leaving = set(map(position, tick.leaving))
         core.note_traffic(passed_ms, arriving, leaving)
 
     def _tick(self) -> None:
         core = self._core
-        is_idle, is_heartbeat = self._is_idle, core.now_ms >= core.timers.heartbeat_ms
+        is_idle = self._is_idle
+        is_heartbeat = core.now_ms >= core.timers.heartbeat_ms
         if not self._started:
             self._started = True
             self._manager.start(core, self._draw)
@@ -549,8 +556,10 @@ class Replica:
 
     def _handle(self, sender: int, message: PeerMessage) -> None:
         """Pass a message of the current epoch, or of no epoch, to its handler."""
-        core, manager = self._core, self._manager
-        kind, phase = type(message), core.phase
+        core = self._core
+        manager = self._manager
+        kind = type(message)
+        phase = core.phase
         if kind in _VOTING and not (phase.sealed or phase.waiting) and kind in self._handlers:
             self._handlers[kind](core, sender, message)  # the same as below, without the search
         elif isinstance(message, RecordsPage):
@@ -643,7 +652,8 @@ class Replica:
         self._begin_when_complete()
 
     def _replace_core(self, certified: CertifiedRecord) -> None:
-        core, manager = self._core, self._manager
+        core = self._core
+        manager = self._manager
         manager.end(core)
         self._core = succession.succeed(
             core, manager.past, certified, manager.mute_state, self._keys, self._create_core
@@ -653,7 +663,8 @@ class Replica:
 
     def _begin_when_complete(self) -> None:
         """Execute the entries of ended epochs. Once all are here, take part in the new epoch."""
-        core, manager = self._core, self._manager
+        core = self._core
+        manager = self._manager
         manager.emit_history(core)
         if not (core.phase.waiting and succession.begin(core, manager.past)):
             return
@@ -689,7 +700,8 @@ class Replica:
                 segment = []
             else:
                 segment.append(record)
-        core, manager = self._core, self._manager
+        core = self._core
+        manager = self._manager
         resume.replay_epoch(core, manager.past, segment, self._driver.resume, own)
         applied = None if own is None else own.applied
         manager.resume_at(manager.applied if applied is None else applied)

@@ -107,7 +107,8 @@ async def fetch_proofs(chain: RecordChain) -> list[Proof]:
 async def ask_convictions(chain: RecordChain, patience_s: float) -> list[Conviction]:
     """One for each key that has lied. Members that answer after a quorum get `patience_s`."""
     async with open_session() as http:
-        clients, enough = clients_of(http, chain.current.members), partial(is_quorum, chain.current)
+        clients = clients_of(http, chain.current.members)
+        enough = partial(is_quorum, chain.current)
         published, _ = await ask_all(clients, MemberClient.evidence, enough, patience_s)
     shown = sorted({(one.proof, one.record) for some in published.values() for one in some})
     # A liar can accuse an honest member, so no member's word counts: only the signatures do.
@@ -132,7 +133,8 @@ def verify_file(chain: RecordChain, file: Path) -> list[Proof]:
     _extend(chain, records, file)
     proofs = []
     for claim in exported.proofs:
-        member, conviction = claim.member, _verified(chain, claim.proof, claim.record)
+        member = claim.member
+        conviction = _verified(chain, claim.proof, claim.record)
         # The name in the file is not signed. It could pin a liar's proof on an honest member.
         if conviction is None or conviction.liar.name != member:
             raise EvidenceError(f"a proof in {file} does not convict {member}: do not act on it")

@@ -72,14 +72,17 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
     if matrix is None:
         return []
     names = [member.name for member in record.members]
-    unit_ms, current, measured_ms = 0.0, None, None
+    unit_ms = 0.0
+    current = None
+    measured_ms = None
     # Any member can call itself the leader.
     leaders = agreed_values((status.primary for status in reports.values()), faults(len(names)))
     for status in reports.values():
         leads = status.name == status.primary and status.name in leaders
         commit_ms = status.modes.commit_ms if status.modes else None
         if leads and commit_ms is not None and 0 <= commit_ms <= MEASURED_MS_MAX:
-            current, measured_ms = (status.protocol, status.name), commit_ms
+            current = (status.protocol, status.name)
+            measured_ms = commit_ms
             leader = names.index(status.name)
             costs = fitted_costs(status.protocol, leader, matrix, record.trust, measured_ms)
             unit_ms = costs.handle_ms / work_per_round(status.protocol, len(names))

@@ -65,7 +65,8 @@ class PlannedSites(Struct, forbid_unknown_fields=True):
         n = len(self.members)
         if self.trust == "Byzantine" and (problem := size_problem(n)):
             raise SitesError(f"a cluster of {n} members {problem}")
-        matrix, client_ms = self.matrix_ms(), self.client_ms()
+        matrix = self.matrix_ms()
+        client_ms = self.client_ms()
         costs = Costs(self.persist_ms, self.handle_ms)
         protocols: tuple[Protocol, ...] = ("raft",) if self.trust == "Crash" else ("pbft", "raft")
         return [

@@ -64,7 +64,8 @@ class DocumentCatchUp:
             if name < first or self._gossip.parts.state(name) == version.state:
                 continue
             # A document that is edited all the time is never equal, but its earlier heads arrive.
-            heads, graph = peer.heads.pop(name, ()), self._gossip.store.find(name).graph
+            heads = peer.heads.pop(name, ())
+            graph = self._gossip.store.find(name).graph
             if not heads or not all(head in graph for head in heads):
                 behind.append(name)
         if behind or message.high:

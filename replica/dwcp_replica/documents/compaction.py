@@ -45,7 +45,8 @@ def due(
     `used` is the used part of the documents' share. `rounds` have passed without agreement, and
     `idle_s` without a change of the document.
     """
-    graph, size_bytes = document.graph, document.operations_bytes
+    graph = document.graph
+    size_bytes = document.operations_bytes
     # An image costs as much as the content, so a large document collects more edits first.
     is_large = size_bytes >= max(WORTH_BYTES, document.image_bytes // 4)
     is_needed = used >= 7 / 8 or (used >= 1 / 2 and size_bytes >= document.image_bytes / 16)

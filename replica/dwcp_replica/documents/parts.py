@@ -53,7 +53,8 @@ class Parts:
 
     def versions(self, part: int) -> Iterator[Versions]:
         """The versions of all documents in a part, as messages that together cover all names."""
-        documents, names = self._documents[part], self.names(part, "", "")
+        documents = self._documents[part]
+        names = self.names(part, "", "")
         low = ""
         for at in range(0, max(1, len(names)), VERSIONS_MAX):
             chunk = names[at : at + VERSIONS_MAX]

@@ -115,7 +115,8 @@ class Quotas:
         if self.used_bytes + sum(sizes) <= limit * self.share_bytes:
             return tuple(operations)
         limits = self._limits(operations, from_member=from_member)
-        kept, used_bytes = [], self.used_bytes
+        kept = []
+        used_bytes = self.used_bytes
         for operation, size, limit in zip(operations, sizes, limits, strict=True):
             if used_bytes + size <= limit * self.share_bytes:
                 used_bytes += size

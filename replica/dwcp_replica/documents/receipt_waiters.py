@@ -36,7 +36,9 @@ class ReceiptWaiters:
         make: Callable[[str, bytes], Receipt | None],
         send: Callable[[Link, Receipt], None],
     ) -> None:
-        self._gossip, self._make, self._send = gossip, make, send
+        self._gossip = gossip
+        self._make = make
+        self._send = send
         self._waiting: dict[bytes, dict[Link, str]] = {}
         self._claimed: dict[Link, set[bytes]] = {}
         self._count = 0

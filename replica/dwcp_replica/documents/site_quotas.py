@@ -95,11 +95,13 @@ class SiteQuotas(Quotas):
         self, operations: Sequence[Operation], *, from_member: bool, sender: bytes = b""
     ) -> tuple[Operation, ...]:
         """See Quotas."""
-        kept, used = [], self.by_site.copy()
+        kept = []
+        used = self.by_site.copy()
         paid: set[tuple[str, str]] = set()
         limits: list[float] = []
         for at, operation in enumerate(operations):
-            site, name = self._owners.site_of(operation.author), document_of(operation)
+            site = self._owners.site_of(operation.author)
+            name = document_of(operation)
             # An unknown key must not even wait for its epoch: nobody would pay for that.
             if site is None or name is None:
                 continue
@@ -139,7 +141,8 @@ class SiteQuotas(Quotas):
         if bill.generation != document.generation:
             self._start_again(bill, document)
         for operation in document.operations(range(bill.count, len(document.graph))):
-            site, size_bytes = self._payer(operation.author), _cost_bytes(operation)
+            site = self._payer(operation.author)
+            size_bytes = _cost_bytes(operation)
             bill.operations[site] += size_bytes
             self._charge(bill, site, size_bytes)
         bill.count = len(document.graph)

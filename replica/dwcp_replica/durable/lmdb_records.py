@@ -251,7 +251,8 @@ class LmdbRecords:
         at different times. So each passed key remembers the last key of its run, and a deleted
         range is walked only once.
         """
-        held, values = self._held.keys(low, high, reverse=reverse), self._held.values
+        held = self._held.keys(low, high, reverse=reverse)
+        values = self._held.values
         changed_key = next(held, None)
         skips = self._skips[reverse]
         passed: list[bytes] = []
@@ -362,7 +363,8 @@ class LmdbRecords:
     def _add_layer(self, index: int) -> None:
         table = self.ranges().table()
         self._layers.append(_Layer(index, self._changed, self._nodes.changed, table))
-        self._changed, self._nodes.changed = {}, {}
+        self._changed = {}
+        self._nodes.changed = {}
 
     def commit(self) -> bool:
         """See store.records.StateRecords. Raises DiskFailure."""
@@ -467,7 +469,8 @@ class LmdbRecords:
     def _written(self) -> int:
         """A write is complete: drop its changes from memory. Returns the checkpoint's index."""
         assert self._writing is not None, "something was written"
-        upto, self._writing = self._writing.upto, None
+        upto = self._writing.upto
+        self._writing = None
         written = self._due(upto)
         self._layers = self._layers[self._count(upto) :]
         old, self._read, self._before = self._read, self._env.begin(), None

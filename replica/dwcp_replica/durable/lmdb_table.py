@@ -85,7 +85,8 @@ class LmdbTable:
                 if len(stored) <= SHORT_BYTES_MAX:
                     yield prefix + stored[skip:] if prefix else stored, value
                     continue
-                segment, deeper = stored[skip:-1], hashed.copy()
+                segment = stored[skip:-1]
+                deeper = hashed.copy()
                 deeper.update(segment)
                 rest = (
                     low[size:] if low.startswith(segment) else b"",

@@ -75,7 +75,8 @@ def store_state(directory: Path, state: LogState) -> None:
     If nothing has changed, nothing is written, so that a replica can start even if the disk is
     full.
     """
-    path, data = directory / STATE, msgspec.json.encode(state)
+    path = directory / STATE
+    data = msgspec.json.encode(state)
     if not path.exists() or path.read_bytes() != data:
         replace_file(path, data)
 
@@ -98,7 +99,8 @@ def recover(directory: Path, binding: bytes) -> RecoveredLog:
     except (SegmentError, FileNotFoundError, msgspec.DecodeError) as error:
         advice = "the log is left as it is: replace this member under a new name"
         log.damage = Damage(DamageKind.MIDDLE, f"{path.name}: {error}; {advice}")
-        log.header, log.is_writable = None, False
+        log.header = None
+        log.is_writable = False
     return log
 
 

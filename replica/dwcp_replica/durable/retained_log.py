@@ -53,7 +53,8 @@ class RetainedLog:
         dropped them. This call and the iterator both block.
         """
         names = {path.name for place in (self.wal, self.archive) for path in place.glob("*.seg")}
-        wanted, missing = last.hash(), last.index - after
+        wanted = last.hash()
+        missing = last.index - after
         plan: list[tuple[str, list[bytes]]] = []
         epochs = set[int]()
         for name in sorted(names, reverse=True):
@@ -69,7 +70,8 @@ class RetainedLog:
             while missing > 0 and wanted in headers:
                 hashes.append(wanted)
                 epochs.add(headers[wanted].epoch)
-                wanted, missing = headers[wanted].prev, missing - 1
+                wanted = headers[wanted].prev
+                missing = missing - 1
             plan.append((name, hashes))
         return self._follow(plan) if missing <= 0 and epochs <= {0, *records} else None
 

@@ -131,7 +131,8 @@ class StateDirectory:
         self._is_renamed = True
         self._syncing = threading.Lock()
         self._failure: DiskFailure | None = None
-        self._scrubber, self._checked_s = Scrubber(records), time.monotonic()
+        self._scrubber = Scrubber(records)
+        self._checked_s = time.monotonic()
         records.guard = self
 
     @classmethod
@@ -163,7 +164,8 @@ class StateDirectory:
 
     def _check_at_start(self, check_s: float) -> None:
         """If records are damaged, mark the state as incomplete, so that they are fetched."""
-        marker, scrubber = self.path / _DAMAGED, self._scrubber
+        marker = self.path / _DAMAGED
+        scrubber = self._scrubber
         try:
             scrubber.check(math.inf if marker.exists() else check_s)
             if scrubber.damaged:  # LMDB could not replace a record that is out of order
@@ -236,7 +238,8 @@ class StateDirectory:
             except OSError as error:
                 self._failure = DiskFailure(f"cannot sync the state in {self.path}: {error}")
                 raise self._failure from error
-            self._is_synced, self._is_renamed = True, False
+            self._is_synced = True
+            self._is_renamed = False
 
     def _sync(self) -> None:
         with (self.path / _LIVE / DATA).open("rb") as file:
@@ -281,7 +284,8 @@ class StateDirectory:
             with self._syncing:
                 if self.is_copying:
                     # Both files are synced. Neither may get the other's header after a crash.
-                    self._is_synced, self._is_copied = False, True
+                    self._is_synced = False
+                    self._is_copied = True
                     self._write_header(bytes(_HASH_BYTES))
         except (OSError, DiskFull) as error:
             self.is_copying = False
@@ -299,7 +303,8 @@ class StateDirectory:
                     self.records.replace_file(self.path / _COPY / DATA)
                 except (OSError, lmdb.Error) as error:
                     raise DiskFailure(f"cannot replace the state's file: {error}") from error
-                self._is_renamed, self._is_copied = True, False
+                self._is_renamed = True
+                self._is_copied = False
             self.after_commit()
         elif not self._is_synced and self.on_commit is not None:
             self.on_commit()
@@ -351,8 +356,10 @@ def _restore_header(path: Path) -> bool:
     with (path / _LIVE / DATA).open("r+b") as file:
         if hashlib.sha256(saved).digest() != data[:_HASH_BYTES]:
             return True
-        size_bytes, pages = int.from_bytes(saved[:_SIZE_BYTES], "big"), saved[_SIZE_BYTES:]
-        actual, half = file.read(len(pages)), len(pages) // 2
+        size_bytes = int.from_bytes(saved[:_SIZE_BYTES], "big")
+        pages = saved[_SIZE_BYTES:]
+        actual = file.read(len(pages))
+        half = len(pages) // 2
         # Reading beyond the end of a file that was cut would kill the process.
         if file.seek(0, os.SEEK_END) < size_bytes or not (
             _follows(actual[:half], pages[:half]) or _follows(actual[half:], pages[half:])

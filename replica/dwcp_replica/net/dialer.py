@@ -166,7 +166,8 @@ class PeerLink:
         """Dial and serve one connection; return why it ended, as a reason code."""
         # The certificate from the epoch record is the only proof that we reach this member, and not
         # someone who has taken its address.
-        url, trust = f"wss://{self._peer.peer}{PEER_PATH}", self._peer.certificate
+        url = f"wss://{self._peer.peer}{PEER_PATH}"
+        trust = self._peer.certificate
         try:
             async with dial(url, trust, HELLO_BYTES_MAX, HEARTBEAT_S, HELLO_TIMEOUT_S) as socket:
                 socket.send(self._answer(await socket.receive_hello(HELLO_TIMEOUT_S)))
@@ -205,7 +206,8 @@ class PeerLink:
         finally:
             watchdog.cancel()
             self.channel.connect(None)
-            self._socket, self.connected = None, False
+            self._socket = None
+            self.connected = False
             self._low_priority.lost(self._number)
 
     def _take_receipt(self, _frame: bytes) -> None:

@@ -83,7 +83,8 @@ def answer(local: LocalMember, certificate: bytes, challenge: bytes) -> bytes:
     Raises msgspec.DecodeError.
     """
     nonce = _decode_challenge(challenge).nonce
-    identity, epoch = local.signer.public_key, local.epoch
+    identity = local.signer.public_key
+    epoch = local.epoch
     message = _signing_bytes(local.cluster, nonce, certificate, identity, epoch)
     sig = local.signer.sign(message)
     return msgspec.msgpack.encode(Hello(identity, epoch, sig))

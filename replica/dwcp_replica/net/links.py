@@ -126,7 +126,8 @@ class LinkMonitor:
 
     def rows_us(self, identities: Sequence[bytes]) -> list[list[int | None]]:
         """Round trips between the members with these keys, as measured here or reported by them."""
-        mine, numbers = self._signer().public_key, self._numbers()
+        mine = self._signer().public_key
+        numbers = self._numbers()
         rows: list[list[int | None]] = []
         for one in identities:
             if one == mine:

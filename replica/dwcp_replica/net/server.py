@@ -162,7 +162,8 @@ class PeerServer:
 
     def _take(self, member: int, assembler: Assembler, frame: bytes) -> Awaitable[None] | None:
         """Charge for a frame, and deliver what it completes. `Intake` counts the engine's time."""
-        account, now_ms = self._roster.account(member), time.monotonic() * 1000
+        account = self._roster.account(member)
+        now_ms = time.monotonic() * 1000
         if self.throttle.wait_ms(account, now_ms):
             return self._take_later(member, assembler, frame)
         self._contact_s[member] = now_ms / 1000

@@ -44,12 +44,14 @@ class FailureReporter:
         self._held: deque[tuple[int, tuple[Outcome, ...]]] = deque()
         self._failed = store.failed
         self._log_at_s = 0.0
-        self._settled, self._changed = store.failed.state, asyncio.Event()
+        self._settled = store.failed.state
+        self._changed = asyncio.Event()
         store.on_error(self._note)
 
     def release(self, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
         """Add the newest outcomes. Returns all held outcomes that clients may see now."""
-        store, held = self._store, self._held
+        store = self._store
+        held = self._held
         if self._failed is not store.failed:  # a state transfer has replaced their state
             self._failed = store.failed
             held.clear()

@@ -146,7 +146,8 @@ class MemberGenesis:
                     await asyncio.sleep(ASK_PEERS_EVERY_S * random.uniform(0.5, 1.5))  # noqa: S311
 
     async def _ask(self, peer: MemberClient) -> None:
-        fetched, stored = await peer.genesis(), self._directory.genesis
+        fetched = await peer.genesis()
+        stored = self._directory.genesis
         if fetched and stored and fetched.record == stored.record and is_complete(fetched):
             self._store(fetched)
 
@@ -171,7 +172,8 @@ class MemberGenesis:
 
     def _foreign_reason(self, record: EpochRecord) -> str | None:
         """Why a valid record is not this member's, or None."""
-        config, directory = self._config, self._directory
+        config = self._config
+        directory = self._directory
         if not self._is_our_cluster(record):
             return (
                 f"this member belongs to {config.namespace}/{config.cluster}, the genesis is of "

@@ -31,7 +31,8 @@ class HealthMonitor:
         self._able = False
         self._started_ms = monotonic_ms()
         self._unable_since_ms: int | None = monotonic_ms()
-        self._epoch, self._epoch_since_ms = engine.record.epoch, monotonic_ms()
+        self._epoch = engine.record.epoch
+        self._epoch_since_ms = monotonic_ms()
 
     async def watch(self) -> None:
         """Record when epochs begin, and when this member takes part in a view, until cancelled."""

@@ -44,7 +44,8 @@ class _DocumentFrames:
     def __init__(
         self, roster: Roster, documents: PeerDocuments, closed: Callable[[], None]
     ) -> None:
-        self._roster, self._closed = roster, closed
+        self._roster = roster
+        self._closed = closed
         self._documents = documents
 
     def connected(self, number: int) -> None:
@@ -79,7 +80,8 @@ class Mesh:
         documents: PeerDocuments,
         on_close: Callable[[], None],
     ) -> None:
-        self._documents, self._on_close = documents, on_close
+        self._documents = documents
+        self._on_close = on_close
         self._genesis = genesis
         self._certificate = keys[1]
         self._deliver = deliver
@@ -108,7 +110,8 @@ class Mesh:
 
     def enter(self, signer: Signer, record: EpochRecord) -> None:
         """Switch to a new epoch record. `signer` has our key for that epoch."""
-        roster, before = self.roster, self.roster.local.signer.public_key
+        roster = self.roster
+        before = self.roster.local.signer.public_key
         members = set(filter(roster.is_member, roster.others()))
         roster.enter(self._local(signer, record), record)
         for number in filter(roster.is_former, roster.others()):

@@ -89,7 +89,8 @@ class ModeAgent:
     def reach(self) -> Reach:
         """The quality of this member's links to a quorum."""
         status = self._engine.status
-        record, mine = status.record, self._signer().public_key
+        record = status.record
+        mine = self._signer().public_key
         others = [member.identity for member in record.members if member.identity != mine]
         return reach([self.links.link_to(key) for key in others], len(record.members), record.trust)
 
@@ -133,7 +134,8 @@ class ModeAgent:
     def _place(self) -> None:
         """Occasionally hand over to a member under which operations would be much faster."""
         status = self._engine.status
-        record, me = status.record, status.me
+        record = status.record
+        me = status.me
         leads = me is not None and self._engine.core.takes_part and status.primary == me
         may = self._turns.note_role(monotonic_ms(), leads=leads, rotates=record.protocol == "pbft")
         if me is None or not may:
@@ -168,7 +170,8 @@ class ModeAgent:
                 await self._hand_over_to(wanted)
 
     async def _hand_over_to(self, wanted: WantedLeader) -> None:
-        request, until_ms = RequestedHandOver(), wanted.at_ms + REQUEST_VALID_MS
+        request = RequestedHandOver()
+        until_ms = wanted.at_ms + REQUEST_VALID_MS
         while not request.is_over and self._store.start_ms + self._engine.core.clock_ms < until_ms:
             status = self._engine.status
             to = status.record.member_with(wanted.member)
@@ -201,7 +204,8 @@ class ModeAgent:
     def _log_change(self) -> None:
         before, self._mode = self._mode, self.mode
         if before is not self._mode:
-            status, decided = self._engine.status, self._store.modes.mode
+            status = self._engine.status
+            decided = self._store.modes.mode
             node = "" if status.me is None else status.record.members[status.me].name
             self._metrics.mode = self._mode.value
             self._metrics.mode_switches.labels(node, before, self._mode).inc()

@@ -46,7 +46,8 @@ _KEY_MESSAGES: Final = {
 
 def order_fault(records: Sequence[EpochRecord], order: AdminOrder, stamp_ms: int) -> Refusal | None:
     """Why an order is refused at this agreed time, or None. `records` begin with the genesis."""
-    genesis, record = records[0], records[-1]
+    genesis = records[0]
+    record = records[-1]
     if record.has_sites:
         return "switch-signature", "this cluster has sites and no admin key: change its policy"
     # Checked here too, and not only in the engine: an accepted order at once lets its new members

@@ -85,7 +85,8 @@ class ReplicaProcess:
     """One replica process (api.host.Host)."""
 
     def __init__(self, config: NodeConfig) -> None:
-        self.config, self.limits = config, config.limits
+        self.config = config
+        self.limits = config.limits
         self.metrics = ReplicaMetrics()
         self.started_at = datetime.now(UTC)
         self.running: RunningReplica | None = None
@@ -176,7 +177,8 @@ class ReplicaProcess:
         A member with an unusable directory has no certificate, so it creates a temporary one.
         Probes can then reach it, but clients refuse it.
         """
-        files, directory = self.config.client_tls_files, self._directory
+        files = self.config.client_tls_files
+        directory = self._directory
         if files is not None:
             return renewing_context(files, self.metrics.tls)
         if directory is None:
@@ -213,7 +215,8 @@ class ReplicaProcess:
     async def _wait_for_genesis(self, tasks: asyncio.TaskGroup) -> bool:
         """Wait for a complete genesis. Returns False if the process is asked to stop first."""
         assert self._genesis is not None, "opened"
-        peer, port = self.config.peer_listen, None
+        peer = self.config.peer_listen
+        port = None
         if self.config.site_key is not None and self.record is None:
             # Other sites check that they reach this port before they agree to a genesis.
             port = await asyncio.start_server(lambda _, one: one.close(), peer.host, peer.port)
@@ -230,7 +233,9 @@ class ReplicaProcess:
 
     async def _restore(self) -> bool:
         """Restore the initial state from a backup, if one is set. False if asked to stop."""
-        directory, signed, source = self._directory, self.genesis(), self.config.restore
+        directory = self._directory
+        signed = self.genesis()
+        source = self.config.restore
         assert directory is not None, "opened"
         assert signed is not None, "complete"
         if directory.invitation is not None:
@@ -265,7 +270,8 @@ class ReplicaProcess:
         return None
 
     async def _recover(self) -> RunningReplica:
-        directory, genesis = self._directory, self.record
+        directory = self._directory
+        genesis = self.record
         assert directory is not None, "opened"
         assert genesis is not None, "complete"
         recovered = await asyncio.to_thread(recover, directory, genesis)

@@ -98,7 +98,8 @@ def with_hashes(view: StatusView, running: RunningReplica, query: HistoryQuery) 
 
 
 def _lacks_documents(running: RunningReplica) -> bool:
-    record, roster = running.record, running.mesh.roster
+    record = running.record
+    roster = running.mesh.roster
     count = sum(map(roster.is_member, running.documents.member.catch_up.done))
     return count + (running.me is not None) < quorum(len(record.members), record.trust)
 
@@ -263,7 +264,8 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
 
 def _machine_version_needed(running: RunningReplica) -> int | None:
     """The oldest version that has left the data, or entries that are kept for a replay."""
-    status, records = running.engine.status, running.engine.core.chain.records
+    status = running.engine.status
+    records = running.engine.core.chain.records
     if status.record.settings.machine is None or running.store.is_fetching_state:
         return None
     kept = (one for one, later in pairwise(records) if later.start_index > status.history_base)
@@ -272,7 +274,8 @@ def _machine_version_needed(running: RunningReplica) -> int | None:
 
 
 def _modes(running: RunningReplica) -> ModesView:
-    state, agent = running.store.modes.state, running.modes
+    state = running.store.modes.state
+    agent = running.modes
     return ModesView(
         decided=running.store.modes.mode.value,
         fixed=not running.engine.record.settings.modes.detect,
@@ -331,7 +334,8 @@ def _loss_percent(running: RunningReplica) -> dict[str, int]:
 
 
 def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
-    status, roster = running.engine.status, running.mesh.roster
+    status = running.engine.status
+    roster = running.mesh.roster
     proven = {proof.member for proof in status.evidence}
     age_ms = running.health.epoch_age_ms
     peers = []

@@ -121,13 +121,15 @@ class RunningReplica:
         self.damage = recovered.damage
         self.store = store
         self._directory = directory
-        self._metrics, self.refusals = metrics, metrics.refusals
+        self._metrics = metrics
+        self.refusals = metrics.refusals
         self._spans: MemberSpans | None = None
         self._journal = recovered.journal
         self.supervisor = TaskSupervisor(metrics.background_failures)
         self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
         self._gate = SignatureGate(recovered.verifier, self._threads)
-        self._state, self._checkpoints = recovered.state, recovered.checkpoints
+        self._state = recovered.state
+        self._checkpoints = recovered.checkpoints
         archive = Archive(directory.archive_path)
         self.compactor = LogCompactor(recovered.wal, recovered.state, archive, config)
         self.engine = Engine(
@@ -177,7 +179,8 @@ class RunningReplica:
             self.supervisor.guard("proofs", self._keep_proof)(event)
 
     def _keep_proof(self, event: EvidenceFound) -> None:
-        liar, header = self.record.members[event.member], event.evidence.first
+        liar = self.record.members[event.member]
+        header = event.evidence.first
         # The proof outlives the record of its epoch in the chain, and cannot be checked without it.
         record = self.engine.core.chain.record(header.epoch) or self.record
         encoded = map(msgspec.msgpack.encode, (event.evidence, record))
@@ -203,7 +206,8 @@ class RunningReplica:
 
     def _set_up_network(self, recovered: Recovered, signer: Signer) -> None:
         """Create the connections to the peers, and the agent that measures them."""
-        genesis, metrics = self.genesis, self._metrics
+        genesis = self.genesis
+        metrics = self._metrics
         keys = (signer, self._directory.certificate_fingerprint)
         self.mesh = Mesh(
             genesis.hash(),

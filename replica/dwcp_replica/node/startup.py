@@ -74,7 +74,8 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
         mute = f"damaged {damage.kind}"
         if damage.kind is DamageKind.MIDDLE:
             wal.close()
-            journal, writable = ClosedLog(), None
+            journal = ClosedLog()
+            writable = None
     try:
         state = StateDirectory.open(directory.state_path)
     except DiskFull:

@@ -124,7 +124,9 @@ class RangeDigest:
         nodes: DigestNodes,
         table: RangeTable,
     ) -> None:
-        self._get, self._scan, self._nodes = get, scan, nodes
+        self._get = get
+        self._scan = scan
+        self._nodes = nodes
         self._ranges = list(table.ranges)
         self._hashes = list(table.hashes)
         self._lows = [one.low for one in table.ranges]
@@ -140,7 +142,9 @@ class RangeDigest:
         """Note that these records are about to be set or removed."""
         if len(self._unhashed) >= HASH_EVERY:
             self._hash_changes()
-        unhashed, get, lows = self._unhashed, self._get, self._lows
+        unhashed = self._unhashed
+        get = self._get
+        lows = self._lows
         for key in keys:
             if key not in unhashed:
                 pending = unhashed[key] = self._pending[bisect_right(lows, key) - 1]
@@ -231,7 +235,8 @@ class RangeDigest:
         old = self._ranges[at]
         if old.low == bound:
             return
-        moved, size_bytes = [], 0
+        moved = []
+        size_bytes = 0
         for key, value in self._scan(bound, old.high):
             moved.append(record_hash(key, value))
             size_bytes += record_size(key, value)
@@ -257,15 +262,22 @@ class RangeDigest:
         pieces = old.size_bytes * SIXTEENTHS // (SPLIT_RANGE_SIXTEENTHS * RANGE_SIZE_MAX) + 1
         aim_bytes = old.size_bytes // pieces
         every: list[bytes] = []
-        low, previous, start, size_bytes = old.low, b"", 0, 0
+        low = old.low
+        previous = b""
+        start = 0
+        size_bytes = 0
         for key, value in self._scan(old.low, old.high):
             more_bytes = record_size(key, value)
             if size_bytes and (size_bytes > aim_bytes or size_bytes + more_bytes > RANGE_SIZE_MAX):
                 bound = _separator(previous, key)
                 self._insert(at, low, bound, size_bytes, b"".join(sorted(every[start:])))
-                at, low, start, size_bytes = at + 1, bound, len(every), 0
+                at = at + 1
+                low = bound
+                start = len(every)
+                size_bytes = 0
             every.append(record_hash(key, value))
-            previous, size_bytes = key, size_bytes + more_bytes
+            previous = key
+            size_bytes = size_bytes + more_bytes
         self._put(at, low, old.high, size_bytes, b"".join(sorted(every[start:])))
         if listing_hash(b"".join(sorted(every))) != old.listing:
             self._nodes.fail()

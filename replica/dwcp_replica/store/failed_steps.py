@@ -122,7 +122,8 @@ class FailedSteps:
 
         After an update, this also withdraws the steps that no longer fail.
         """
-        state, last = self.state, self._latest(member)
+        state = self.state
+        last = self._latest(member)
         steps = tuple(step for step, _ in state.pending[:REPORTED_STEPS_MAX])
         reported = tuple(step for step in last.steps if step > state.confirmed)
         return None if steps == reported else FailureReport(last.sequence + 1, steps)

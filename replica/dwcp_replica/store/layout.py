@@ -191,7 +191,8 @@ def record_bytes(key: bytes, value: bytes | None) -> int:
     """
     if value is None:
         return 0
-    kind, size_bytes = key[:1], RECORD_OVERHEAD_BYTES + 2 * len(key) + len(value)
+    kind = key[:1]
+    size_bytes = RECORD_OVERHEAD_BYTES + 2 * len(key) + len(value)
     if kind == LIVE:
         return size_bytes + len(key) + TOMBSTONE_BYTES
     if kind == LEASE:

@@ -81,7 +81,8 @@ class LeaseVoter:
         self._latest: dict[int, int] = {}
         """By the lease's id, a renewal that has made the timers of earlier ones needless."""
         self._store.key_store.leases.forget_taken()
-        self._applied, self._applied_ms = self._store.applied_index, now_ms
+        self._applied = self._store.applied_index
+        self._applied_ms = now_ms
         self._timers: defaultdict[_Kind, _Timers] = defaultdict(list)
         self._counted: defaultdict[_Kind, _Timers] = defaultdict(list)
         """Timers whose votes are in the state. They are needed again if the members change."""
@@ -127,7 +128,8 @@ class LeaseVoter:
         self._set_timers(keys, now_ms)
         self._drop_timers(keys)
         if store.applied_index != self._applied:
-            self._applied, self._applied_ms = store.applied_index, now_ms
+            self._applied = store.applied_index
+            self._applied_ms = now_ms
         is_idle = now_ms - self._applied_ms >= IDLE_MS
         # Without a quorum, clients cannot renew. A vote from this time would end their leases as
         # soon as the cluster recovers.
@@ -176,7 +178,8 @@ class LeaseVoter:
     def _vote(
         self, keys: KeyStore, now_ms: int, signer: Signer, *, is_idle: bool
     ) -> Envelope | None:
-        me, voters = signer.public_key, keys.leases.voters()
+        me = signer.public_key
+        voters = keys.leases.voters()
         counted = voters[me].sequence if me in voters else 0
         is_waiting = counted < self._sequence and now_ms - self._sent_ms < GIVE_UP_MS
         if self._sent is not None and self._sent.client == me and is_waiting:
@@ -195,7 +198,8 @@ class LeaseVoter:
             halfway = self._due(keys, now_ms, me, voters, expired=False)
             if not (expired or halfway or is_idle):
                 return None
-        self._sequence, self._sent_ms = sequence, now_ms
+        self._sequence = sequence
+        self._sent_ms = now_ms
         vote = LeaseVote(sequence, self._first, now_ms - self._since_ms, expired, halfway)
         self._sent = member_envelope(self._genesis, signer, vote)
         return self._sent

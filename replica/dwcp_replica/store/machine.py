@@ -148,7 +148,8 @@ class ResultMarks:
 
     def clear(self) -> None:
         """Forget all marks."""
-        self._marks, self.expected = {}, None
+        self._marks = {}
+        self.expected = None
 
 
 class _StoredRecords(public.Records):

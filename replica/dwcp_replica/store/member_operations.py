@@ -49,7 +49,9 @@ class MemberOperations:
     """Executes the operations that have passed `check_member`."""
 
     def __init__(self, modes: ModeTable, keys: KeyStore, failed: FailedSteps) -> None:
-        self._modes, self._keys, self._failed = modes, keys, failed
+        self._modes = modes
+        self._keys = keys
+        self._failed = failed
         self._stale: dict[type, Callable[[bytes, Any], Failure | None]] = {
             LeaseVote: keys.leases.stale,
             FailureReport: failed.stale,

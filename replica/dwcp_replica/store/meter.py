@@ -34,7 +34,8 @@ class WorkMeter:
 
     def start(self, budget: int, *, exempts: bool = True) -> None:
         """Allow `budget` more units until `stop`. Without `exempts`, `exempt` has no effect."""
-        self._limit, self._exempts = self.used + budget, exempts
+        self._limit = self.used + budget
+        self._exempts = exempts
 
     def stop(self) -> None:
         """Go on counting without a limit."""
@@ -55,7 +56,8 @@ class WorkMeter:
         try:
             yield
         finally:
-            self.used, self._limit = used, limit
+            self.used = used
+            self._limit = limit
 
     @contextmanager
     def exempt(self) -> Iterator[None]:
@@ -63,7 +65,8 @@ class WorkMeter:
         if not self._exempts:
             yield
             return
-        left, self._limit = self._limit - self.used, UNLIMITED
+        left = self._limit - self.used
+        self._limit = UNLIMITED
         try:
             yield
         finally:

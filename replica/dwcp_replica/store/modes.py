@@ -232,7 +232,8 @@ class ModeTable:
     def _decide(self, now_ms: int) -> None:
         if not self.policy.detect:
             return
-        state, network = self.state, self.network(now_ms)
+        state = self.state
+        network = self.network(now_ms)
         decision = Decision(state.mode, state.asked, state.asked_since_ms, state.switched_ms)
         decision, due = consider(decision, network, now_ms, self.policy)
         if due is not None:

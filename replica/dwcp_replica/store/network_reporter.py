@@ -27,7 +27,8 @@ def has_changed(before: NetworkReport, now: NetworkReport, rtt_low_us: int) -> b
     """
     floors = {"rtt_us": rtt_low_us, "rate_bps": 0}
     for name in ("rtt_us", "jitter_us", "loss_ppm", "rate_bps"):
-        old, new = getattr(before, name), getattr(now, name)
+        old = getattr(before, name)
+        new = getattr(now, name)
         if (old is None) != (new is None):
             return True
         if name in floors and new != old and abs(new - old) > CHANGE_SHARE * max(old, floors[name]):
@@ -60,7 +61,8 @@ class NetworkReporter:
     def _is_due(
         self, report: NetworkReport, stored: NetworkReport | None, modes: ModeTable
     ) -> bool:
-        sent, fresh_ms = self._sent, modes.fresh_ms
+        sent = self._sent
+        fresh_ms = modes.fresh_ms
         if sent is not None and (stored is None or stored.stamp_ms < sent.stamp_ms):
             # the last report has not been executed yet
             return report.stamp_ms - sent.stamp_ms > fresh_ms

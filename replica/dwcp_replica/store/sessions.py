@@ -176,7 +176,8 @@ class Sessions:
         self._changed: dict[bytes, None] = {}
         self._before: dict[int, Session | None] = {}
         """The sessions that changed since `mark`, as they were."""
-        self._half_budget_bytes, self._clients = SESSIONS_BUDGET_BYTES_MIN // 2, 1
+        self._half_budget_bytes = SESSIONS_BUDGET_BYTES_MIN // 2
+        self._clients = 1
         self.site_of: dict[bytes, bytes] = {}
         """By client. A site with a new key starts afresh: a thief may have used up its share."""
         self._sites = 1
@@ -280,7 +281,8 @@ class Sessions:
 
     def _evictable(self, client: bytes, stamp_ms: int) -> OrderedDict[int, Session] | None:
         """The sessions whose oldest makes way for a new one of this client, if any."""
-        own, groups = (self.site_of.get(client, b""), client), self._by_owner
+        own = (self.site_of.get(client, b""), client)
+        groups = self._by_owner
         held = len(groups.get(own, ()))
         if self._has_room(client):
             owners = [own] if held >= self._limits.per_client else []
@@ -311,7 +313,8 @@ class Sessions:
         assert (client, operation.nonce) not in self._by_nonce, "a nonce opens one session"
         if sessions := self._evictable(client, stamp_ms):
             self._forget(sessions, _oldest(sessions).active_ms + 1)
-        number, site = self.next_number, self.site_of.get(client, b"")
+        number = self.next_number
+        site = self.site_of.get(client, b"")
         self._before[number] = self._changed[_session_key(number)] = None
         self.next_number += 1
         self._insert(Session(number, site, client, operation.nonce, reply, stamp_ms))
@@ -432,7 +435,8 @@ class Sessions:
 
     def load(self, records: ReadableRecords, next_number: int, known_from_ms: int) -> None:
         """Load all sessions from these records. The next new one gets `next_number`."""
-        self.next_number, self.known_from_ms = next_number, known_from_ms
+        self.next_number = next_number
+        self.known_from_ms = known_from_ms
         by_number = {
             int.from_bytes(key[1:], "big"): msgspec.msgpack.decode(value, type=Session)
             for key, value in records.scan(_SESSION, _REPLY)

@@ -238,7 +238,8 @@ class Store:
         # The leader orders entries ahead of their execution, so a budget for each would add up.
         forgiven = self._limits.envelope_budget
         self._spent = {c: units - forgiven for c, units in self._spent.items() if units > forgiven}
-        keys, sessions = self._keys, self._sessions
+        keys = self._keys
+        sessions = self._sessions
         # A leader must not turn the time back: expired nonces would be accepted again.
         now_ms = self.stamp_ms = max(self.stamp_ms, self.start_ms + batch.stamp_ms)
         self.wall_ms = batch.wall_ms
@@ -439,7 +440,8 @@ class Store:
 
     def _audited(self, client: bytes, step: Callable[[], _Result]) -> _Result | None:
         """Like `_attempt`, and add what the step notes to the audit trail."""
-        trail, where = self.trail, (self.applied_index, self._place + 1, self.record.epoch)
+        trail = self.trail
+        where = (self.applied_index, self._place + 1, self.record.epoch)
         request = Request(*where, self.wall_ms, *trail.names.get(client, ()))
         result = self._attempt(partial(trail.record, request, step))
         if result is None:
@@ -458,7 +460,8 @@ class Store:
 
     def _all_or_nothing(self, step: Callable[[], _Result]) -> _Result:
         parts = (self._keys, self.machine.records) if self._machine_setting else (self._keys,)
-        modes_before, failed_before = self.modes.state, self.failed.state
+        modes_before = self.modes.state
+        failed_before = self.failed.state
         self._sessions.mark()
         for part in parts:
             part.mark()
@@ -560,9 +563,11 @@ class Store:
         return outcome
 
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
-        meter, limits = self._keys.meter, self._limits
+        meter = self._keys.meter
+        limits = self._limits
         payer = self._sessions.site_of.get(client, client)
-        began, is_small = meter.used, self._spent.get(payer, 0) > limits.entry_budget
+        began = meter.used
+        is_small = self._spent.get(payer, 0) > limits.entry_budget
         revision = self.revision
         self._keys.quota.begin_request()
         failing = self._known_failures.get(self._place, 0)
@@ -594,9 +599,11 @@ class Store:
         deferred: its result never depends on how much the others have used. With `is_small`, only
         cheap operations are executed. Operation number `failing` is not executed, but fails.
         """
-        limits, meter = self._limits, self._keys.meter
+        limits = self._limits
+        meter = self._keys.meter
         results: list[Result] = []
-        size_bytes, has_stopped = 0, False
+        size_bytes = 0
+        has_stopped = False
         used_max = meter.used + (limits.small_budget if is_small else limits.envelope_budget)
         operation: Any
         for number, operation in enumerate(operations, 1):

@@ -100,7 +100,8 @@ class Trail:
 
     def note(self, position: int, operation: wire.Operation, result: wire.Result) -> None:
         """Take what the envelope's operation number `position` has just done."""
-        changed, users = self._keys.changed, self.users
+        changed = self._keys.changed
+        users = self.users
         if result is PUT_DONE and not users:  # the usual case, and much faster
             changed[0].position = position
             self.noted.append(changed.pop())

@@ -125,7 +125,8 @@ class UndoRecords:
         """Pass the changes on. They can still be undone."""
         self._join_parts()
         if None in self._held.values():  # `update` removes only records that exist
-            held, get = self._held.items(), self._records.get
+            held = self._held.items()
+            get = self._records.get
             self._held = {key: new for key, new in held if new is not None or get(key) is not None}
         if self._held:
             self._records.update(self._held)
@@ -167,4 +168,5 @@ class UndoRecords:
             key, first, value, join = self._growing
             self._before.append((key, value))
             self._held[key] = join(value, first, self._parts)
-        self._growing, self._parts = _NOTHING, ()
+        self._growing = _NOTHING
+        self._parts = ()

@@ -24,7 +24,8 @@ def admin_change(
     genesis: EpochRecord, record: EpochRecord, admin: Signer, successor: Signer
 ) -> AdminChange:
     """Sign that `successor` is the admin key from the epoch after `record` on."""
-    epoch, key = record.epoch + 1, successor.public_key
+    epoch = record.epoch + 1
+    key = successor.public_key
     signed = AdminChange(epoch, key, bytes(64), bytes(64)).signing_bytes(genesis.hash())
     return AdminChange(epoch, key, admin.sign(signed), successor.sign(signed))
 

@@ -50,7 +50,8 @@ def sign_notice(notice: Notice, signer: Signer) -> bytes:
 
 def read_notice(signed: bytes, key: bytes, verifier: Verifier) -> Notice | None:
     """The notice, or None if this key has not signed it. Raises msgspec.DecodeError."""
-    sig, body = signed[:SIGNATURE_BYTES], signed[SIGNATURE_BYTES:]
+    sig = signed[:SIGNATURE_BYTES]
+    body = signed[SIGNATURE_BYTES:]
     return _decode(body) if body and verifier.verify(key, unscoped("notice", body), sig) else None
 
 

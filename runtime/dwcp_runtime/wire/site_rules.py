@@ -38,7 +38,8 @@ _HOST: Final = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")
 
 def policy_problem(policy: Policy) -> str | None:
     """Check a policy by itself."""
-    sites, n = policy.sites, policy.size
+    sites = policy.sites
+    n = policy.size
     names = {site.name for site in sites}
     if not len(sites) == len(names) == len({site.key for site in sites}):
         return "two sites share a name or a key: give each site its own"
@@ -140,7 +141,8 @@ def count_problem(site: Site, listed: SiteList) -> str | None:
 
 def names_problem(cluster: str, listed: SiteList) -> str | None:
     """A member's name carries its site, so that no site can take the name of another's member."""
-    members, start = [one.member for one in listed.members], f"{cluster}-{listed.site}-"
+    members = [one.member for one in listed.members]
+    start = f"{cluster}-{listed.site}-"
     for member in members:
         if not re.fullmatch(re.escape(start) + "(0|[1-9][0-9]{0,8})", member.name):
             return f"the members of {listed.site} must be named {start}NUMBER"
@@ -234,7 +236,8 @@ def handover_problem(
     genesis: bytes, record: EpochRecord, order: SitesOrder, verifier: Verifier
 ) -> str | None:
     """The admin key approves the first policy, and gives up its power in the same step."""
-    change, approvals = order.admin_change, order.approvals
+    change = order.admin_change
+    approvals = order.approvals
     is_valid = (
         change is not None
         and (change.epoch, change.key) == (record.epoch + 1, NO_ADMIN)
@@ -303,7 +306,8 @@ def repeat_problem(before: SiteList, listed: SiteList) -> str | None:
 
 def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) -> str | None:
     """A list is newer than the last. A member keeps its keys, and a new one has a higher number."""
-    before, site = sites and sites.list_of(listed.site), policy.site(listed.site)
+    before = sites and sites.list_of(listed.site)
+    site = policy.site(listed.site)
     # A new site key is exempt. The thief of the old one could otherwise take each name first.
     if not (sites and before and site and any(s.key == site.key for s in sites.policy.sites)):
         return None
@@ -324,7 +328,8 @@ def after(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> Sites:
     lists = tuple(by_site[site.name] for site in order.policy.sites)
     if sites is None or order.approvals:
         return Sites(order.policy, lists, order.approvals)
-    rested_ms, changes = dict(sites.rested_ms), dict(sites.changes)
+    rested_ms = dict(sites.rested_ms)
+    changes = dict(sites.changes)
     for part, is_limited in _changed_parts(sites, order.lists[0]):
         changes[part] = changes.get(part, 0) + 1
         if is_limited:

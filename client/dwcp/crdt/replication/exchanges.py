@@ -187,7 +187,8 @@ class Exchanges:
         if message.incarnation != document.incarnation:  # one side has yet to hear from the log
             exchange.state.their_state = ZERO_HASH
             return DocumentUpdate(message.document)
-        exchange.received_ms, exchange.tries = now_ms, 0
+        exchange.received_ms = now_ms
+        exchange.tries = 0
         is_unconfirmed = exchange.sent_bytes - outflow.confirmed_bytes >= REPORT_BYTES
         is_under_way = is_unconfirmed and now_ms < exchange.arrival_ms
         result = sync.receive(document, exchange.state, message, is_under_way=is_under_way)

@@ -22,7 +22,8 @@ class ImageDownload:
     """The download of one image from one source."""
 
     def __init__(self, document: str, image: bytes) -> None:
-        self._document, self._image = document, image
+        self._document = document
+        self._image = image
         self._received = bytearray()
 
     def ask(self) -> ImageRequest:

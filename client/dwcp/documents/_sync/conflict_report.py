@@ -30,7 +30,8 @@ async def conflict_report(
     expires_ms = time.time_ns() // 1_000_000 + TOKEN_MS
     signer, _ = hooks.author()
     token = sign_read_token(hooks.genesis.hash(), document, expires_ms, signer)
-    path, headers = f"/dwcp/v1/docs/conflicts/{quote(document)}", {"Authorization": token.header()}
+    path = f"/dwcp/v1/docs/conflicts/{quote(document)}"
+    headers = {"Authorization": token.header()}
     peers = [peer for peer in hooks.checker.peers if via is None or peer.name in via]
     async with http_session() as http:
         reports, problems = await ask_all(

@@ -321,7 +321,8 @@ class Synchronizer:
             except errors.NotExecuted:  # the disk is full; the next sync must not send the edit
                 self.store.document(name).take_back(len(operations))
                 raise
-            self._saving, self._unsaved = [], []
+            self._saving = []
+            self._unsaved = []
         for operation in operations:
             self.outbox(name).add(operation)
         self._changed(name)
@@ -400,7 +401,8 @@ class Synchronizer:
     async def _follow_forever(self) -> None:
         while True:
             self._wakeup.clear()
-            behind, self._behind = sorted(self._behind), set()
+            behind = sorted(self._behind)
+            self._behind = set()
             await asyncio.gather(self.strategies.follow(FOLLOW_MS), *map(self._follow, behind))
             with suppress(TimeoutError):
                 async with asyncio.timeout(FOLLOW_S):
@@ -419,7 +421,8 @@ class Synchronizer:
         """Catch up with what the log says about a document. Its first edit creates it."""
         if name not in self._open:
             return
-        outbox, document = self.outbox(name), self.store.document(name)
+        outbox = self.outbox(name)
+        document = self.store.document(name)
         # One request, so that a log that answers too late still creates the document.
         # After a restore, the document may be newer than the backup. Its offline edits must stay.
         is_new = self._is_draft(name) and outbox.unsafe()
@@ -468,10 +471,13 @@ class Synchronizer:
 
         A draft loses all operations. Those that are not confirmed are signed again.
         """
-        old, outbox, is_draft = self.store.document(name), self.outbox(name), self._is_draft(name)
+        old = self.store.document(name)
+        outbox = self.outbox(name)
+        is_draft = self._is_draft(name)
         document = self.store.reset(name, incarnation) if is_draft else old
         document.adopt(image)
-        unsafe, doubtful = outbox.unsafe(), outbox.doubtful
+        unsafe = outbox.unsafe()
+        doubtful = outbox.doubtful
         if is_draft:
             # No member has the drafts of this run, whatever the image says about their stamps.
             left = [one for one in unsafe if self._is_of_this_run(one) or not document.has(one)]
@@ -652,7 +658,8 @@ class Synchronizer:
         A hostile site could show us edits of its own that all honest members refuse. Our next edits
         would follow them, and never be confirmed. So we wait until another site sends them.
         """
-        authors, sender = self._authors, self._hooks.checker.peers[member].identity
+        authors = self._authors
+        sender = self._hooks.checker.peers[member].identity
         signer, _ = self.author()
         ours = authors.site_of(signer.public_key)
         kept = []
@@ -740,7 +747,8 @@ class StrategyFollower:
             )
         except errors.DWCPError:
             return False
-        rules, record = agreed.settings.rules, self._hooks.checker.records.current
+        rules = agreed.settings.rules
+        record = self._hooks.checker.records.current
         if (rules, record.clients) != (self._rules, self._clients):
             self._rules, self._clients = rules, record.clients
             chosen = choose(rules, record)

@@ -67,7 +67,8 @@ async def serve_personal(
     `socket_path` is that of `kubectl proxy`. `on_ready` gets the address to open.
     """
     async with KubeApi.through_proxy(socket_path) as api:
-        cluster, prefix = f"{namespace}/{name}", f"/{secrets.token_hex(16)}"
+        cluster = f"{namespace}/{name}"
+        prefix = f"/{secrets.token_hex(16)}"
 
         def announce(chosen: int) -> None:
             on_ready(f"http://127.0.0.1:{chosen}{prefix}/?cluster={cluster}")

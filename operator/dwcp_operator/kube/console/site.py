@@ -169,7 +169,8 @@ class KubeSite:
 
     async def session(self, request: web.Request) -> UserSession:
         """The user, and the rights of the client whose Secret the user may read."""
-        user, cluster = self._user(request), request.query.get("cluster", "")
+        user = self._user(request)
+        cluster = request.query.get("cluster", "")
         backend = await self._find_backend(request) if cluster else None
         if backend is None:
             return UserSession(
@@ -179,7 +180,8 @@ class KubeSite:
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
         """What `kubectl get dwcpclusters` shows, for one namespace or for all."""
-        api, namespace = self._user(request).api, request.query.get("namespace")
+        api = self._user(request).api
+        namespace = request.query.get("namespace")
         # The name becomes part of a path on the API server, so it must not contain / or ..
         if namespace and not re.fullmatch(_NAME, namespace):
             raise errors.Refused(Code.INVALID_ARGUMENT, "this is not the name of a namespace")
@@ -270,7 +272,8 @@ def row_of(raw: Object, now_s: float) -> Object:
 
 def maintenance_of(raw: Object, backups: Sequence[Object] | None, now_s: float) -> Maintenance:
     """What a resource and its namespace's DWCPBackups say. None: the user may not list them."""
-    status, name = raw.get("status", {}), raw["metadata"]["name"]
+    status = raw.get("status", {})
+    name = raw["metadata"]["name"]
     own = {
         one["metadata"]["name"]: one.get("status", {})
         for one in backups or ()

@@ -121,7 +121,8 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
     mount(body, secret_volume("permit", attempt.name), _PERMIT)
     _add_store(body, spec, writes=True)
     if (source := spec.from_volume) is not None:
-        claim, path = subject.claim(source.member), f"{_MEMBERS}/{source.member}"
+        claim = subject.claim(source.member)
+        path = f"{_MEMBERS}/{source.member}"
         options = [] if source.until is None else ["--until", str(source.until)]
         if source.skip_commands_from is not None:
             options += ["--skip-commands-from", str(source.skip_commands_from)]
@@ -262,7 +263,8 @@ def restore_service(subject: Subject) -> Object:
 def restore_policy(subject: Subject) -> Object:
     """Only members and the restore Pod may reach a backup. The operator needs only its hashes."""
     callers = subject.selector, {RESTORE_LABEL: subject.name}
-    metadata, readers = subject.metadata(subject.restore_name), {READER_LABEL: subject.name}
+    metadata = subject.metadata(subject.restore_name)
+    readers = {READER_LABEL: subject.name}
     return ingress_policy(metadata, readers, (ORIGIN_PORT,), SERVE_PORT, callers)
 
 

@@ -30,7 +30,8 @@ def gateways(subject: Subject) -> Object:
 
 def names_and_addresses(hosts: Iterable[str]) -> tuple[list[str], list[IPv4Address | IPv6Address]]:
     """The DNS names and the IP addresses among these hosts. Certificates list them separately."""
-    names, addresses = [], []
+    names = []
+    addresses = []
     for host in dict.fromkeys(hosts):
         try:
             addresses.append(ip_address(host))

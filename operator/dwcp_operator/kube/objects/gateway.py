@@ -40,7 +40,8 @@ _USERS: Final = "/run/dwcp-users"
 
 def names(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
     """The DNS names and IP addresses of the Service, which our certificates must cover."""
-    service, namespace = subject.gateway_name, subject.namespace
+    service = subject.gateway_name
+    namespace = subject.namespace
     return (
         service,
         f"{service}.{namespace}",

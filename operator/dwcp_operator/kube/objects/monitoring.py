@@ -118,8 +118,10 @@ def _labels(subject: Subject) -> str:
 
 
 def _quorum_alerts(subject: Subject) -> Iterator[Object]:
-    labels, n = _labels(subject), len(subject.urls if subject.has_other_sites else subject.members)
-    need, where = quorum(n, subject.cluster.spec.trust), f"{subject.namespace}/{subject.name}"
+    labels = _labels(subject)
+    n = len(subject.urls if subject.has_other_sites else subject.members)
+    need = quorum(n, subject.cluster.spec.trust)
+    where = f"{subject.namespace}/{subject.name}"
     votes = f"(sum(dwcp_ready{{{labels}}}) or vector(0))"
     # Prometheus takes minutes to load changed rules, so the operator's figure comes first.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
@@ -194,7 +196,8 @@ def _impairment_alerts(subject: Subject) -> Iterator[Object]:
 
 def _alerts(subject: Subject) -> Iterator[Object]:
     """Every alert has a section in docs/how-to/alerts.md that says what to do."""
-    labels, where = _labels(subject), f"{subject.namespace}/{subject.name}"
+    labels = _labels(subject)
+    where = f"{subject.namespace}/{subject.name}"
     pod = "{{ $labels.pod }}"
     yield from _quorum_alerts(subject)
     yield from _consistency_alerts(subject)
@@ -245,7 +248,8 @@ def _alerts(subject: Subject) -> Iterator[Object]:
 
 def _store_alerts(subject: Subject) -> Iterator[Object]:
     """These use the median, so that one member can neither cause nor hide them."""
-    labels, where = _labels(subject), f"{subject.namespace}/{subject.name}"
+    labels = _labels(subject)
+    where = f"{subject.namespace}/{subject.name}"
     share = f"dwcp_store_used_bytes{{{labels}}} / dwcp_store_quota_bytes{{{labels}}}"
     yield _alert(
         "DWCPStoreNearlyFull",
@@ -273,7 +277,8 @@ def _store_alerts(subject: Subject) -> Iterator[Object]:
 
 def _limit_alert(subject: Subject) -> Object:
     """Any gateway raises it, but neither a minority of the members nor another site."""
-    members, rate = _labels(subject), 'rate(dwcp_refusals_total{limit!="too-large",%s}[2m]) > 0'
+    members = _labels(subject)
+    rate = 'rate(dwcp_refusals_total{limit!="too-large",%s}[2m]) > 0'
     site = subject.cluster.spec.site
     own = members + (f',owner="site/{site.name}"' if site else ',owner!="other"')
     gateways = f'namespace="{subject.namespace}",pod=~"{subject.name}-gateway-[^-]+-[^-]+"'
@@ -289,7 +294,8 @@ def _limit_alert(subject: Subject) -> Object:
 
 
 def _member_alerts(subject: Subject) -> Iterator[Object]:
-    of, where = f"{{{_labels(subject)}}}", f"{subject.namespace}/{subject.name}"
+    of = f"{{{_labels(subject)}}}"
+    where = f"{subject.namespace}/{subject.name}"
     yield _alert(
         "DWCPClockSkew",
         f"max by (pod) (abs(dwcp_clock_skew_seconds{of})) >= {CLOCK_SKEW_S}",
@@ -365,7 +371,8 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
 
 def _certificate_alerts(subject: Subject) -> Iterator[Object]:
     """Servers report the certificates that they use, and the operator those in the Secrets."""
-    where, namespace = f"{subject.namespace}/{subject.name}", subject.namespace
+    where = f"{subject.namespace}/{subject.name}"
+    namespace = subject.namespace
     pods = f'namespace="{namespace}",pod=~"{subject.name}-([0-9]+|gateway-[^-]+-[^-]+)"'
     secrets = f'certificate_namespace="{namespace}",certificate_cluster="{subject.name}"'
     which = "{{ $labels.certificate }}{{ $labels.secret }}"

@@ -100,9 +100,11 @@ def pod(
     metadata["annotations"] |= exposure.annotations() if exposure else {}
     container = _container(subject, member, settings, template, exposure)
     voters = _voters(subject, member)
-    affinity, spread = anti_affinity(voters), even_spread(voters)
+    affinity = anti_affinity(voters)
+    spread = even_spread(voters)
     if is_local(subject):  # load balancers choose nodes for a whole Service, not for each port
-        affinity, spread = {"podAffinity": affinity["podAntiAffinity"]}, []
+        affinity = {"podAffinity": affinity["podAntiAffinity"]}
+        spread = []
     spec = {
         "hostname": member,
         "subdomain": subject.members_service,
@@ -211,7 +213,8 @@ def _add_volumes(body: Object, subject: Subject, member: str, *, with_token: boo
         options += ["--client-tls-key", f"{TLS_DIRECTORY}/{PRIVATE_KEY}"]
         mount(body, secret_volume(_TLS, subject.tls_secret), TLS_DIRECTORY, *options)
     if subject.restores and member not in subject.joining:  # joining members ask the others
-        keys, path = restore_keys.volume(subject, restore_keys.MEMBER), restore_keys.DIRECTORY
+        keys = restore_keys.volume(subject, restore_keys.MEMBER)
+        path = restore_keys.DIRECTORY
         mount(body, keys, path, "--restore", subject.restore_url, "--restore-tls", path)
 
 

@@ -83,7 +83,8 @@ def is_local(subject: Subject) -> bool:
 
 def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
     """The Service for the site's ports, and for those of `urls`, which may be older."""
-    asked, own = site.service, slot_ports(site.address)
+    asked = site.service
+    own = slot_ports(site.address)
     firsts = {*own, *map(port_of, urls)}
     # The port of a former load balancer is no valid node port, and would get the Service refused.
     pinned = {*own, *(first for first in firsts if first in _USUAL_NODE_PORTS)}

@@ -47,7 +47,8 @@ def _added(subject: Subject) -> dict[str, dict[str, str]]:
 
 def metadata_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | None:
     """The merge patch that gives a claim the labels and annotations of spec.storage, or None."""
-    metadata, patch = existing["metadata"], {}
+    metadata = existing["metadata"]
+    patch = {}
     listed = (metadata.get("annotations") or {}).get(ADDED_KEYS, "").split()
     for part, entries in _added(subject).items():
         before = [key.partition(":")[2] for key in listed if key.startswith(f"{part}:")]

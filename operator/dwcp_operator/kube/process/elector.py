@@ -146,7 +146,8 @@ class Elector:
             return True
         # renewTime comes from another machine's clock. With skew, it could make a live lease look
         # expired, so we time how long the version stays the same.
-        version, now = lease["metadata"]["resourceVersion"], self._clock()
+        version = lease["metadata"]["resourceVersion"]
+        now = self._clock()
         if self._seen is None or self._seen[0] != version:
             self._seen = (version, now)
         return now - self._seen[1] >= float(spec.get("leaseDurationSeconds", DURATION_S))

@@ -63,7 +63,8 @@ class FirstLists:
         if self._count > 1:
             await self._arrived.wait()
             return
-        counted, deadline = 0, time.monotonic() + FIRST_LISTS_S_MAX
+        counted = 0
+        deadline = time.monotonic() + FIRST_LISTS_S_MAX
         while counted < self._count and time.monotonic() < deadline:
             counted = self._count
             await asyncio.sleep(QUIET_S_MIN + min(counted * QUIET_S_PER_OBJECT, 2.0))

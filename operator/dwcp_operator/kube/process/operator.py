@@ -139,7 +139,8 @@ class Operator:
                 await asyncio.sleep(GONE_CHECK_S)
 
     def _loop(self, name: Name) -> Loop:
-        writer, where = Writer(self._api, self._elector.require), (name.namespace, name.name)
+        writer = Writer(self._api, self._elector.require)
+        where = (name.namespace, name.name)
         if name.kind == BACKUP.kind:
             return BackupReconciler(writer, self._settings, self.metrics, *where)
         events = Events(self._api, self._options.identity)

@@ -290,7 +290,8 @@ class EpochManager:
 
         Final entries above the checkpoint are kept.
         """
-        certificate, header = message.certificate, message.certificate.header
+        certificate = message.certificate
+        header = message.certificate.header
         base = Point(header.index, header.hash(), header.term)
         is_in_history = self._holds(base)
         useful = is_in_history or header.index > self.past.final

@@ -162,7 +162,8 @@ class PastEpochs:
         # An answer must join what is final here. Execution cannot skip entries.
         if not self.history.base.index < first.index <= self.final + 1:
             return "gap"
-        prev, index = first.prev, first.index
+        prev = first.prev
+        index = first.index
         headers = (*(entry.header for entry in message.entries), *message.links)
         # The proof at the end covers earlier entries only through an unbroken chain of hashes.
         # Without it, a liar could put any entries in front of a genuine certificate (epochs.md,
@@ -170,7 +171,8 @@ class PastEpochs:
         for header in headers:
             if (header.prev, header.index, header.epoch) != (prev, index, message.epoch):
                 return "link"
-            prev, index = header.hash(), index + 1
+            prev = header.hash()
+            index = index + 1
         # The chain covers only headers, so a liar could otherwise swap the batches.
         if any(batch_digest(e.body) != e.header.batch for e in message.entries):
             return "digest"
@@ -205,7 +207,8 @@ class PastEpochs:
 
     def is_full(self, message: History) -> bool:
         """True if a checked answer is about as large as an honest member's would be."""
-        last, following = message.entries[-1].header.index, self.chain.record(message.epoch + 1)
+        last = message.entries[-1].header.index
+        following = self.chain.record(message.epoch + 1)
         size = sum(len(entry.body) + 256 for entry in message.entries)
         is_large = len(message.entries) == ENTRIES_MAX or size > ENTRIES_BYTES_MAX // 4
         return is_large or (following is not None and last == following.start_index)

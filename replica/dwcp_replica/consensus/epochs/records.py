@@ -50,7 +50,8 @@ def next_record(
         protocol = FALLBACK
     changed = changed_by(record, switch)
     barred = barred_in(changed, record, proven)
-    epoch, tip = record.epoch + 1, start.tip
+    epoch = record.epoch + 1
+    tip = start.tip
     return msgspec.structs.replace(
         changed,
         protocol=protocol,
@@ -97,11 +98,14 @@ def barred_in(
     following: EpochRecord, record: EpochRecord, proven: Sequence[int]
 ) -> tuple[int, ...]:
     """The members of the record after `record` that must not lead."""
-    members, before, sites = following.members, sites_of(record), sites_of(following)
+    members = following.members
+    before = sites_of(record)
+    sites = sites_of(following)
     barred = set(barred_among(record, proven, members))
     # A ban stays with the site until the next policy, or the site could lift it with a new member.
     if before is not None and sites is not None and before.policy == sites.policy:
-        owners, next_owners = dict(before.owners()), dict(sites.owners())
+        owners = dict(before.owners())
+        next_owners = dict(sites.owners())
         lying = {owners.get(record.members[m].identity) for m in (*record.barred, *proven)}
         barred |= {i for i, m in enumerate(members) if next_owners.get(m.identity) in lying}
     return tuple(sorted(barred)) if len(barred) < len(members) else ()
@@ -116,7 +120,8 @@ def barred_among(
     """
     named = [record.members[m] for m in (*record.barred, *proven)]
     # Names are compared too, so that a liar cannot lead again after changing its key.
-    keys, names = {m.identity for m in named}, {m.name for m in named}
+    keys = {m.identity for m in named}
+    names = {m.name for m in named}
     barred = tuple(i for i, m in enumerate(members) if m.identity in keys or m.name in names)
     return barred if len(barred) < len(members) else ()
 

@@ -134,7 +134,8 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
         records += [EntryRecord(logged.entry) for logged in past.history.after(base.index)]
     if not core.phase.waiting:
         records += collection.durable(core, saved)
-    ending, slot_state = core.ending, core.ending.slot
+    ending = core.ending
+    slot_state = core.ending.slot
     # A new log file must repeat every promise. Without the SEAL, a restarted member would vote in
     # the epoch again. Without the slot's records, it could accept a second value in a view, or hide
     # a prepared one, and two records could be decided (epochs.md, On disk first).

@@ -44,7 +44,8 @@ class SiteOrders:
         place = place_of(order)
         if place in self.orders and order.expires_ms <= self.orders[place][0].expires_ms:
             return True
-        genesis, verifier = core.membership.scope.genesis, core.membership.verifier
+        genesis = core.membership.scope.genesis
+        verifier = core.membership.verifier
         # Learners may fetch the whole state, so the approvals are checked first.
         if site_rules.order_problem(genesis, core.record, order, core.stamp_ms, verifier):
             return False

@@ -119,7 +119,8 @@ def _value_to_propose(core: Core, changes: tuple[SlotChange, ...]) -> SlotValue 
 
 def _own_value(core: Core) -> SlotValue | None:
     """Build a value from the SEALs here, including our own, without excluded ones."""
-    ending, slot = core.ending, core.ending.slot
+    ending = core.ending
+    slot = core.ending.slot
     usable = [m for m in sorted(ending.seals) if m not in ending.excluded and m != core.me]
     if len(usable) + 1 < core.q or core.me not in ending.seals:
         return None
@@ -155,7 +156,8 @@ def _exclude_seals_showing(core: Core, header: object) -> None:
 
 
 def _propose(core: Core, value: SlotValue, changes: tuple[SlotChange, ...]) -> None:
-    slot, epoch = core.ending.slot, core.record.epoch
+    slot = core.ending.slot
+    epoch = core.record.epoch
     # Votes name the whole record. Two records can have the same start and differ in their protocol
     # or barred members, and both would be decided if votes named only the start.
     digest = value.record.hash()
@@ -192,7 +194,8 @@ def on_proposal(core: Core, sender: int, message: SlotProposal) -> None:
 
 def proposal_fault(core: Core, message: SlotProposal) -> str | None:
     """Check a proposal, except for its value. Returns None if it is valid."""
-    membership, digest = core.membership, message.value.record.hash()
+    membership = core.membership
+    digest = message.value.record.hash()
     if message.epoch != core.record.epoch:
         return "epoch"
     # If anybody could propose, a liar could give each member another value in every view, and no
@@ -252,7 +255,8 @@ def take_waiting(core: Core) -> None:
 
 def _accept(core: Core, view: int, value: SlotValue, proposed: SlotProposal | None) -> None:
     """Enter a view with this value. The vote is on disk before any message leaves."""
-    slot, digest = core.ending.slot, value.record.hash()
+    slot = core.ending.slot
+    digest = value.record.hash()
     slot.accept(view, value, core.now_ms)
     # A member that forgot this in a crash could accept a second value in the same view (epochs.md,
     # On disk first).
@@ -265,7 +269,8 @@ def _accept(core: Core, view: int, value: SlotValue, proposed: SlotProposal | No
 
 def vote(core: Core, phase: SlotPhase, view: int, digest: bytes) -> None:
     """Sign, count and send this member's vote."""
-    slot, epoch = core.ending.slot, core.record.epoch
+    slot = core.ending.slot
+    epoch = core.record.epoch
     assert view == slot.view, "a slot vote is for the present view"
     assert slot.voted == (view, digest), "I vote only for what I accepted"
     message = slot_signing_bytes(core.membership.scope, phase, epoch, view, digest)
@@ -337,7 +342,8 @@ def certificate_of(
 
 def decided(core: Core) -> CertifiedRecord | None:
     """Return the decided record with its certificate, or None if there is none yet."""
-    slot, outcome = core.ending.slot, core.ending.slot.outcome
+    slot = core.ending.slot
+    outcome = core.ending.slot.outcome
     if outcome is None:
         return None
     value = slot.values.get(outcome.value)
@@ -494,7 +500,8 @@ def on_fetch_value(core: Core, sender: int, message: FetchValue) -> None:
 
 def on_value(core: Core, sender: int, message: SlotValue) -> None:
     """Store a requested value. Its digest identifies it."""
-    slot, digest = core.ending.slot, message.record.hash()
+    slot = core.ending.slot
+    digest = message.record.hash()
     # A certificate vouches for the digest, so the sender need not be trusted. The digest covers the
     # SEALs only through `record.seals`: a liar could attach others, and honest members would then
     # refuse this member's proposal.

@@ -163,19 +163,25 @@ class Log:
 
     def cut(self, index: int) -> list[LogEntry]:
         """Remove and return all entries up to `index`, which becomes the new base."""
-        base, stamp_ms, body = self.point(index), self.stamp_at(index), self.body_at(index)
+        base = self.point(index)
+        stamp_ms = self.stamp_at(index)
+        body = self.body_at(index)
         offset = index - self.base.index
         dropped = self._entries[:offset]
         del self._entries[:offset], self._totals[:offset]
         self.switches = [switch for switch in self.switches if switch > index]
-        self.base, self._base_stamp_ms, self._base_body = base, stamp_ms, body
+        self.base = base
+        self._base_stamp_ms = stamp_ms
+        self._base_body = body
         return dropped
 
     def restart(self, base: Point, stamp_ms: int, body: bytes | None) -> list[LogEntry]:
         """Continue from a base that this log doesn't contain. Returns all old entries."""
         dropped, self._entries, self.switches = self._entries, [], []
         self._totals = [0]
-        self.base, self._base_stamp_ms, self._base_body = base, stamp_ms, body
+        self.base = base
+        self._base_stamp_ms = stamp_ms
+        self._base_body = body
         self._find_end()
         return dropped
 

@@ -261,10 +261,12 @@ def is_too_long(record: EpochRecord, base: Point, headers: Iterable[EntryHeader]
 
     Catch-up can bring this many final entries, if the checkpoints between them are missing.
     """
-    first, term = base.index, base.term
+    first = base.index
+    term = base.term
     for header in headers:
         if header.term != term:
-            first, term = header.index - 1, header.term
+            first = header.index - 1
+            term = header.term
         if header.index > first + entries_max(record):
             return True
     return False

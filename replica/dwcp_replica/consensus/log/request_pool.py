@@ -161,7 +161,8 @@ class RequestPool:
         If the pool is full, the owner with the largest share loses its newest request. An overdue
         request can also take the place of its own owner's newest one.
         """
-        digest, owner = envelope.digest(), self._owner(envelope.client)
+        digest = envelope.digest()
+        owner = self._owner(envelope.client)
         if self.knows(digest):
             return False
         # Backups refuse an entry with a larger request of a member. A liar could otherwise make an
@@ -341,7 +342,8 @@ class RequestPool:
 
     def _owner_to_evict(self, owner: Owner, size: int, spare: int = 0) -> Owner | None:
         """The owner that must give up a request before this one fits, or None if it fits."""
-        shares, own = self._shares, self._shares.get(owner)
+        shares = self._shares
+        own = self._shares.get(owner)
         count, size_bytes = (1, size) if own is None else (len(own.waiting) + 1, own.bytes + size)
         count_max = PENDING_PER_MEMBER_MAX if owner.kind == "member" else PENDING_PER_CLIENT_MAX
         if count + spare > count_max or size_bytes > PENDING_BYTES_PER_CLIENT_MAX:

@@ -41,7 +41,8 @@ def fell_back(decided: Mode, runs: Mode) -> bool:
 
 def classify(network: Reach, rules: ModePolicy) -> Mode | None:
     """The mode for this network, or None if too little is known."""
-    rtt, rate = network.rtt_us, network.rate_bps
+    rtt = network.rtt_us
+    rate = network.rate_bps
     if (rate is not None and rate < rules.rate_bps) or (
         rtt is not None and rtt > rules.rtt_high_us
     ):
@@ -70,7 +71,8 @@ def settle(present: Mode, network: Reach, rules: ModePolicy) -> Mode:
 
 
 def _scaled(network: Reach, rtt_factor: float, rate_factor: float) -> Reach:
-    rtt, rate = network.rtt_us, network.rate_bps
+    rtt = network.rtt_us
+    rate = network.rate_bps
     return replace(
         network,
         rtt_us=None if rtt is None else round(rtt * rtt_factor),

@@ -112,8 +112,10 @@ def _rtt_us(rows_us: Rows, me: int, one: int, other: int) -> int:
     if me in (one, other):
         mine = rows_us[me][other if one == me else one]
         return FAR_US if mine is None else mine
-    forward_us, backward_us = rows_us[one][other], rows_us[other][one]
-    to_one, to_other = rows_us[me][one], rows_us[me][other]
+    forward_us = rows_us[one][other]
+    backward_us = rows_us[other][one]
+    to_one = rows_us[me][one]
+    to_other = rows_us[me][other]
     if forward_us is None or backward_us is None or to_one is None or to_other is None:
         return FAR_US
     # A liar could report short links to attract the lead. The higher report lets the honest end of
@@ -197,5 +199,6 @@ class RequestedHandOver:
         self.is_over |= arrived or self.led not in (None, term)
         if self.is_over or not leads:
             return False
-        self.led, self.is_over = term, not rotates
+        self.led = term
+        self.is_over = not rotates
         return True

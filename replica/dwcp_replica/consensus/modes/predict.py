@@ -149,7 +149,8 @@ def fitted_costs(
 
     The rest of the time is due to the network. Disk writes are included in the result.
     """
-    low_ms, high_ms = 0.0, max(0.0, measured_ms)
+    low_ms = 0.0
+    high_ms = max(0.0, measured_ms)
     for _ in range(FITTING_STEPS):
         middle_ms = (low_ms + high_ms) / 2
         costs = Costs(handle_ms=middle_ms)

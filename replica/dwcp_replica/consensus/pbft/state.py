@@ -70,7 +70,8 @@ class ViewChanges:
 
     def elect(self, election: ViewCertificate, now_ms: int) -> None:
         """As the next primary, choose the VIEW-CHANGEs from which the view starts."""
-        self.election, self.elected_ms = election, now_ms
+        self.election = election
+        self.elected_ms = now_ms
 
     def drop_election(self) -> None:
         """Give up the chosen VIEW-CHANGEs."""
@@ -199,7 +200,8 @@ class PbftCore(Core):
     @property
     def new_view(self) -> NewView | None:
         """The NEW-VIEW of the view that was entered last, or None in the first view."""
-        election, first = self.view.election, self.view.first
+        election = self.view.election
+        first = self.view.first
         return NewView(election, first) if isinstance(election, ViewCertificate) and first else None
 
     def view_of(self, member: int) -> int:

@@ -334,7 +334,8 @@ def verified_start(core: PbftCore, sender: int, election: ViewCertificate) -> Lo
 
 def on_new_view(core: PbftCore, sender: int, message: NewView) -> None:
     """Check a NEW-VIEW, fetch what it needs, and enter the view."""
-    view, header = message.election.view, message.first.header
+    view = message.election.view
+    header = message.first.header
     # An old NEW-VIEW stays valid forever, and anybody can replay it. Going back to its view would
     # break the promise of this replica's VIEW-CHANGE (epochs.md, VIEW-CHANGE).
     if view < max(core.view.number, core.log.tip.term) or core.phase.halted is not None:

@@ -276,7 +276,8 @@ def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
 
     Returns None if it is acceptable.
     """
-    tip, mine = shown.tip, core.log.tip
+    tip = shown.tip
+    mine = core.log.tip
     # A candidate with an older log may lack committed entries, and would overwrite them. The term
     # decides before the length: a deposed leader can have a long log that nobody acked (Ongaro
     # 2014, section 3.6.1).

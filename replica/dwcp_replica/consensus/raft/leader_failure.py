@@ -41,7 +41,8 @@ def is_starved(core: RaftCore) -> bool:
 
 def ignores_request(core: RaftCore) -> bool:
     """True if the leader is heard and its entries become final, but a request waits too long."""
-    oldest_ms, too_old_ms = core.pool.oldest_ms(), core.now_ms - core.timers.timeout_ms()
+    oldest_ms = core.pool.oldest_ms()
+    too_old_ms = core.now_ms - core.timers.timeout_ms()
     if (
         not core.phase.active
         or oldest_ms is None

@@ -328,7 +328,8 @@ def rests(core: RaftCore) -> bool:
 
     A follower with an open connection waits for a whole request timeout (`role.grace_ms`).
     """
-    leader, fresh_ms = core.raft.leader, core.now_ms - 3 * core.timers.heartbeat_every_ms // 2
+    leader = core.raft.leader
+    fresh_ms = core.now_ms - 3 * core.timers.heartbeat_every_ms // 2
     if not core.is_quiet or core.raft.reads.waiting or core.raft.transfer.to is not None:
         return False
     return core.peers.connected.issuperset(leader.progress) and all(
@@ -509,7 +510,8 @@ def _may_lead(core: RaftCore, member: int) -> bool:
 
 def _can_take_over(core: RaftCore, member: int) -> bool:
     """True for a follower that answers, signs, and has almost all entries."""
-    raft, behind = core.raft, core.checkpoints.window // 2
+    raft = core.raft
+    behind = core.checkpoints.window // 2
     # A distant follower's answers can be more than an election timeout apart.
     fresh_ms = core.now_ms - QUORUM_ELECTIONS * role.election_ms(core)
     progress = raft.leader.progress.get(member)

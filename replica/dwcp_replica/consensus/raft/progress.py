@@ -78,7 +78,8 @@ class Progress:
 
     def reported(self, prepared: int, final: int, beat: int) -> None:
         """Note the follower's own indexes, and the heartbeat that it answers."""
-        self.prepared, self.final = prepared, final
+        self.prepared = prepared
+        self.final = final
         self.beat = max(self.beat, beat)
 
     def accepted(self, index: int) -> None:

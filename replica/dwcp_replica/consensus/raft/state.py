@@ -273,7 +273,8 @@ class LeaderTransfer:
 
     def begin(self, to: int, until_ms: int) -> None:
         """Choose the successor."""
-        self.to, self.until_ms = to, until_ms
+        self.to = to
+        self.until_ms = until_ms
 
     def mark_sent(self) -> None:
         """Note that the successor was told to take over."""
@@ -377,7 +378,8 @@ class RaftCore(Core):
 
     def replace_above(self, keep: int, entries: list[LogEntry]) -> None:
         """Also store the current term first, unless the disk shows that the old one is over."""
-        record, entered = self.raft.terms.record, self.view.election
+        record = self.raft.terms.record
+        entered = self.view.election
         saved = max(record.term if record else 1, entered.view if entered else 1)
         # A follower moves to a new leader's term without a write, and a crash can cut a write after
         # any record. Back in the old term without the entries that it has acked there, it would ack

@@ -54,7 +54,8 @@ def collect(core: Core) -> None:
     )
     if not core.checkpoints.begin_collection(core.log.base.index, floor):
         return  # nothing has changed since the last call
-    base, interval = core.log.base.index, core.checkpoints.interval
+    base = core.log.base.index
+    interval = core.checkpoints.interval
     by_size = core.log.reach_back(floor, KEPT_BYTES_MAX)
     index = max(by_size, floor - interval)
     if index - base < interval and by_size == base:

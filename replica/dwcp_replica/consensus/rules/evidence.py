@@ -52,7 +52,8 @@ def _forked(membership: Membership, proof: Fork) -> int | None:
     # are at the same index or next to each other. The links show that its entry `last` follows
     # another entry than `first` at that index. They need no signatures, because the hash in `last`
     # covers them (epochs.md, Equivocation proof).
-    first, other = proof.first, proof.other
+    first = proof.first
+    other = proof.other
     last = other[-1]
     linked = all(
         above.index == below.index + 1 and above.prev == below.hash()
@@ -69,7 +70,8 @@ def _forked(membership: Membership, proof: Fork) -> int | None:
 
 def _double_voter(membership: Membership, proof: DoubleVote) -> int | None:
     """The member that cast two different votes for the same index, or None."""
-    first, second = proof.first, proof.second
+    first = proof.first
+    second = proof.second
     same_place = (first.epoch, first.index) == (second.epoch, second.index)
     # An honest member may vote for another entry at the same index in a later term. A checkpoint is
     # of a final entry, though, so it is the same in all terms.

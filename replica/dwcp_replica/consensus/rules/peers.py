@@ -126,7 +126,8 @@ def on_fetch_requests(core: Core, sender: int, message: FetchRequests) -> None:
     if sender != core.view.primary or sender in core.peers.leaving:
         return
     overdue = core.pool.overdue(core.now_ms - core.timers.heartbeat_every_ms)
-    timed, room = {request.digest() for request in overdue}, FORWARD_BYTES_MAX
+    timed = {request.digest() for request in overdue}
+    room = FORWARD_BYTES_MAX
     for envelope in core.pool.find(message.digests):
         room -= len(envelope.body)
         if room >= 0 and core.afford(sender, len(envelope.body)):

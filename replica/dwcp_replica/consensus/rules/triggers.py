@@ -50,7 +50,8 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
     if switch.protocol != membership.record.protocol:
         return "switch-protocol"
     if isinstance(switch, SitesSwitch):
-        order, genesis = switch.order, membership.scope.genesis
+        order = switch.order
+        genesis = membership.scope.genesis
         is_wrong = order.is_learning or site_rules.order_problem(
             genesis, membership.record, order, switch.stamp_ms, membership.verifier
         )
@@ -107,7 +108,8 @@ def admin_order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) 
 
 def admin_change_fault(membership: Membership, order: AdminOrder) -> str | None:
     """Check the order's new admin key, if it has one. Returns None if it is valid."""
-    record, change = membership.record, order.admin_change
+    record = membership.record
+    change = order.admin_change
     if change is None:
         return None
     clients = order.clients or record.clients

@@ -55,13 +55,15 @@ class Certificates:
             return True
         # The term comes first, as in `recover`. A longer chain of an older term may have been
         # replaced.
-        old, new = self.highest_prepared.header, certificate.header
+        old = self.highest_prepared.header
+        new = certificate.header
         return (new.term, new.index) > (old.term, old.index)
 
     def set_highest_prepared(self, certificate: Certificate) -> None:
         """Keep a higher prepared certificate. Its chain is in the log."""
         assert self.is_higher(certificate), "the prepared certificate went back"
-        self.highest_prepared, self.branch = certificate, ()
+        self.highest_prepared = certificate
+        self.branch = ()
 
     def mark_prepared(self, index: int) -> None:
         """Note that a prepared certificate of the current view covers the entries up to `index`."""
@@ -122,7 +124,8 @@ class Certificates:
     def restore_highest_prepared(self, certificate: Certificate) -> None:
         """Restore a prepared certificate. A new log file repeats it, and then its branch stays."""
         if certificate != self.highest_prepared:
-            self.highest_prepared, self.branch = certificate, ()
+            self.highest_prepared = certificate
+            self.branch = ()
 
     def restore_latest_final(self, certificate: Certificate) -> None:
         """Restore the certificate of the last executed entry, for members that are behind."""

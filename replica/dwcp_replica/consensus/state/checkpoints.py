@@ -95,7 +95,8 @@ class Checkpoints:
         index = certificate.header.index
         self.by_index[index] = certificate
         if self.stable is None or index > self.low:
-            self.stable, self.low = certificate, index
+            self.stable = certificate
+            self.low = index
 
     def postpone(self, certificate: Certificate) -> None:
         """Keep a stable checkpoint until catch-up has fetched its entry."""

@@ -38,7 +38,8 @@ class ClusterClock:
     """
 
     def __init__(self, f: int, faulty_max: int, timeout_ms: int) -> None:
-        self._f, self._faulty_max = f, faulty_max
+        self._f = f
+        self._faulty_max = faulty_max
         self._timeout_ms = timeout_ms
         self.ms = 0
         """The reading. It can go back, unlike the agreed time in the log."""
@@ -95,7 +96,8 @@ class ClusterClock:
         elif self._ahead_since_ms is None:
             self._ahead_since_ms = now_ms
         elif now_ms - self._ahead_since_ms > self._timeout_ms:
-            self.ms, self._ahead_since_ms = lowest_ms, None
+            self.ms = lowest_ms
+            self._ahead_since_ms = None
 
     def skew_ms(self, n: int, now_ms: int) -> int | None:
         """How far this machine's wall clock is ahead of the largest group of clocks that agree.

@@ -116,7 +116,8 @@ class SlotState:
         # protocols or members (epochs.md, Switching, step 3).
         digest = value.record.hash()
         if view > self.view:
-            self.view, self.change = view, None
+            self.view = view
+            self.change = None
         self.voted = (view, digest)
         # The prepared value may already be decided elsewhere. A later primary must propose it
         # again, and may have to fetch it from this member.
@@ -188,7 +189,8 @@ class SlotState:
         # A new log file repeats earlier votes, and a crash may cut off the records after them. They
         # must not take back a later vote or VIEW-CHANGE that the old file shows.
         if view >= self.view:
-            self.view, self.change = view, None
+            self.view = view
+            self.change = None
         if self.voted is None or view > self.voted[0]:
             self.voted = (view, value.record.hash())
         self.values[value.record.hash()] = value
@@ -196,7 +198,8 @@ class SlotState:
 
     def restore_change(self, change: SlotChange) -> None:
         """Restore this member's VIEW-CHANGE."""
-        self.view, self.change = change.view, change
+        self.view = change.view
+        self.change = change
         self.changes[change.member] = change
 
 

@@ -88,7 +88,8 @@ class Execution:
 
     def regain_state(self) -> None:
         """Note that the state is usable again. This ends a transfer."""
-        self.transfer, self.stateless = None, False
+        self.transfer = None
+        self.stateless = False
 
     def inherit(self, old: Execution) -> None:
         """Continue from the epoch before: a missing state is still missing."""

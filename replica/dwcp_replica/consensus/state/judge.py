@@ -92,7 +92,8 @@ class Judge:
     def __init__(self, record: EpochRecord, is_waiting: Callable[[bytes], bool]) -> None:
         self.waits: dict[bytes, _Wait] = {}
         """By digest, the oldest first."""
-        self._record, self._is_waiting = record, is_waiting
+        self._record = record
+        self._is_waiting = is_waiting
         self._leader: Owner | None = None
         self._judged_ms: dict[Owner, float] = {}
         self._debt_ms: dict[tuple[Owner, Owner], float] = {}
@@ -107,11 +108,13 @@ class Judge:
         leader = None if member is None else _owner_of(record, record.members[member].identity)
         if (record.epoch, leader) != (self._record.epoch, self._leader):
             self.waits.clear()
-        self._record, self._leader = record, leader
+        self._record = record
+        self._leader = leader
 
     def start(self, envelope: Envelope, timing: Timing, backlog: int) -> bool:
         """Time a request, behind `backlog` entries. Returns True if its timing begins now."""
-        owner, digest = shares_of(self._record).owner(envelope.client), envelope.digest()
+        owner = shares_of(self._record).owner(envelope.client)
+        digest = envelope.digest()
         # A large request is only offered to the leader, and perhaps not at once.
         fits = len(envelope.body) <= SMALL_BYTES and len(self.waits) < BATCH_ENVELOPES_MAX
         if not fits or self._leader in (None, owner) or digest in self.waits:
@@ -121,7 +124,8 @@ class Judge:
 
     def is_too_slow(self, entry: Executed, *, is_congested: bool = False) -> bool:
         """Take an executed entry. Returns True if the leader's debt has reached its limit."""
-        record, now_ms = self._record, entry.timing.now_ms
+        record = self._record
+        now_ms = entry.timing.now_ms
         others = sum(_owner_of(record, one.client) != self._leader for one in entry.envelopes)
         round_ms = self._round_ms(entry.rtts_ms)
         # With a full batch, the leader may even have dropped requests for lack of room.
@@ -131,7 +135,8 @@ class Judge:
         round_ms += is_congested * CONGESTED_MS * ROUND_TRIPS[record.protocol]
         done = {one.digest() for one in entry.envelopes}
         self._add_work(entry, done)
-        is_slow, oldest = False, dict[Owner, _Wait]()
+        is_slow = False
+        oldest = dict[Owner, _Wait]()
         for digest, wait in list(self.waits.items()):
             is_oldest = oldest.setdefault(wait.owner, wait) is wait
             if digest in done or now_ms - wait.since_ms > self._limit_ms:
@@ -154,7 +159,8 @@ class Judge:
         return ROUND_TRIPS[record.protocol] * nearest_ms[-1] if nearest_ms else None
 
     def _add_work(self, entry: Executed, done: set[bytes]) -> None:
-        record, timing = self._record, entry.timing
+        record = self._record
+        timing = entry.timing
         # A leader can sign any number of requests as a member.
         members = {member.identity for member in record.members}
         size_bytes = sum(len(one.body) for one in entry.envelopes if one.client not in members)
@@ -166,7 +172,8 @@ class Judge:
     def _add_debt(self, wait: _Wait, estimate_ms: float, now_ms: float) -> bool:
         """Add a request's excess to the leader's debt. Returns True if the debt is too high."""
         assert self._leader is not None, "without a leader, nothing is timed"
-        waited_ms, limit_ms = max(now_ms - wait.since_ms, 1e-3), self._limit_ms
+        waited_ms = max(now_ms - wait.since_ms, 1e-3)
+        limit_ms = self._limit_ms
         allowed_ms = self._tolerance_at(now_ms) * (FACTOR * estimate_ms + SLACK_MS)
         # A request also stands for those before it that its client sent only to the leader.
         span_ms = SAMPLE_EVERY_MIN * waited_ms + SAMPLE_MS

@@ -102,7 +102,11 @@ class StepOutput:
             1.0 if self.records or self.entries else self._progress,
         )
         self._progress = 0.0
-        self.records, self.messages, self.entries = [], [], []
-        self._events, self._reads = [], []
-        self._transfer, self._transferred = None, False
+        self.records = []
+        self.messages = []
+        self.entries = []
+        self._events = []
+        self._reads = []
+        self._transfer = None
+        self._transferred = False
         return ready

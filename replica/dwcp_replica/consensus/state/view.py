@@ -60,4 +60,6 @@ class CurrentView:
 
     def restore_start(self, election: AnyElection, start: int, first: Entry | None) -> None:
         """Restore how the view that was entered last began."""
-        self.election, self.start, self.first = election, start, first
+        self.election = election
+        self.start = start
+        self.first = first

@@ -262,7 +262,8 @@ def chain_fault(core: Core, message: Entries) -> str | None:
     for header in headers:
         if header.prev != prev or header.index != index:
             return "link"
-        prev, index = header.hash(), index + 1
+        prev = header.hash()
+        index = index + 1
     if prev != certificate.header.hash():
         return "certificate-entry"
     # Signatures come last: a liar can sign thousands of headers that no certificate covers. They

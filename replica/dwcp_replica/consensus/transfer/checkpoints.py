@@ -129,7 +129,8 @@ def set_stable(core: Core, certificate: Certificate) -> None:
     # nothing else would start the transfer of a lost state
     lost = core.execution.stateless and core.execution.transfer is None
     if (collection.is_far_behind(core) or lost) and core.execution.shows_state:
-        stamp_ms, body = core.log.stamp_at(header.index), core.log.body_at(header.index)
+        stamp_ms = core.log.stamp_at(header.index)
+        body = core.log.body_at(header.index)
         state_transfer.begin(core, certificate, stamp_ms, body)
     collection.collect(core)
 

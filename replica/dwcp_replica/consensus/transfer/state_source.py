@@ -90,7 +90,8 @@ def range_records(state: RangeReader, wanted: WantedRange) -> RangeRecords | Non
     """The records of a range that the peer lacks, or None if this member's disk damaged them."""
     range_ = state.table().ranges[wanted.number]
     by_hash = {record_hash(*record): record for record in state.records_in(range_)}
-    hashes, known = sorted(by_hash), set(hashes_in(wanted.known))
+    hashes = sorted(by_hash)
+    known = set(hashes_in(wanted.known))
     listing = b"".join(hashes)
     if listing_hash(listing) != range_.listing:
         return None

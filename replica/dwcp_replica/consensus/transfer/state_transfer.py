@@ -78,10 +78,8 @@ def ask_checkpoint(core: Core) -> None:
 def begin_at_stable(core: Core) -> None:
     """Without a usable state, start a transfer to the stable checkpoint in this replica's log."""
     if core.checkpoints.stable is not None and core.execution.shows_state:
-        stamp_ms, body = (
-            core.log.stamp_at(core.checkpoints.low),
-            core.log.body_at(core.checkpoints.low),
-        )
+        stamp_ms = core.log.stamp_at(core.checkpoints.low)
+        body = core.log.body_at(core.checkpoints.low)
         begin(core, core.checkpoints.stable, stamp_ms, body)
 
 
@@ -169,7 +167,9 @@ def ask(core: Core, transfer: StateTransfer, member: int, count: int) -> None:
     request = transfer.ask(member, count, core.now_ms)
     if request is None:
         return
-    index, state, own = transfer.index, transfer.certificate.state, core.execution.state.own()
+    index = transfer.index
+    state = transfer.certificate.state
+    own = core.execution.state.own()
     ranges = tuple(WantedRange(n, known(own, transfer.ranges[n])) for n in request.ranges)
     core.out.send(member, FetchState(index, state, request.root, request.pages, ranges))
 
@@ -221,7 +221,8 @@ def fault(own: RangeReader, transfer: StateTransfer, message: StateChunk) -> str
     # An empty answer would end the request without progress, and its sender be asked again at once.
     if not (message.root or message.pages or message.ranges):
         return "empty"
-    pages, ranges = [one.number for one in message.pages], [one.number for one in message.ranges]
+    pages = [one.number for one in message.pages]
+    ranges = [one.number for one in message.ranges]
     # Each part is crossed off once, so it may appear only once.
     if any(len(set(some)) != len(some) for some in (pages, ranges)):
         return "twice"
@@ -274,7 +275,8 @@ def remove_deleted(state: StateTree, range_: StateRange, listing: bytes) -> None
     own = state.own()
     if own.listing(range_) != listing:
         sometimes("a state transfer removed records")
-        listed, records = set(hashes_in(listing)), own.records_in(range_)
+        listed = set(hashes_in(listing))
+        records = own.records_in(range_)
         state.write({key: None for key, value in records if record_hash(key, value) not in listed})
 
 

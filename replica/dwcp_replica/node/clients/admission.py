@@ -179,7 +179,9 @@ class Admission:
         refuse = partial(self._refuse_read, query, answer, sender)
         if not self.reads.admits(query):
             return refuse(is_limit=True)
-        body, status, is_fast = parsed, self._engine.status, not may_be_old(parsed.operations)
+        body = parsed
+        status = self._engine.status
+        is_fast = not may_be_old(parsed.operations)
         self.reads.hold(query)
 
         def on_verified(is_valid: bool) -> None:
@@ -341,7 +343,9 @@ class Admission:
         return msgspec.structs.replace(page, sig=sig)
 
     def _query_reply(self, request: bytes, index: int, revision: int, results: bytes) -> QueryReply:
-        unsigned, view, age_s = bytes(SIGNATURE_BYTES), self._engine.view, self.reads.age_s
+        unsigned = bytes(SIGNATURE_BYTES)
+        view = self._engine.view
+        age_s = self.reads.age_s
         reply = QueryReply(
             request, index, revision, results, self._epoch, view, self.me, unsigned, age_s
         )

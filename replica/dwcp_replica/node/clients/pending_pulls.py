@@ -88,7 +88,8 @@ class PendingPulls:
         charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None,
     ) -> None:
         self._charge = charge
-        self._store, self._limits = store, limits
+        self._store = store
+        self._limits = limits
         self._sign = sign
         self._deny = deny
         self._waiting: dict[tuple[OnAnswer, int], _WaitingPull] = {}
@@ -115,7 +116,8 @@ class PendingPulls:
         """
         request = pull.digest()
         slot = (answer, pull.watch)
-        pull, old = trimmed(pull), self._waiting.get(slot)
+        pull = trimmed(pull)
+        old = self._waiting.get(slot)
         added = _weight(pull) - (0 if old is None else _weight(old.pull))
         room = shares_of(self._store.record).room(self._held, client, self._limits.pulls_max)
         if added > max(0, room):
@@ -198,7 +200,8 @@ class PendingPulls:
 
     def _due(self) -> list[_WaitingPull]:
         """The pulls that are new, match an event, or have waited long."""
-        due, self._arrived = [*self._arrived, *self._matched()], []
+        due = [*self._arrived, *self._matched()]
+        self._arrived = []
         limit_s = time.monotonic() - self._limits.progress_s
         return [*due, *takewhile(lambda one: one.since_s <= limit_s, self._waiting.values())]
 
@@ -208,7 +211,8 @@ class PendingPulls:
         written = self._store.key_store.keys.take_written()  # None after a state transfer
         if not self._waiting or written == set():
             return
-        keys, new = sorted(written or ()), set(self._arrived)
+        keys = sorted(written or ())
+        new = set(self._arrived)
         seen = (self._seen_revision, LAST)
         for waiting in self._waiting.values():
             if waiting.queued_as or waiting in new:  # it will search everything after `quiet`

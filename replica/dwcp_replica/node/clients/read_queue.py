@@ -54,14 +54,16 @@ class ReadQueue:
         charge: Callable[[bytes, float], None] = lambda _client, _cost_s: None,
     ) -> None:
         self._charge = charge
-        self._store, self._limits = store, limits
+        self._store = store
+        self._limits = limits
         self._queue: FairQueue[Owner, _WaitingRead] = FairQueue()
         self._held: Counter[bytes] = Counter()
         self._held_bytes: Counter[bytes] = Counter()
         self._filled = asyncio.Event()
         self._early: dict[_WaitingRead, asyncio.TimerHandle] = {}
         """The queries whose index is not executed yet."""
-        self._executed, self._executed_s = store.applied_index, time.monotonic()
+        self._executed = store.applied_index
+        self._executed_s = time.monotonic()
 
     @property
     def age_s(self) -> int:
@@ -71,7 +73,8 @@ class ReadQueue:
 
     def admits(self, query: Query) -> bool:
         """True if this client may queue another query."""
-        client, room = query.client, shares_of(self._store.record).room
+        client = query.client
+        room = shares_of(self._store.record).room
         has_place = room(self._held, client, QUERIES_MAX) > 0
         return has_place and room(self._held_bytes, client, BYTES_MAX) >= len(query.body)
 

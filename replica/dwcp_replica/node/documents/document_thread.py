@@ -87,7 +87,9 @@ class _Lane:
         ready: Callable[[], None],
     ) -> None:
         self.is_open = True
-        self._loop, self._next_frame, self._ready = loop, next_frame, ready
+        self._loop = loop
+        self._next_frame = next_frame
+        self._ready = ready
         self._frames: deque[bytes] = deque()
         self._is_due = False
 
@@ -139,14 +141,17 @@ class DocumentThread:
     ) -> None:
         self.member = member
         self.queue = JobQueue(member.limits.doc_queue_bytes)
-        self._keys, self._supervisor, self._metrics = keys, supervisor, metrics
+        self._keys = keys
+        self._supervisor = supervisor
+        self._metrics = metrics
         self._main_loop = asyncio.get_running_loop()
         self._loop = asyncio.SelectorEventLoop()
         self._loop.set_default_executor(ThreadPoolExecutor(2, "dwcp-documents-slow"))
         self._loop.set_exception_handler(self._callback_failed)
         # a daemon, so that an endless merge cannot keep the process from ending
         self._thread = threading.Thread(target=self._main, name="dwcp-documents", daemon=True)
-        self._queued, self._stop = asyncio.Event(), asyncio.Event()
+        self._queued = asyncio.Event()
+        self._stop = asyncio.Event()
         self._ended: Future[None] = Future()
         self._waker: Waker | None = None
         self._lanes: dict[Link, _Lane] = {}
@@ -192,7 +197,8 @@ class DocumentThread:
         """Take operations that came through the log, or follow a creation or deletion."""
         if not isinstance(request, DocumentRequest):
             if (keys := self._keys()) is not None:
-                name, table = request.document, keys.frontiers
+                name = request.document
+                table = keys.frontiers
                 newest = table.registry().incarnation
                 _post(self._loop, self.member.follow, name, table.agreed(name), newest)
             return
@@ -295,7 +301,8 @@ class DocumentThread:
         """See DocumentService."""
 
         async def copy() -> tuple[list[Holding], Witness]:
-            member, now_ms = self.member, int(time.time() * 1000)
+            member = self.member
+            now_ms = int(time.time() * 1000)
             holdings = holdings_of(member.store, known)
             witness = witness_of(holdings, member.genesis.hash(), member.signer, now_ms, state)
             return holdings, witness
@@ -337,17 +344,16 @@ class DocumentThread:
         """Also tells the member, in order with `deliver`: a state transfer skips entries."""
         if (keys := self._keys()) is None:
             return None
-        agreed, newest = FrontierVotes.of(keys), keys.frontiers.registry().incarnation
+        agreed = FrontierVotes.of(keys)
+        newest = keys.frontiers.registry().incarnation
         _post(self._loop, self.member.follow_all, dict(agreed.frontiers), newest)
         return agreed
 
     def _open_lane(self, link: Link, wake: Callable[[], None]) -> Job:
         """Make a link's lane. Returns the job that connects it."""
         self._close_lane(link)
-        next_frame, ready = (
-            partial(self.member.next_frame, link),
-            partial(_post, self._main_loop, wake),
-        )
+        next_frame = partial(self.member.next_frame, link)
+        ready = partial(_post, self._main_loop, wake)
         lane = self._lanes[link] = _Lane(self._loop, next_frame, ready)
         return partial(self.member.connect, link, lane)
 

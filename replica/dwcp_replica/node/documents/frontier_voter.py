@@ -114,7 +114,8 @@ class OperationAges:
 
     def mark(self, document: Document, now_s: float, retention_s: float) -> Marks | None:
         """Mark the current operations, all durable. Returns the marks to save if one is new."""
-        marks, graph = self._of(document.name), document.graph
+        marks = self._of(document.name)
+        graph = document.graph
         if not len(graph):
             return None
         newest = graph.hashes[len(graph) - 1]
@@ -155,7 +156,8 @@ class FrontierVoter:
             await asyncio.sleep(self.check_every_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
             now_s = time.monotonic() - began_s
             if now_s - saved_s >= SAVE_CLOCK_S and len(self._documents.store):
-                saved_s, ages[_CLOCK] = now_s, ((now_s, b""),)
+                saved_s = now_s
+                ages[_CLOCK] = ((now_s, b""),)
                 await self._documents.keep_ages(_CLOCK, ages[_CLOCK])
             agreed = await self._agreed()
             if agreed is not None:
@@ -163,7 +165,8 @@ class FrontierVoter:
 
     async def round(self, agreed: FrontierVotes, now_s: float) -> None:
         """Apply the agreed frontiers, and then vote. `now_s` is this member's running time."""
-        documents, retention_s = self._documents, agreed.retention_s
+        documents = self._documents
+        retention_s = agreed.retention_s
         behind = {name for name, one in agreed.frontiers if not await self._follow(name, one)}
         documents.make_room()
         self._ages.keep(documents.store.names())
@@ -196,7 +199,8 @@ class FrontierVoter:
     async def _vote(
         self, votes: dict[bytes, Votes], document: Document, due: compaction.Due
     ) -> None:
-        name, attempt = document.name, self._attempts[document]
+        name = document.name
+        attempt = self._attempts[document]
         own = votes.get(self._documents.signer.public_key, Votes(0, ()))
         self._counter = max(self._counter, own.stamp_ms)
         # Only each member's newest vote: a liar must not make us compute any number of images.
@@ -217,7 +221,8 @@ class FrontierVoter:
                 compute = document.image_input(heads).image
                 attempt.image = await asyncio.to_thread(compute, forgets=forgets)
                 attempt.digests[heads, forgets] = image_digest(attempt.image)
-            image, number = attempt.digests[heads, forgets], document.compactions + 1
+            image = attempt.digests[heads, forgets]
+            number = document.compactions + 1
             frontier = Frontier(heads, image, number, document.incarnation, forgets)
             if (name, frontier) not in own.votes:
                 self.send_vote(name, frontier)

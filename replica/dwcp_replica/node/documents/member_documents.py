@@ -102,7 +102,8 @@ class MemberDocuments:
         allowance: Callable[[], Allowance[int]] = peer_allowance,
         key_of: Callable[[int], bytes] = lambda _peer: b"",
     ) -> None:
-        self.genesis, self.limits = records[0], limits
+        self.genesis = records[0]
+        self.limits = limits
         self._key_of = key_of
         self.authors = EpochAuthors(records)
         self._metrics = metrics
@@ -172,7 +173,8 @@ class MemberDocuments:
         self._chosen: Sequence[StrategyRule] | None = None  # Priority names clients
         keys = [member.identity for member in record.members]
         self._voters = Voters(record.epoch, scope_of(self.genesis, record), keys)
-        self._me, self.signer = me, signer
+        self._me = me
+        self.signer = signer
         for update in self.gossip.epoch_known(record.epoch):
             self._schedule_save(update)
 
@@ -183,7 +185,8 @@ class MemberDocuments:
 
     def follow(self, name: str, frontier: Frontier | None, newest: int) -> None:
         """Create or delete a document as the log says. `newest` is the log's last incarnation."""
-        old, incarnation = self.store.find(name), frontier.incarnation if frontier else 0
+        old = self.store.find(name)
+        incarnation = frontier.incarnation if frontier else 0
         if old.incarnation > newest:  # after a restart, the file can be ahead of the log
             return
         if old.incarnation != incarnation:

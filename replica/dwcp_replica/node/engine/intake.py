@@ -112,7 +112,8 @@ class Intake:
         self._take(sender, message, size_bytes)
 
     def _take(self, sender: int, message: PeerMessage, size_bytes: int) -> None:
-        account, began_s = self._account(sender), time.thread_time()
+        account = self._account(sender)
+        began_s = time.thread_time()
         self._held[account] += 1
         self.held_bytes[account] += size_bytes
 

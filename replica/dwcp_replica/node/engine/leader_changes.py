@@ -74,7 +74,9 @@ class LeaderChanges:
     def _change(self, record: EpochRecord, view: int, reason: LeaderChangeReason) -> None:
         before = self._record.members[self._record.primary(self._view)].name
         after = record.members[record.primary(view)].name
-        self._record, self._view, self._reason = record, view, None
+        self._record = record
+        self._view = view
+        self._reason = None
         self.last = LeaderChange(before, after, reason, record.epoch, view, int(time.time() * 1000))
         self.counts[reason] += 1
         self._metrics.leader_changes.labels(reason).inc()

@@ -41,7 +41,8 @@ class LogCompactor:
     def __init__(
         self, wal: Wal | None, state: StateDirectory, archive: Archive, config: NodeConfig
     ) -> None:
-        self.archive, self.limits = archive, config.limits
+        self.archive = archive
+        self.limits = config.limits
         self.snapshot_index = 0
         """The index of the state at the last compaction; 0 before the first of this process."""
         self._wal = wal
@@ -119,7 +120,8 @@ class LogCompactor:
         The committed state is at `saved` or later. A full disk postpones the compaction.
         """
         assert self._wal is not None, "only a log that is written starts over"
-        self._tried_index, self._is_wanted = saved, False
+        self._tried_index = saved
+        self._is_wanted = False
         loop = asyncio.get_running_loop()
         try:
             segment = await loop.run_in_executor(disk, self._wal.start_over, records)

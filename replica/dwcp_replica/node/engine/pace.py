@@ -48,6 +48,7 @@ class DiskPace:
     def note(self, took_s: float) -> None:
         """Add the duration of a sync."""
         self._latest_s.append(took_s)
-        times_s, limits = sorted(self._latest_s), self._limits
+        times_s = sorted(self._latest_s)
+        limits = self._limits
         is_known = len(times_s) == self._latest_s.maxlen and times_s[-1] <= limits.sync_stall_s_max
         self.is_quick = is_known and times_s[len(times_s) // 2 - 1] <= limits.quick_sync_s_max

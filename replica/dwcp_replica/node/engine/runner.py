@@ -359,7 +359,8 @@ class Engine:
                 self._timer.cancel()
             loop = asyncio.get_running_loop()
             # uvloop rounds to milliseconds. An early timer would be set again in a busy loop.
-            self._timer, self._timer_s = loop.call_at(due_s + 0.001, self._on_timer), due_s
+            self._timer = loop.call_at(due_s + 0.001, self._on_timer)
+            self._timer_s = due_s
 
     def _on_timer(self) -> None:
         self._timer = None
@@ -392,7 +393,8 @@ class Engine:
             self._tick_s, self._core_s = now_s, self._clock.advance(now_s, self._next_tick_s)
             if self._releasing:  # new messages wait for the disk, or for execution
                 self._clock.note_delay(now_s - self._releasing_since_s)
-            now_ms, wall_ms = int(self._core_s * 1000), int(time.time() * 1000)
+            now_ms = int(self._core_s * 1000)
+            wall_ms = int(time.time() * 1000)
             links = self._effects.links()
             tick = Tick(now_ms, wall_ms, self._clock.delay_ms, *links, self.round_trip_ms)
             self._merge(self.core.step(tick))
@@ -594,7 +596,8 @@ class Engine:
         self._begin_next()
 
     def _begin_next(self) -> None:
-        following, store = self._next, self._store
+        following = self._next
+        store = self._store
         # Within an entry, the members would change their clients and quota at different requests.
         if following is None or store.is_fetching_state or store.in_entry:
             return

@@ -122,7 +122,9 @@ class SignatureFinder:
         if certificate is None:
             return
         yield from self._headers((certificate.header,))
-        kind, header, state = certificate.kind, certificate.header, certificate.state
+        kind = certificate.kind
+        header = certificate.header
+        state = certificate.state
         yield from self._votes(certificate, vote_signing_bytes(self.scope, kind, header, state))
 
     def _votes(self, certificate: Certificate | VoteCertificate, signed: bytes) -> Iterator[Check]:

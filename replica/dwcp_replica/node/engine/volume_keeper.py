@@ -56,12 +56,15 @@ class VolumeKeeper:
     ) -> None:
         self.is_low = False
         self._directory = directory
-        self._state, self._store = recovered.state, recovered.store
+        self._state = recovered.state
+        self._store = recovered.store
         self._checkpoints = recovered.checkpoints
-        self._engine, self._compactor = engine, compactor
+        self._engine = engine
+        self._compactor = compactor
         self._genesis, self._signer = sign_as
         self._threads = ThreadPoolExecutor(2, "dwcp-state")
-        self._committed, self._woken = asyncio.Event(), asyncio.Event()
+        self._committed = asyncio.Event()
+        self._woken = asyncio.Event()
         self._copy: asyncio.Future[None] | None = None
         self._log_bytes_max = 0
         """A copy is given up when the log, which cannot be cut meanwhile, reaches this size."""
@@ -71,7 +74,9 @@ class VolumeKeeper:
         self._defragmented_s = self._sent_s = -math.inf
         self._unused_since_s = math.inf
         self._sent = NO_REPORT
-        self._log_bytes, self._log_index, self._log_since_s = 0, 0, math.inf
+        self._log_bytes = 0
+        self._log_index = 0
+        self._log_since_s = math.inf
         self._refreshed = -1
         self._measure()
         self._state.on_commit = self._committed.set
@@ -133,7 +138,8 @@ class VolumeKeeper:
     # --- space -----------------------------------------------------------------------------------
 
     def _measure(self) -> None:
-        records, record = self._state.records, self._engine.record
+        records = self._state.records
+        record = self._engine.record
         self._space = now = space.measure(self._directory)
         self._shares = shares = Shares.of(record.settings.quota_bytes, now.total_bytes)
         self._unused_bytes = records.used_bytes - records.live_bytes
@@ -151,7 +157,8 @@ class VolumeKeeper:
             self._compactor.archive.first_epoch = sys.maxsize
 
     async def _keep_spare(self) -> None:
-        now, size_bytes = self._space, self._shares.spare_bytes
+        now = self._space
+        size_bytes = self._shares.spare_bytes
         if self.is_low and now.free_bytes < size_bytes:
             self._release_spare()
         elif not (self.is_low or now.spare_bytes) and now.free_bytes < SPARE_BELOW * size_bytes:
@@ -172,11 +179,13 @@ class VolumeKeeper:
 
     def _cut_idle_log(self) -> None:
         """Cut the log once after large writes have ended. No further write may come to do it."""
-        size_bytes, now_s = self._compactor.log_bytes, time.monotonic()
+        size_bytes = self._compactor.log_bytes
+        now_s = time.monotonic()
         index = self._store.applied_index
         # A cut makes the log grow for a moment too, and must not cause the next one.
         if size_bytes > self._log_bytes + MIB and index != self._log_index:
-            self._log_bytes, self._log_since_s = size_bytes, now_s
+            self._log_bytes = size_bytes
+            self._log_since_s = now_s
         self._log_index = index
         self._log_bytes = min(self._log_bytes, size_bytes)
         if now_s - self._log_since_s >= self._engine.limits.settle_s:
@@ -187,8 +196,12 @@ class VolumeKeeper:
 
     def _report_and_defragment(self) -> bool:
         """Returns True if something is about to change."""
-        signer, record, keys = self._signer(), self._engine.record, self._store.key_store
-        me, disks, head = signer.public_key, keys.disks.state, keys.keys.head
+        signer = self._signer()
+        record = self._engine.record
+        keys = self._store.key_store
+        me = signer.public_key
+        disks = keys.disks.state
+        head = keys.keys.head
         if record.member_with(me) is None:
             return False
         stored = disks.report_of(me)
@@ -211,7 +224,9 @@ class VolumeKeeper:
 
     def _wants_copy(self, requested: int) -> bool:
         """True if this member should defragment now. `requested` counts the users' requests."""
-        records, shares, now_s = self._state.records, self._shares, time.monotonic()
+        records = self._state.records
+        shares = self._shares
+        now_s = time.monotonic()
         live_bytes = records.used_bytes - self._unused_bytes
         fits = shares.fits_copy(live_bytes, self._space.free_bytes, is_low=self.is_low)
         if self._defragmented < requested:
@@ -248,7 +263,8 @@ class VolumeKeeper:
             self._copy = loop.run_in_executor(self._threads, self._state.copy)
 
     async def _finish_copy(self) -> None:
-        copy, state = self._copy, self._state
+        copy = self._copy
+        state = self._state
         if copy is None:
             return
         if self._compactor.log_bytes > self._log_bytes_max or self._checkpoints.is_backed_up:

@@ -85,7 +85,8 @@ def _holding_of(document: Document, known: HeldVersion | None) -> Holding:
 
 
 def _version_of(document: Document) -> HeldVersion:
-    image, heads = image_digest(document.image or b""), tuple(document.heads[:MAX_HEADS])
+    image = image_digest(document.image or b"")
+    heads = tuple(document.heads[:MAX_HEADS])
     return HeldVersion(document.compactions, image, heads, document.incarnation)
 
 
@@ -126,7 +127,8 @@ def document_parts(
             size += len(operation.body) + OPERATION_OVERHEAD_BYTES
             if size >= PART_BYTES or end == len(holding.operations):
                 yield BackupOperations(tuple(holding.operations[start:end]))
-                start, size = end, 0
+                start = end
+                size = 0
 
 
 # --- reading --------------------------------------------------------------------------------------
@@ -135,7 +137,8 @@ def document_parts(
 def holdings_in(parts: Iterable[BackupPart], witnesses: int) -> Iterator[Holding]:
     """Join the parts that follow BackupWitnesses, without verifying. Raises BackupFaultError."""
     head: BackupDocument | None = None
-    image, operations = bytearray(), list[Operation]()
+    image = bytearray()
+    operations = list[Operation]()
     for part in parts:
         match part:
             case BackupDocument(name, versions) if len(versions) == witnesses:
@@ -143,7 +146,9 @@ def holdings_in(parts: Iterable[BackupPart], witnesses: int) -> Iterator[Holding
                     if name <= head.name:
                         raise BackupFaultError("the documents are not in order")
                     yield Holding(head.name, head.versions, bytes(image) or None, operations)
-                head, image, operations = part, bytearray(), []
+                head = part
+                image = bytearray()
+                operations = []
             case BackupImage(data) if head is not None:
                 image += data
             case BackupOperations() if head is not None:
@@ -321,7 +326,8 @@ class DocumentImporter:
 
     def _merge(self, holding: Holding, witnesses: Sequence[Witness], frontier: Frontier) -> bool:
         """Merge one document. Returns whether it starts from a proven image."""
-        name, document = holding.name, self.store.find(holding.name)
+        name = holding.name
+        document = self.store.find(holding.name)
         image = image_digest(holding.image or document.image or b"")
         versions = [
             (w.key, held)

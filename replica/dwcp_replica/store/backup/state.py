@@ -105,7 +105,8 @@ def incremental_parts(
         size += len(entry.body) + HEADER_BYTES
         if size >= PART_BYTES:
             yield BackupEntries(tuple(group))
-            group, size = [], 0
+            group = []
+            size = 0
     yield BackupEntries(tuple(group))
     yield BackupEnd(outline.certificate if outline.entries else outline.checkpoint)
 
@@ -124,7 +125,9 @@ def _record_parts(view: View) -> Iterator[BackupRecords]:
         size += len(range_.low) + sum(len(key) + len(value) for key, value in records)
         if size >= PART_BYTES:
             yield BackupRecords(tuple(pairs), tuple(bounds))
-            pairs, bounds, size = [], [], 0
+            pairs = []
+            bounds = []
+            size = 0
     yield BackupRecords(tuple(pairs), tuple(bounds))
 
 
@@ -420,7 +423,8 @@ class Importer:
 
     def _check_state(self, head: BackupHead) -> None:
         """Check the state against the certificate, the genesis' origin, or the empty state."""
-        certificate, origin = head.checkpoint, head.genesis.origin
+        certificate = head.checkpoint
+        origin = head.genesis.origin
         if certificate is not None:
             matches = self._records.digest() == certificate.state
         elif origin is None:
@@ -486,7 +490,8 @@ class Importer:
     def _apply_next(self) -> None:
         entry = self._ahead.popleft()
         self._ahead_bytes -= len(entry.body)
-        store, header = self._checked_store(), entry.header
+        store = self._checked_store()
+        header = entry.header
         if self._cut is not None:
             raise BackupFaultError("the backup's parts are not in order")
         self._link(header)
@@ -538,7 +543,8 @@ class Importer:
     def _end(self, end: BackupEnd) -> None:
         self.prove(end)
         assert self._chain is not None, "the head was read"
-        store, record = self._checked_store(), self._chain.current
+        store = self._checked_store()
+        record = self._chain.current
         index, top = self._cut or (self._index, self._top)
         if pending := store.failed.state.pending:  # it may have been acknowledged
             raise UncheckableError(
@@ -610,7 +616,8 @@ class _WithoutTarget:
     target = None
 
     def __init__(self, records: StateRecords) -> None:
-        self._records, self.get = records, records.get
+        self._records = records
+        self.get = records.get
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._records, name)

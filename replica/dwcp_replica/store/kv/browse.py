@@ -47,7 +47,8 @@ def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
     """List a page of keys and folders."""
     count = Ranges(keys).count(request.prefix, prefix_end(request.prefix))
     entries: list[Preview | Folder] = []
-    read_bytes, used_max = 0, keys.meter.used + LIST_UNITS_MAX
+    read_bytes = 0
+    used_max = keys.meter.used + LIST_UNITS_MAX
     for kv, folder in _first_keys(keys, request):
         is_large = read_bytes >= keys.limits.browse_bytes_max or keys.meter.used >= used_max
         if len(entries) == request.limit or is_large:
@@ -62,7 +63,8 @@ def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
 
 def _first_keys(keys: Mvcc, request: ListRequest) -> Iterator[tuple[KeyValue, bytes]]:
     """The keys outside of folders, and the first key of each folder with the folder's prefix."""
-    start, end = max(request.start, request.prefix), prefix_end(request.prefix)
+    start = max(request.start, request.prefix)
+    end = prefix_end(request.prefix)
     while True:
         for kv in keys.current(start, end):
             slash = kv.key.find(b"/", len(request.prefix)) if request.folders else -1
@@ -78,7 +80,8 @@ def history(keys: Mvcc, request: HistoryRequest) -> HistoryResponse:
     """Read a key with its newest changes."""
     current: KeyValue | None = None
     changes: list[Preview] = []
-    read_bytes, compacted = 0, max(0, keys.head.compacted)
+    read_bytes = 0
+    compacted = max(0, keys.head.compacted)
     for kv in keys.changes(request.key):
         if len(changes) == request.limit or read_bytes >= keys.limits.browse_bytes_max:
             return HistoryResponse(current, tuple(changes), more=True, compact_revision=compacted)

@@ -55,7 +55,8 @@ class Compactor:
 
     def advance(self, now_ms: int, *, is_idle: bool) -> None:
         """Begin an entry: follow the schedule, weigh a slice of deleted keys, and delete events."""
-        keys, head = self._keys, self._keys.head
+        keys = self._keys
+        head = self._keys.head
         for _ in range(URGENT_SLICES_MAX):
             keys.records.advance(is_short=not (is_idle or self._quota.is_nearly_full))
             if not (keys.records.has_work and self._quota.is_nearly_full):
@@ -74,7 +75,8 @@ class Compactor:
 
     def make_room(self) -> None:
         """End the request that `Quota.begin_request` began."""
-        keys, quota = self._keys, self._quota
+        keys = self._keys
+        quota = self._quota
         if (needed_bytes := min(quota.added_bytes, self._excess_bytes)) <= 0:
             return
         ahead_bytes = min(quota.history_bytes_max // COMPACT_AHEAD_PART, COMPACT_AHEAD_BYTES_MAX)
@@ -104,7 +106,8 @@ class Compactor:
 
     def _scheduled(self, now_ms: int) -> int:
         """The revision up to which the schedule compacts now, or -1."""
-        head, revision = self._keys.head, -1
+        head = self._keys.head
+        revision = -1
         if keep_ms := self._settings.keep_ms:
             for stamp_ms, marked in head.marks:
                 if now_ms - stamp_ms < keep_ms:
@@ -117,7 +120,8 @@ class Compactor:
         return revision
 
     def _needs_mark(self, now_ms: int) -> bool:
-        head, keep_ms = self._keys.head, self._settings.keep_ms
+        head = self._keys.head
+        keep_ms = self._settings.keep_ms
         if not keep_ms or len(head.marks) >= RETENTION_MARKS_MAX:
             return False
         if not head.marks:

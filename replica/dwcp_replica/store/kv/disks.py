@@ -81,7 +81,8 @@ class DiskTable:
         """Count a member's report, and raise or clear NOSPACE."""
         if (failure := self.stale(member, report)) is not None:
             return failure
-        before, keys = self.state, [one.identity for one in record.members]
+        before = self.state
+        keys = [one.identity for one in record.members]
         reports = {key: report if key == member else before.report_of(key) for key in keys}
         queue = [key for key in before.queue if reports.get(key, NO_REPORT).wants_turn]
         turn_ms = TURN_MS_MIN + record.settings.quota_bytes // COPIED_BYTES_PER_MS

@@ -89,7 +89,8 @@ class EventLog:
 
     def _in_blocks(self, start: int, end: int) -> Iterator[tuple[Position, bytes]]:
         """The events in blocks, for the revisions in [start, end)."""
-        low, high = block_key(start // BLOCK_REVISIONS), block_key(end // BLOCK_REVISIONS + 1)
+        low = block_key(start // BLOCK_REVISIONS)
+        high = block_key(end // BLOCK_REVISIONS + 1)
         for key, block in self._records.scan(low, high):
             first = int.from_bytes(key[-8:], "big") * BLOCK_REVISIONS
             for revision in range(max(first, start), min(first + BLOCK_REVISIONS, end)):
@@ -134,7 +135,8 @@ def jumps(
     tip: Tip, event_at: Callable[[int, int], bytes | None]
 ) -> tuple[Place | None, Place | None]:
     """Compute the two jump pointers of an event that follows `tip` (Myers 1983)."""
-    near, far = tip.jump, tip.further
+    near = tip.jump
+    far = tip.further
     if near is None or far is None or tip.place[2] - near[2] != near[2] - far[2]:
         return tip.place, near
     data = event_at(far[0], far[1])

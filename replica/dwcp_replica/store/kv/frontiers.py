@@ -146,7 +146,8 @@ class FrontierTable:
         cast = vote.document, vote.frontier
         kept = [one for one in before if one != cast]
         # An image is made from the one before it, so only the next number can be agreed.
-        last, new = self.agreed(vote.document), vote.frontier
+        last = self.agreed(vote.document)
+        new = vote.frontier
         is_next = last and (new.incarnation, new.number) == (last.incarnation, last.number + 1)
         if is_next:
             kept.append(cast)

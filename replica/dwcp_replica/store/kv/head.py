@@ -59,7 +59,8 @@ class KeyHead(Struct, array_like=True, gc=False):
 
     def set_sizes(self, size_bytes: int, history_bytes: int) -> None:
         """Note the size of the records, and its part that is history."""
-        self.size_bytes, self.history_bytes = size_bytes, history_bytes
+        self.size_bytes = size_bytes
+        self.history_bytes = history_bytes
 
     def set_machine_size(self, machine_bytes: int) -> None:
         """Note the size of a user's machine."""

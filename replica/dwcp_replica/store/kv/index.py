@@ -45,7 +45,8 @@ class KeyIndex:
                 self._split(at, key)
         while self._stale and self.refresh(low, high):
             pass
-        first, last = bisect_left(self._bounds, low), bisect_right(self._bounds, high) - 1
+        first = bisect_left(self._bounds, low)
+        last = bisect_right(self._bounds, high) - 1
         if first > last:
             return self._walk(low, high)
         edges = self._walk(low, self._bounds[first]) + self._walk(self._bounds[last], high)
@@ -55,7 +56,9 @@ class KeyIndex:
         """Count the beginning of a stale block that begins in [start, end), or return False."""
         if (low := next(self._stale.irange(start), end)) >= end:
             return False
-        at, count, weight = bisect_left(self._bounds, low), 0, 0
+        at = bisect_left(self._bounds, low)
+        count = 0
+        weight = 0
         for key in self._records.keys(low, self._bounds[at + 1]):
             if weight >= self._block_weight:
                 self._split(at, key)
@@ -77,7 +80,8 @@ class KeyIndex:
 
     def removed(self, keys: list[bytes]) -> None:
         """Record that these keys were deleted."""
-        keys, start = sorted(keys), 0
+        keys = sorted(keys)
+        start = 0
         while start < len(keys):
             at = bisect_right(self._bounds, keys[start]) - 1
             end = bisect_left(keys, self._bounds[at + 1], start)

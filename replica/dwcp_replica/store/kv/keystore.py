@@ -42,7 +42,8 @@ class KeyStore(Tables):
         Without a `client`, permissions are not checked. `budget` replaces the usual budget, and
         also applies to deletions.
         """
-        usual, appliers = budget is None, _APPLIERS if self.quota.sites is None else _SITE_APPLIERS
+        usual = budget is None
+        appliers = _APPLIERS if self.quota.sites is None else _SITE_APPLIERS
         self.meter.start(self._limits.operation_budget if budget is None else budget, exempts=usual)
         try:
             return appliers[type(operation)](self, operation, bytes_max, client)

@@ -132,7 +132,8 @@ class Leases:
             return failures.LEASE_EXISTS
         if self._keys.head.refuses_writes():
             return failures.NO_SPACE
-        reserved, owned = self._leases_max // LEASES_RESERVED_PART, self._owned(owner)
+        reserved = self._leases_max // LEASES_RESERVED_PART
+        owned = self._owned(owner)
         has_reserve = owned < reserved // self._clients
         if self._per_site is not None:
             if owned >= self._per_site:
@@ -282,7 +283,8 @@ class Leases:
 
     def _left_ms(self, member: bytes, lease: StoredLease, voters: Voters) -> int:
         """Estimate in how many milliseconds a member votes that the lease has expired."""
-        ttl_ms, voter = lease.ttl * 1000, voters.get(member)
+        ttl_ms = lease.ttl * 1000
+        voter = voters.get(member)
         since_ms = max(lease.stamp_ms, voter.since_ms if voter else 0)
         windows = {None: (ttl_ms // 2, ttl_ms), False: (1, ttl_ms // 2), True: (1, 1)}
         low, high = windows[vote_of(member, lease, voters)]

@@ -141,7 +141,9 @@ class Mvcc:
 
     def put(self, request: PutRequest, answer_bytes_max: int) -> PutResponse | Failure:
         """Write one key."""
-        key, revision, response = request.key, self.head.revision + 1, PUT_DONE
+        key = request.key
+        revision = self.head.revision + 1
+        response = PUT_DONE
         data = self.records.get(LIVE + key) or b""
         live = _decode_live(data) if data else None
         if live is None:
@@ -237,7 +239,8 @@ class Mvcc:
             if place[0] <= self.head.compacted:
                 return
             event = self._event(place)
-            place, version = event.earlier, event.previous
+            place = event.earlier
+            version = event.previous
 
     def check_put(self, request: PutRequest) -> Failure | None:
         """Check whether a put is possible in this state. The quota is checked elsewhere."""
@@ -288,7 +291,9 @@ class Mvcc:
 
     def undone(self, head: KeyHead, restored: Mapping[bytes, bytes | None]) -> None:
         """Go back to an earlier head. `restored` are the records that the caller has undone."""
-        self.head, self._sub, self._deleted_bytes = head, 0, 0
+        self.head = head
+        self._sub = 0
+        self._deleted_bytes = 0
         self.changed.clear()
         self.index.restored(self.records.undone(restored))
 
@@ -389,14 +394,19 @@ class Mvcc:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
         if self.append_only and (live or (now and now.lease)):
             self._require_mutable(key)
-        head, records, sub = self.head, self.records, self._sub
+        head = self.head
+        records = self.records
+        sub = self._sub
         self.meter.charge(WRITE_UNITS + len(key) // WRITTEN_KEY_BYTES_PER_UNIT, 0, size_bytes)
-        revision, history = head.revision + 1, b"" if sub else head.history
+        revision = head.revision + 1
+        history = b"" if sub else head.history
         previous, old_tip = (None, self._dead(key)) if live is None else (live.now, live.tip)
         if old_tip is None:
-            earlier, tip = None, Tip((revision, sub, 0), None, None)
+            earlier = None
+            tip = Tip((revision, sub, 0), None, None)
         else:
-            earlier, (jump, further) = old_tip.place, jumps(old_tip, self._event_log.get)
+            earlier = old_tip.place
+            (jump, further) = jumps(old_tip, self._event_log.get)
             tip = Tip((revision, sub, earlier[2] + 1), jump, further)
         event = Event(key, now is None, previous, earlier, tip.jump, history)
         append_event(self._stored, revision, sub, encode(event))
@@ -411,7 +421,8 @@ class Mvcc:
                 self.index.added(LIVE + key)
                 if old_tip is not None:
                     records.remove(DEAD + key)
-        old_lease, lease = previous.lease if previous else 0, now.lease if now else 0
+        old_lease = previous.lease if previous else 0
+        lease = now.lease if now else 0
         if old_lease and old_lease != lease:
             records.remove(ATTACHED + signed(old_lease) + key)
         if lease and lease != old_lease:

@@ -77,7 +77,8 @@ class OperationRules:
 
 
 def _status(store: Tables, *_: object) -> Result:
-    head, disks = store.keys.head, store.disks.state
+    head = store.keys.head
+    disks = store.disks.state
     return wire.StatusResponse(
         db_size=store.quota.size_bytes,
         quota_bytes=store.quota.quota_bytes,
@@ -151,7 +152,8 @@ def _delete_document(store: Tables, one: names.DocumentDeleteRequest, *_: object
 
 
 def _audit_delete(one: wire.DeleteRangeRequest, _: Result) -> dict[str, Any]:
-    key, end = clamped(one.key), clamped(one.range_end)
+    key = clamped(one.key)
+    end = clamped(one.range_end)
     return {"operation": "delete", "key": key, "range_end": end, "outcome": NO_CHANGE}
 
 

@@ -97,7 +97,8 @@ class _Gaps:
 
     def mark(self, low: bytes, high: bytes, *, is_gap: bool) -> None:
         """Make [low, high) part of a gap, or of none."""
-        start, end = bisect_left(self._edges, low), bisect_right(self._edges, high)
+        start = bisect_left(self._edges, low)
+        end = bisect_right(self._edges, high)
         edges = [edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap]
         self.size_bytes += _size_bytes(edges) - _size_bytes(self._edges[start:end])
         self._edges[start:end] = edges
@@ -108,7 +109,8 @@ class _Gaps:
 
     def around(self, key: bytes) -> tuple[bytes, bytes, bool]:
         """The gap with this record key and True, or its kind's space between two gaps and False."""
-        at, kind = bisect_right(self._edges, key), key[:1]
+        at = bisect_right(self._edges, key)
+        kind = key[:1]
         low = max([kind, *self._edges[max(0, at - 1) : at]])
         return low, min([after(kind), *self._edges[at : at + 1]]), at % 2 == 1
 
@@ -209,7 +211,8 @@ class KeyRecords:
 
         Returns None if that would take too long.
         """
-        start, count = self._lists.bisect_left(_list_name((revision + 1, 0))), 0
+        start = self._lists.bisect_left(_list_name((revision + 1, 0)))
+        count = 0
         if (lists := len(self._lists) - start) > COUNTED_LISTS_MAX:
             return None
         self._meter.charge(PENDING_LIST_UNITS * lists)
@@ -251,7 +254,8 @@ class KeyRecords:
         self, read: Callable[..., Iterator[_Item]], low: bytes, high: bytes, **order: bool
     ) -> Iterator[_Item]:
         """What `read` returns of Live or attachment records, without the hidden ones."""
-        start, pending = _KEY_STARTS[low[:1]], self._pending
+        start = _KEY_STARTS[low[:1]]
+        pending = self._pending
         passed = 0
         while low < high:
             for item in read(low, high, **order):
@@ -276,7 +280,8 @@ class KeyRecords:
     def _gap_around(self, hidden: bytes) -> tuple[bytes, bytes]:
         low, high, is_gap = self._gaps.around(hidden)
         if not is_gap:
-            start, pending = _KEY_STARTS[hidden[:1]], self._pending
+            start = _KEY_STARTS[hidden[:1]]
+            pending = self._pending
             earlier = self._scan_stored(low, hidden, reverse=True)
             low = next((key + b"\0" for key, _ in earlier if key[start:] not in pending), low)
             later = self._records.keys(hidden, high)
@@ -411,7 +416,8 @@ class KeyRecords:
         get = self._records.get
         while self._unweighed and keys_max > 0 and bytes_max > 0:
             old = self._lists[name := self._unweighed[0]]
-            weighed, size_bytes = old.weighed, old.size_bytes
+            weighed = old.weighed
+            size_bytes = old.size_bytes
             for key in old.keys[weighed : weighed + keys_max]:
                 weighed += 1
                 if key:
@@ -444,13 +450,17 @@ class KeyRecords:
         has_history: bool = True,
     ) -> tuple[int, int]:
         """Finish keys, until their size is `bytes_max`. Returns their number and their size."""
-        get, pending = self._records.get, self._pending
+        get = self._records.get
+        pending = self._pending
         removed: dict[bytes, bytes] = {}
         tombstones: dict[bytes, bytes] = {}
         events: dict[Position, bytes] = {}
         lists: dict[bytes, _List] = {}
         finished: list[bytes] = []
-        name, one, first, size_bytes = b"", _NO_LIST, 0, 0
+        name = b""
+        one = _NO_LIST
+        first = 0
+        size_bytes = 0
         for position, key in listed:
             record_key = LIVE + key
             data = removed[record_key] = get(record_key) or b""
@@ -463,7 +473,8 @@ class KeyRecords:
                 weight += record_bytes(attached, b"")
             if pending[key] != name:
                 name = pending[key]
-                old, first = self._lists[name], event_place(name)[1]
+                old = self._lists[name]
+                first = event_place(name)[1]
                 one = lists.setdefault(name, _List(old.keys.copy(), old.weighed, old.size_bytes))
             one.keys[position[1] - first] = b""
             if position[1] - first < one.weighed:
@@ -528,7 +539,8 @@ class KeyRecords:
         for name, data in restored.items():
             if name.startswith(PENDING):
                 one = _NO_LIST if data is None else _decode_list(data)
-                before, now = {b"", *self._lists.get(name, _NO_LIST).keys}, {b"", *one.keys}
+                before = {b"", *self._lists.get(name, _NO_LIST).keys}
+                now = {b"", *one.keys}
                 left += before - now
                 joined[name] = now - before
                 self._remember(name, one)

@@ -90,7 +90,8 @@ def _gather(
 
     Also returns how many keys it took from `kvs`, and whether these are all.
     """
-    fetch_max, counter = _fetch_max(request), itertools.count()
+    fetch_max = _fetch_max(request)
+    counter = itertools.count()
     wanted: Iterator[KeyValue] = map(itemgetter(0), zip(kvs, counter, strict=False))
     if is_filtered(request):
         wanted = (kv for kv in wanted if not is_pruned(kv, request))
@@ -146,7 +147,9 @@ class Ranges:
         keys_max = self._keys.limits.page_keys_max
         length_max = min(request.limit, keys_max) if request.limit > 0 else keys_max
         rows: list[tuple[bytes, int, int, int, bytes | memoryview, int]] = []
-        keys_only, live_kind, next_key = request.keys_only, LIVE[0], b""
+        keys_only = request.keys_only
+        live_kind = LIVE[0]
+        next_key = b""
         bytes_max = _page_bytes(request, self._keys.limits)
         weight = DROPPED_BYTES_PER_BYTE if keys_only else 1
         keys_bytes = values_bytes = charged_bytes = 0
@@ -163,7 +166,8 @@ class Ranges:
                 one = self._version(record_key, data, revision)
             if one is None:
                 continue
-            key, value = record_key[1:], one.value
+            key = record_key[1:]
+            value = one.value
             keys_bytes += len(key) + VERSION_OVERHEAD_BYTES
             values_bytes += len(value)
             if keys_bytes - charged_bytes > UNCHARGED_BYTES_MAX:
@@ -204,7 +208,8 @@ class Ranges:
 
     def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
         """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""
-        span, reverse = (request.key, request.range_end), _is_reversed(request)
+        span = (request.key, request.range_end)
+        reverse = _is_reversed(request)
         revision = request.revision if request.revision > 0 else self._keys.newest_revision
         if revision < self._keys.newest_revision:
             kvs = self._past(*span, revision, reverse=reverse)
@@ -282,7 +287,8 @@ class Ranges:
         `low` and `high` are record keys. Returns None if there are over `events_max` later events.
         For `pending`, see `Mvcc.events`.
         """
-        newest, removed = self._keys.newest_revision, Counter[bytes]()
+        newest = self._keys.newest_revision
+        removed = Counter[bytes]()
         if newest - revision > events_max:
             return None
         events = self._keys.events((revision + 1, 0), newest + 1, pending=pending)

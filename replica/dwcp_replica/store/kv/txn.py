@@ -193,12 +193,15 @@ class Transactions:
         if self._keys.head.refuses_writes() and _has_put(request):
             return failures.NO_SPACE
         choices: list[bool] = []
-        self.answer_bytes, self._answer_bytes_max = 0, answer_bytes_max
+        self.answer_bytes = 0
+        self._answer_bytes_max = answer_bytes_max
         return self._choose(request, choices) or self._run(request, iter(choices))
 
     def _choose(self, request: TxnRequest, choices: list[bool]) -> Failure | None:
         """Note which transactions succeed, depth first, and check the chosen operations."""
-        keys, succeeded, failure = self._keys, True, None
+        keys = self._keys
+        succeeded = True
+        failure = None
         for comparison in request.compare:
             succeeded = succeeded and self._holds(comparison)
         choices.append(succeeded)
@@ -216,7 +219,8 @@ class Transactions:
         return failure
 
     def _holds(self, comparison: Compare) -> bool:
-        field, compare = _FIELDS[comparison.target], _COMPARISONS[comparison.result]
+        field = _FIELDS[comparison.target]
+        compare = _COMPARISONS[comparison.result]
         wanted = field(comparison)
         if comparison.range_end:
             kvs = self._keys.current(comparison.key, comparison.range_end)
@@ -227,7 +231,9 @@ class Transactions:
         return comparison.target != "VALUE" and compare(0, wanted)
 
     def _run(self, request: TxnRequest, choices: Iterator[bool]) -> TxnResponse | Failure:
-        keys, succeeded, results = self._keys, next(choices), []
+        keys = self._keys
+        succeeded = next(choices)
+        results = []
         result: TxnResult | Failure
         branch = request.success if succeeded else request.failure
         if len(branch) > 1 and keys.records.pending_count:

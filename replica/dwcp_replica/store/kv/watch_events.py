@@ -77,7 +77,8 @@ def read_page(
     """
     revision, sub = max(pull.after, quiet)
     start = (revision, sub + 1) if sub + 1 < LAST else (revision + 1, 0)
-    first, compacted = revision + (sub == LAST), keys.head.compacted
+    first = revision + (sub == LAST)
+    compacted = keys.head.compacted
     if first < compacted:
         if not (pull.resumes and keys.recent.rules_out(partial(covers, pull), first, compacted)):
             return PulledEvents(upto=pull.after, compact_revision=compacted)

@@ -93,7 +93,8 @@ class PrefixUsage:
         """Count that a key's Live record is replaced."""
         if (prefix := self.prefix_of(key)) is None:
             return
-        use, added_bytes = self.state.prefixes[prefix], _weight(key, new) - _weight(key, old)
+        use = self.state.prefixes[prefix]
+        added_bytes = _weight(key, new) - _weight(key, old)
         if use.next_key is None:
             self._set(prefix, Use(use.counted_bytes + added_bytes, None))
         else:
@@ -114,7 +115,8 @@ class PrefixUsage:
         """Count one slice. The prefixes share it, so that none can hold up the others."""
         uncounted = self.uncounted
         for prefix, start in uncounted.items():
-            use, left_bytes = self.state.prefixes[prefix], slice_bytes // len(uncounted)
+            use = self.state.prefixes[prefix]
+            left_bytes = slice_bytes // len(uncounted)
             counted_bytes = use.counted_bytes
             for record_key, data in self._records.scan(LIVE + start, after(LIVE + prefix)):
                 key = record_key[len(LIVE) :]
