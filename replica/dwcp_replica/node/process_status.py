@@ -168,7 +168,7 @@ def refresh(
     metrics.unchecked_bytes.labels("engine").set(status.unchecked_bytes)
     metrics.unchecked_bytes.labels("inbox").set(sum(running.intake.held_bytes.values()))
     metrics.unchecked_bytes.labels("documents").set(running.documents.queue.bytes)
-    metrics.disk_full.set(running.engine.disk_full)
+    metrics.disk_full.set(running.engine.disk.is_full)
     disk = running.volume.view
     metrics.disk_used_bytes.set(disk.used_bytes)
     metrics.disk_free_bytes.set(disk.free_bytes)
@@ -311,7 +311,7 @@ def _other_members(running: RunningReplica) -> dict[str, int]:
 
 def _links(running: RunningReplica) -> dict[str, LinkState]:
     engine = running.engine
-    waits_for_disk = engine.is_disk_stalled or engine.disk_full
+    waits_for_disk = engine.is_disk_stalled or engine.disk.is_full
     if running.health.is_starting or waits_for_disk or engine.status.halted is not None:
         return {}  # its links are not to blame for the silence
     timeout_ms = running.record.settings.request_timeout_ms

@@ -329,7 +329,7 @@ class RunningReplica:
         needed = quorum(len(self.record.members), self.record.trust) - 1
         if (reached := self.mesh.reached) < needed:
             return f"connected to {reached} other members; a quorum needs {needed} others"
-        return "the disk is full" if self.engine.disk_full else None
+        return "the disk is full" if self.engine.disk.is_full else None
 
     def _may_read(self, reads: Sequence[Read]) -> bool:
         """True if this member may answer these reads without the log."""

@@ -19,7 +19,7 @@ from dwcp_replica.durable.recovery import Damage
 from dwcp_replica.durable.segment import DamageKind
 from dwcp_replica.durable.state_files import StateDirectory
 from dwcp_replica.durable.wal import Wal, wal_binding
-from dwcp_replica.node.engine.runner import Journal
+from dwcp_replica.node.engine.disk_writer import Journal
 from dwcp_replica.node.results_file import ResultsFile
 from dwcp_replica.store.checkpoint_store import CheckpointStore
 from dwcp_replica.store.store import ForeignStateError, Store

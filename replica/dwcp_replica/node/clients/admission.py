@@ -139,8 +139,8 @@ class Admission:
             return self._refuse(envelope, verdict, answer)
         # Only a client's own connection waits for its site's turn.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
-        if isinstance(verdict, Verdict) or self._engine.disk_full or is_early:
-            if self._engine.disk_full:
+        if isinstance(verdict, Verdict) or self._engine.disk.is_full or is_early:
+            if self._engine.disk.is_full:
                 self._metrics.refused("disk-full", sender)
             elif verdict is not Verdict.BEHIND:
                 self._metrics.refused("write-queue", sender)

@@ -80,7 +80,7 @@ class VolumeKeeper:
         self._refreshed = -1
         self._measure()
         self._state.on_commit = self._committed.set
-        engine.on_disk_full = self._release_spare
+        engine.disk.on_full = self._release_spare
 
     @property
     def view(self) -> DiskView:
@@ -89,7 +89,7 @@ class VolumeKeeper:
             used_bytes=space.used_bytes(self._directory),
             free_bytes=self._space.free_bytes + self._space.spare_bytes,
             state_bytes=self._state.records.used_bytes,
-            is_low=self.is_low or self._engine.disk_full,
+            is_low=self.is_low or self._engine.disk.is_full,
         )
 
     def settled(self, epoch: int) -> None:

@@ -70,7 +70,7 @@ async def test_a_sleeping_engine_learns_at_once_that_a_connection_has_closed(
         member = cluster.running[cluster.places[1].name].running
         assert member is not None
         engine = member.engine
-        await until(lambda: engine._next_tick_s > engine._tick_s + 60, what="a long sleep")
+        await until(lambda: engine._ticker.next_s > engine._ticker.last_s + 60, what="a long sleep")
         peers = core_of(engine.core).peers
         assert 3 in peers.connected
         await cluster.stop(cluster.places[3])

@@ -144,13 +144,13 @@ async def test_a_member_with_a_full_disk_answers_busy_and_recovers(
         monkeypatch.setattr(os, "write", full)
         envelope = client.put(b"k")
         assert isinstance(await cluster.http.post(cluster.places[0], envelope), Reply)
-        await until(lambda: running.engine.disk_full, what="noticed")
+        await until(lambda: running.engine.disk.is_full, what="noticed")
         assert (await cluster.http.status(backup))["reason"] == "the disk is full"
         assert await cluster.http.metric(backup, "dwcp_disk_full") == 1
         code, _, headers = await _post_code(cluster, backup, client.put(b"k2"))
         assert (code, headers["Retry-After"]) == (503, "1")
         monkeypatch.setattr(os, "write", WRITE)
-        await until(lambda: not running.engine.disk_full, what="recovered")
+        await until(lambda: not running.engine.disk.is_full, what="recovered")
         assert isinstance(await cluster.http.post(backup, client.put(b"k3")), Reply)
         assert await cluster.http.is_ready(backup)
 

@@ -156,7 +156,7 @@ async def test_full_disks_refuse_writes_and_recover_by_themselves(tmp_path: Path
             if isinstance(result := await put(b"k%d" % number, 500_000), wire.Failure):
                 break
         assert "database space exceeded" in result.message
-        assert not any(one.engine.disk_full for one in members(cluster))
+        assert not any(one.engine.disk.is_full for one in members(cluster))
         assert (await run(cluster, client, wire.RangeRequest(b"k0"))) != wire.RangeResponse()
         await run(cluster, client, wire.DeleteRangeRequest(b"k", b"l"))  # compacts by itself
 
@@ -203,7 +203,7 @@ async def test_a_member_whose_log_hits_a_full_disk_is_busy_until_it_has_room(
             filler = fill(full.data)
             large = client.put(b"k", os.urandom(1_000_000))
             assert isinstance(await cluster.http.post(leader, large), Reply)
-            await until(lambda: members(cluster)[1].engine.disk_full, what="a write fails")
+            await until(lambda: members(cluster)[1].engine.disk.is_full, what="a write fails")
             envelope = client.put(b"k")
             assert isinstance(await cluster.http.post(full, envelope), BusyReply)
             filler.unlink()

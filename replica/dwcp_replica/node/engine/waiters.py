@@ -1,0 +1,65 @@
+"""Lets tasks wait until a condition about the consensus engine is true.
+
+The engine (runner.py) calls `check` after each piece of work. The conditions are evaluated there,
+and a task is woken only if its condition is true. That is cheaper than waking every task each time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+
+_Conditions = dict[asyncio.Future[None], Callable[[], bool]]
+
+
+class Waiters:
+    """The waiting tasks and their conditions."""
+
+    def __init__(self) -> None:
+        self.has_changed = False
+        """The engine sets this after a tick, an executed entry or an event. `check` clears it."""
+        self._awaited: _Conditions = {}
+        self._watched: _Conditions = {}
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition that is evaluated in every check."""
+        while not condition():
+            await _until_checked(self._awaited, condition)
+
+    async def watch(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition that is evaluated only in checks that follow a change."""
+        # Always wait for one check. Otherwise a caller's loop whose condition stays true would
+        # block the event loop, and the member could not vote.
+        await _until_checked(self._watched, condition)
+        while not condition():
+            await _until_checked(self._watched, condition)
+
+    def check(self) -> None:
+        """Wake the tasks whose condition is true."""
+        if self._awaited:
+            _wake(self._awaited)
+        if self.has_changed:
+            self.has_changed = False
+            _wake(self._watched)
+
+
+async def _until_checked(conditions: _Conditions, condition: Callable[[], bool]) -> None:
+    waiter = asyncio.get_running_loop().create_future()
+    conditions[waiter] = condition
+    try:
+        await waiter
+    finally:
+        del conditions[waiter]
+
+
+def _wake(conditions: _Conditions) -> None:
+    for waiter, condition in conditions.items():
+        if waiter.done():
+            continue
+        try:
+            holds = condition()
+        except Exception as error:  # noqa: BLE001 - raised in the waiting task
+            waiter.set_exception(error)
+        else:
+            if holds:
+                waiter.set_result(None)
