@@ -1,7 +1,16 @@
-"""Keeps a member's files within their shares of the volume (dwcp_runtime/wire/volume.py).
+"""Keeps a member's volume from filling up.
 
-It syncs the state, reports low space through the log, defragments when it is this member's turn
-(store/kv/disks.py), and deletes evidence that is no longer needed. Long work runs on threads.
+The state, the log and the evidence each have a *share* of the volume (dwcp_runtime/wire/volume.py).
+Evidence is the archive of signed log headers, which can prove later that a member has lied.
+
+A running replica has one keeper, with two tasks. One syncs the state file after each commit. The
+other measures the volume regularly, and then does the following as needed:
+
+- It reserves space in a *spare file*, and deletes that file when the disk runs full.
+- It asks for a new epoch when the evidence exceeds its share. Older evidence can then be deleted.
+- It tells the cluster that space is low, or that this member wants a turn to defragment. These
+  *reports* go through the replicated log, so all members agree on them (store/kv/disks.py).
+- It defragments the state file when this member has its turn (defragmenter.py).
 """
 
 from __future__ import annotations
@@ -22,6 +31,7 @@ from dwcp.wire.status import DiskView
 from dwcp_replica.consensus.effects import Refresh, Submit
 from dwcp_replica.durable import space
 from dwcp_replica.durable.faults import DiskFull
+from dwcp_replica.node.engine.defragmenter import Defragmenter
 from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.startup import Recovered
@@ -32,19 +42,45 @@ from dwcp_runtime.wire.volume import MIB, Shares
 
 BUSY_POLL_S: Final = 0.05
 CHECK_S: Final = 0.005
+"""The time that each round spends on checking the state file for damage."""
 REPEAT_S: Final = 5.0
 """A report is repeated after this long, if it was lost or its member still waits for a turn."""
-DEFRAGMENT_EVERY_S: Final = 600.0
-"""A file that keeps growing back is left alone for this long, unless much of it is unused."""
-UNUSED_BYTES_MIN: Final = MIB // 4
 SPARE_BELOW: Final = 96
-"""A disk with this many times the spare file's size free gets none."""
+"""The spare file is created only if the free space is less than this many times its size."""
 
 _log = logging.getLogger(__name__)
 
 
+class _WriteBurst:
+    """Detects the end of a burst of writes: the log has grown, and then stops for `settle_s`."""
+
+    def __init__(self, settle_s: float) -> None:
+        self._settle_s = settle_s
+        self._log_bytes = 0
+        self._applied_index = 0
+        self._grew_s: float | None = None
+        """When the log last grew by over a MiB; None between bursts."""
+
+    def has_ended(self, log_bytes: int, applied_index: int) -> bool:
+        """Take a new measurement. Returns True once for each burst."""
+        now_s = time.monotonic()
+        # A compaction also makes the log grow for a moment, but it executes no entries.
+        if log_bytes > self._log_bytes + MIB and applied_index != self._applied_index:
+            self._log_bytes = log_bytes
+            self._grew_s = now_s
+        self._applied_index = applied_index
+        self._log_bytes = min(self._log_bytes, log_bytes)
+        if self._grew_s is None or now_s - self._grew_s < self._settle_s:
+            return False
+        self._grew_s = None
+        return True
+
+
 class VolumeKeeper:
-    """Looks after the files in `directory`. Runs on the event loop."""
+    """Manages the space in `directory`. It runs on the event loop, and long work runs on threads.
+
+    Reports are signed with `sign_as`: the genesis hash, and a function that returns the signer.
+    """
 
     def __init__(
         self,
@@ -58,26 +94,18 @@ class VolumeKeeper:
         self._directory = directory
         self._state = recovered.state
         self._store = recovered.store
-        self._checkpoints = recovered.checkpoints
         self._engine = engine
         self._compactor = compactor
         self._genesis, self._signer = sign_as
         self._threads = ThreadPoolExecutor(2, "dwcp-state")
         self._committed = asyncio.Event()
         self._woken = asyncio.Event()
-        self._copy: asyncio.Future[None] | None = None
-        self._log_bytes_max = 0
-        """A copy is given up when the log, which cannot be cut meanwhile, reaches this size."""
-        self._defragmented = 0
-        self._awaited = (0, 0)
-        """A user's request to defragment, and the checkpoint that must be saved before."""
-        self._defragmented_s = self._sent_s = -math.inf
-        self._unused_since_s = math.inf
+        self._defragmenter = Defragmenter(recovered, compactor, self._threads)
+        self._burst = _WriteBurst(engine.limits.settle_s)
         self._sent = NO_REPORT
-        self._log_bytes = 0
-        self._log_index = 0
-        self._log_since_s = math.inf
+        self._sent_s = -math.inf
         self._refreshed = -1
+        """The last epoch for which too much evidence was logged."""
         self._measure()
         self._state.on_commit = self._committed.set
         engine.disk.on_full = self._release_spare
@@ -93,10 +121,10 @@ class VolumeKeeper:
         )
 
     def settled(self, epoch: int) -> None:
-        """A quorum holds the start of this epoch, so the evidence of earlier ones can go."""
+        """Delete the evidence of earlier epochs. Call this when a quorum has started `epoch`."""
         archive = self._compactor.archive
         archive.first_epoch = max(archive.first_epoch, epoch)
-        self._threads.submit(archive.prune)  # after a failure, the next cut of the log tries again
+        self._threads.submit(archive.prune)  # if this fails, the next log compaction tries again
 
     async def sync_forever(self) -> None:
         """Sync the state after each commit, until cancelled. Raises DiskFailure."""
@@ -120,12 +148,16 @@ class VolumeKeeper:
             await self._keep_spare()
             self._limit_evidence()
             await self._finish_copy()
-            is_busy = not self._store.is_fetching_state and self._report_and_defragment()
-            self._cut_idle_log()
+            is_defragmenting = False
+            if not self._store.is_fetching_state:
+                is_defragmenting = self._report_and_defragment()
+            # Writes normally trigger the log's compaction, but after a burst there may be no more.
+            if self._burst.has_ended(self._compactor.log_bytes, self._store.applied_index):
+                self._compactor.compact_soon()
             self._engine.resume()
             self._state.check(CHECK_S)
             records = self._state.records
-            is_busy = (is_busy or records.is_writing) and records.failure is None
+            is_busy = (is_defragmenting or records.is_writing) and records.failure is None
             pause_s = BUSY_POLL_S if is_busy else until_next_s(self._engine.limits.volume_poll_s)
             await wait_at_most(pause_s, self._woken.wait())
 
@@ -138,16 +170,19 @@ class VolumeKeeper:
     # --- space -----------------------------------------------------------------------------------
 
     def _measure(self) -> None:
+        """Measure the volume, and adjust the limits of the state and the log to it."""
         records = self._state.records
         record = self._engine.record
-        self._space = now = space.measure(self._directory)
-        self._shares = shares = Shares.of(record.settings.quota_bytes, now.total_bytes)
+        volume = space.measure(self._directory)
+        shares = Shares.of(record.settings.quota_bytes, volume.total_bytes)
+        self._space = volume
+        self._shares = shares
         self._unused_bytes = records.used_bytes - records.live_bytes
-        room_bytes = now.free_bytes + now.spare_bytes + self._compactor.log_bytes
+        room_bytes = volume.free_bytes + volume.spare_bytes + self._compactor.log_bytes
         is_low = shares.is_low(room_bytes, self._unused_bytes, was_low=self.is_low)
         is_low = is_low or records.failure is not None
         if is_low != self.is_low:
-            extra = {"free_bytes": now.free_bytes, "detail": records.failure}
+            extra = {"free_bytes": volume.free_bytes, "detail": records.failure}
             _log.warning("disk-space-low" if is_low else "disk-space-sufficient", extra=extra)
         self.is_low = is_low
         records.view_bytes_max = 0 if is_low else shares.view_bytes
@@ -157,11 +192,12 @@ class VolumeKeeper:
             self._compactor.archive.first_epoch = sys.maxsize
 
     async def _keep_spare(self) -> None:
-        now = self._space
+        free_bytes = self._space.free_bytes
         size_bytes = self._shares.spare_bytes
-        if self.is_low and now.free_bytes < size_bytes:
-            self._release_spare()
-        elif not (self.is_low or now.spare_bytes) and now.free_bytes < SPARE_BELOW * size_bytes:
+        if self.is_low:
+            if free_bytes < size_bytes:
+                self._release_spare()
+        elif not self._space.spare_bytes and free_bytes < SPARE_BELOW * size_bytes:
             loop = asyncio.get_running_loop()
             await loop.run_in_executor(self._threads, space.set_aside, self._directory, size_bytes)
 
@@ -177,114 +213,52 @@ class VolumeKeeper:
                 _log.info("refresh-requested", extra={"epoch": epoch, "evidence_bytes": size_bytes})
             self._engine.inbox.put(Refresh(epoch))
 
-    def _cut_idle_log(self) -> None:
-        """Cut the log once after large writes have ended. No further write may come to do it."""
-        size_bytes = self._compactor.log_bytes
-        now_s = time.monotonic()
-        index = self._store.applied_index
-        # A cut makes the log grow for a moment too, and must not cause the next one.
-        if size_bytes > self._log_bytes + MIB and index != self._log_index:
-            self._log_bytes = size_bytes
-            self._log_since_s = now_s
-        self._log_index = index
-        self._log_bytes = min(self._log_bytes, size_bytes)
-        if now_s - self._log_since_s >= self._engine.limits.settle_s:
-            self._log_since_s = math.inf
-            self._compactor.compact_soon()
-
     # --- reports and turns -----------------------------------------------------------------------
 
     def _report_and_defragment(self) -> bool:
-        """Returns True if something is about to change."""
-        signer = self._signer()
-        record = self._engine.record
-        keys = self._store.key_store
-        me = signer.public_key
-        disks = keys.disks.state
-        head = keys.keys.head
-        if record.member_with(me) is None:
+        """Report this member's needs, and use its turn. True while it has yet to defragment."""
+        me = self._signer().public_key
+        disks = self._store.key_store.disks.state
+        defragmenter = self._defragmenter
+        if self._engine.record.member_with(me) is None:
             return False
-        stored = disks.report_of(me)
-        self._defragmented = max(self._defragmented, stored.defragmented)
-        wants_turn = self._copy is not None or self._wants_copy(head.defragments)
-        if wants_turn and disks.queue[:1] == (me,) and self._copy is None:
-            self._begin_copy()
+        defragmenter.note_served(disks.report_of(me).defragmented)
+        wants_turn = defragmenter.wants_turn(
+            self._shares, self._space.free_bytes, self._unused_bytes, is_low=self.is_low
+        )
+        has_turn = disks.queue[:1] == (me,)
+        if wants_turn and has_turn:
+            defragmenter.begin_copy(self._shares)
+        self._report(wants_turn=wants_turn)
+        return wants_turn or defragmenter.served < self._store.key_store.keys.head.defragments
+
+    def _report(self, *, wants_turn: bool) -> None:
+        """Submit a report if the cluster's information about this volume is out of date."""
+        signer = self._signer()
+        disks = self._store.key_store.disks.state
+        head = self._store.key_store.keys.head
+        stored = disks.report_of(signer.public_key)
         file_bytes = self._state.records.used_bytes
         # An earlier report may still be on its way, and must not displace this one.
         sequence = max(stored.sequence, self._sent.sequence) + 1
-        report = DiskReport(sequence, self.is_low, wants_turn, self._defragmented, file_bytes)
-        since_s = time.monotonic() - self._sent_s
-        is_waiting = wants_turn and self._copy is None
-        is_due = is_news(stored, report) or head.disks_low != disks.is_low(record)
-        is_under_way = self._sent.sequence > stored.sequence and not is_news(self._sent, report)
-        if (is_due and not is_under_way) or ((is_due or is_waiting) and since_s >= REPEAT_S):
-            self._sent, self._sent_s = report, time.monotonic()
-            self._engine.inbox.put(Submit(member_envelope(self._genesis, signer, report)))
-        return wants_turn or self._defragmented < head.defragments
-
-    def _wants_copy(self, requested: int) -> bool:
-        """True if this member should defragment now. `requested` counts the users' requests."""
-        records = self._state.records
-        shares = self._shares
-        now_s = time.monotonic()
-        live_bytes = records.used_bytes - self._unused_bytes
-        fits = shares.fits_copy(live_bytes, self._space.free_bytes, is_low=self.is_low)
-        if self._defragmented < requested:
-            # The pages are free only once the compactions before the request are on disk.
-            if self._awaited[0] != requested:
-                if self._store.has_garbage or self._store.in_entry:
-                    return False
-                self._awaited = (requested, self._checkpoints.newest)
-            if self._checkpoints.saved < self._awaited[1]:
-                return False
-            if fits and self._unused_bytes >= UNUSED_BYTES_MIN:
-                return True
-            if not fits:
-                _log.warning("defragment-put-off", extra={"detail": "no room for a copy"})
-            self._defragmented = requested
-            self._compactor.compact_soon()
-        least_bytes = (
-            shares.spare_bytes if self.is_low else max(shares.spare_bytes, live_bytes // 2)
+        report = DiskReport(
+            sequence, self.is_low, wants_turn, self._defragmenter.served, file_bytes
         )
-        is_worthwhile = fits and self._unused_bytes >= least_bytes
-        self._unused_since_s = min(self._unused_since_s, now_s) if is_worthwhile else math.inf
-        if self.is_low:
-            return is_worthwhile and now_s - self._defragmented_s >= self._engine.limits.settle_s
-        is_large = self._unused_bytes >= 2 * shares.reserve_bytes
-        is_rested = is_large or now_s - self._defragmented_s >= DEFRAGMENT_EVERY_S
-        is_settled = now_s - self._unused_since_s >= self._engine.limits.settle_s
-        return is_rested and is_settled and not self._checkpoints.is_backed_up
-
-    def _begin_copy(self) -> None:
-        if not (self._state.records.is_writing or self._checkpoints.is_backed_up):
-            self._state.begin_copy()
-            self._log_bytes_max = self._compactor.log_bytes + self._shares.log_growth_bytes
-            loop = asyncio.get_running_loop()
-            self._copy = loop.run_in_executor(self._threads, self._state.copy)
+        is_alarm_outdated = head.disks_low != disks.is_low(self._engine.record)
+        is_due = is_news(stored, report) or is_alarm_outdated
+        is_under_way = self._sent.sequence > stored.sequence and not is_news(self._sent, report)
+        is_waiting = wants_turn and not self._defragmenter.is_copying
+        if time.monotonic() - self._sent_s >= REPEAT_S:
+            should_send = is_due or is_waiting
+        else:
+            should_send = is_due and not is_under_way
+        if should_send:
+            self._sent = report
+            self._sent_s = time.monotonic()
+            self._engine.inbox.put(Submit(member_envelope(self._genesis, signer, report)))
 
     async def _finish_copy(self) -> None:
-        copy = self._copy
-        state = self._state
-        if copy is None:
-            return
-        if self._compactor.log_bytes > self._log_bytes_max or self._checkpoints.is_backed_up:
-            state.is_copying = False
-        if not copy.done():
-            return
-        detail = "too much was written meanwhile, or a backup or a state transfer began"
-        try:
-            copy.result()
-        except DiskFull as error:
-            detail = str(error)
-        self._copy, before_bytes = None, state.records.used_bytes
-        self._defragmented = self._store.key_store.keys.head.defragments
-        self._defragmented_s, self._unused_since_s = time.monotonic(), math.inf
-        if state.end_copy():
-            freed_bytes = before_bytes - state.records.used_bytes
-            _log.info("defragmented", extra={"freed_bytes": freed_bytes})
-        else:
-            _log.warning("defragment-put-off", extra={"detail": detail})
-        self._compactor.compact_soon()
-        self._engine.resume()
-        await asyncio.get_running_loop().run_in_executor(self._threads, state.remove_copy)
-        self._measure()
+        if self._defragmenter.finish_copy():
+            self._engine.resume()
+            await asyncio.get_running_loop().run_in_executor(self._threads, self._state.remove_copy)
+            self._measure()

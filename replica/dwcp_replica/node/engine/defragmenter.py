@@ -1,0 +1,172 @@
+"""Decides when to shrink a member's state file, and replaces the file with a compact copy.
+
+LMDB reuses free pages, but never returns them to the file system. Only a copy gets rid of them.
+Members take turns to make their copies. The volume keeper (volume_keeper.py) polls `wants_turn`,
+asks the cluster for a turn, and calls `begin_copy` when this member has it.
+
+    Idle       --> Requested   a user has asked the cluster to defragment
+    Idle       --> Copying     many pages have been unused for a while, and this member has its turn
+    Requested  --> Copying     the changes before the request are saved, and it has its turn
+    Requested  --> Idle        a copy would free too little, or there is no room for it
+    Copying    --> Idle        the copy has replaced the file, or was abandoned
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from concurrent.futures import Executor
+from dataclasses import dataclass
+from typing import Final
+
+from dwcp_replica.durable.faults import DiskFull
+from dwcp_replica.node.engine.log_compactor import LogCompactor
+from dwcp_replica.node.startup import Recovered
+from dwcp_runtime.wire.volume import MIB, Shares
+
+DEFRAGMENT_EVERY_S: Final = 600.0
+"""The time between two automatic copies, unless space is low or very much of the file is unused."""
+UNUSED_BYTES_MIN: Final = MIB // 4
+"""A user's request causes a copy only if it frees at least this much."""
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Idle:
+    """No request is being served, and no copy is running."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Requested:
+    """The request with this number is served once `checkpoint` is saved."""
+
+    request: int
+    checkpoint: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Copying:
+    """A thread copies the file. The log cannot be compacted meanwhile, so its size has a limit."""
+
+    copy: asyncio.Future[None]
+    log_bytes_max: int
+
+
+class Defragmenter:
+    """The state machine above. Use it on the event loop. The copy runs on one of `threads`."""
+
+    def __init__(self, recovered: Recovered, compactor: LogCompactor, threads: Executor) -> None:
+        self.served = 0
+        """The number of the last request that this member has served. The store counts them."""
+        self._state = recovered.state
+        self._store = recovered.store
+        self._checkpoints = recovered.checkpoints
+        self._compactor = compactor
+        self._threads = threads
+        self._phase: _Idle | _Requested | _Copying = _Idle()
+        self._last_copy_s = -math.inf
+        self._worthwhile_since_s = math.inf
+
+    @property
+    def is_copying(self) -> bool:
+        """True from the start of a copy until `finish_copy` has ended it."""
+        return isinstance(self._phase, _Copying)
+
+    def note_served(self, request: int) -> None:
+        """Note that this member has already served a request, for example before a restart."""
+        self.served = max(self.served, request)
+
+    def wants_turn(
+        self, shares: Shares, free_bytes: int, unused_bytes: int, *, is_low: bool
+    ) -> bool:
+        """True if this member should make a copy now, or is making one.
+
+        `shares` is the volume's budget, and `is_low` says whether the volume is low on space.
+        `free_bytes` is the free space of the volume, and `unused_bytes` that inside the file.
+        """
+        if self.is_copying:
+            return True
+        live_bytes = self._state.records.used_bytes - unused_bytes
+        fits = shares.fits_copy(live_bytes, free_bytes, is_low=is_low)
+        request = self._store.key_store.keys.head.defragments
+        if self.served < request:
+            if not self._is_saved_before(request):
+                return False
+            if fits and unused_bytes >= UNUSED_BYTES_MIN:
+                return True
+            if not fits:
+                _log.warning("defragment-put-off", extra={"detail": "no room for a copy"})
+            self.served = request
+            self._compactor.compact_soon()
+        self._phase = _Idle()
+        gain_bytes_min = shares.spare_bytes
+        if not is_low:
+            gain_bytes_min = max(gain_bytes_min, live_bytes // 2)
+        if not fits or unused_bytes < gain_bytes_min:
+            self._worthwhile_since_s = math.inf
+            return False
+        is_large = unused_bytes >= 2 * shares.reserve_bytes
+        return self._has_waited_enough(is_low=is_low, is_large=is_large)
+
+    def _is_saved_before(self, request: int) -> bool:
+        """True once all deletions before a request are on disk. Only then are their pages free."""
+        phase = self._phase
+        if not isinstance(phase, _Requested) or phase.request != request:
+            if self._store.has_garbage or self._store.in_entry:
+                return False
+            phase = _Requested(request, self._checkpoints.newest)
+            self._phase = phase
+        return self._checkpoints.saved >= phase.checkpoint
+
+    def _has_waited_enough(self, *, is_low: bool, is_large: bool) -> bool:
+        """True if an automatic copy is due. It waits first, because the file may fill up again."""
+        now_s = time.monotonic()
+        settle_s = self._compactor.limits.settle_s
+        self._worthwhile_since_s = min(self._worthwhile_since_s, now_s)
+        since_copy_s = now_s - self._last_copy_s
+        if is_low:
+            return since_copy_s >= settle_s
+        may_repeat = is_large or since_copy_s >= DEFRAGMENT_EVERY_S
+        is_settled = now_s - self._worthwhile_since_s >= settle_s
+        return may_repeat and is_settled and not self._checkpoints.is_backed_up
+
+    def begin_copy(self, shares: Shares) -> None:
+        """Start the copy, unless a copy, a commit or a backup is using the file."""
+        if self.is_copying or self._state.records.is_writing or self._checkpoints.is_backed_up:
+            return
+        self._state.begin_copy()
+        log_bytes_max = self._compactor.log_bytes + shares.log_growth_bytes
+        loop = asyncio.get_running_loop()
+        copy = loop.run_in_executor(self._threads, self._state.copy)
+        self._phase = _Copying(copy, log_bytes_max)
+
+    def finish_copy(self) -> bool:
+        """Switch to the copy if it is complete. True if the copy has ended, even in a failure."""
+        phase = self._phase
+        state = self._state
+        if not isinstance(phase, _Copying):
+            return False
+        if self._compactor.log_bytes > phase.log_bytes_max or self._checkpoints.is_backed_up:
+            state.is_copying = False  # abandon the copy, so that commits can continue
+        if not phase.copy.done():
+            return False
+        detail = "too much was written meanwhile, or a backup or a state transfer began"
+        try:
+            phase.copy.result()
+        except DiskFull as error:
+            detail = str(error)
+        before_bytes = state.records.used_bytes
+        self._phase = _Idle()
+        self.served = self._store.key_store.keys.head.defragments
+        self._last_copy_s = time.monotonic()
+        self._worthwhile_since_s = math.inf
+        if state.end_copy():
+            freed_bytes = before_bytes - state.records.used_bytes
+            _log.info("defragmented", extra={"freed_bytes": freed_bytes})
+        else:
+            _log.warning("defragment-put-off", extra={"detail": detail})
+        self._compactor.compact_soon()
+        return True
