@@ -1,16 +1,22 @@
-"""The replicated state in LMDB. Changes stay in memory until a checkpoint is stable.
+"""The replicated state as an ordered map of byte strings: an LMDB file, plus changes in memory.
 
-state_files.py explains why.
+The store reads and writes its *records* here. A change reaches the file only when its checkpoint is
+*stable*, which means that a quorum has signed the state's digest (state_files.py explains why):
+
+    set, remove    the change is held in memory, where reads find it first
+    seal           at a checkpoint, the changes since the previous checkpoint become a *layer*
+    write          the layers up to a stable checkpoint are committed to the file, in small steps
+
+If the disk is full, the write is undone (lmdb_file.py), and its layers wait for the next attempt.
+
+The digest is computed from ranges of keys. Its intermediate results are called *nodes*
+(store/digest.py). They are saved with the records, so that a restart need not compute them again.
 """
 
 from __future__ import annotations
 
-import errno
-import os
 import sys
-import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from operator import itemgetter
@@ -23,24 +29,23 @@ import msgspec
 
 from dwcp_replica.consensus.state_ranges import RangeTable
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
-from dwcp_replica.durable.lmdb_table import LmdbTable, Walk
+from dwcp_replica.durable.lmdb_file import LmdbFile, LmdbView
+from dwcp_replica.durable.lmdb_table import Walk
 from dwcp_replica.durable.lmdb_writer import LmdbWriter
 from dwcp_replica.durable.overlay import Overlay
-from dwcp_replica.store.digest import LISTING, RANGE, RangeDigest, load_table
+from dwcp_replica.store.digest import RANGE, RangeDigest, load_table
 from dwcp_replica.store.layout import EVENT, after
 from dwcp_replica.store.records import Target, check_record, check_records
-from dwcp_runtime.wire.state import StateRange
 
 MAP_BYTES: Final = 32 * 1024**3
 """The initial address space. It needs no memory or disk space, and doubles when it is full."""
-DATA: Final = "data.mdb"
 RECORD_OVERHEAD_BYTES: Final = 128
 WRITTEN_AT_ONCE: Final = 1000
 """The number of records to write before the event loop can do other work."""
 RECENT_MAX: Final = 1024
 RECENT_VALUE_BYTES_MAX: Final = 4096
 NOW: Final = sys.maxsize
-"""Stands for "everything": instead of a checkpoint's index, or of a number of records."""
+"""Means "no limit" when it is passed as a checkpoint's index or as a number of records."""
 
 _TARGET: Final = b"target"
 
@@ -50,7 +55,7 @@ class CommitGuard(Protocol):
 
     @property
     def allows_commit(self) -> bool:
-        """False while a commit that can wait should wait."""
+        """False if commits that are not urgent should be postponed."""
         ...
 
     def before_commit(self) -> None:
@@ -66,57 +71,31 @@ class CommitGuard(Protocol):
         ...
 
 
-class _View:
-    """A read transaction."""
-
-    def __init__(self, env: LmdbRecords, transaction: lmdb.Transaction, table: RangeTable) -> None:
-        self._env = env
-        self.transaction = transaction
-        self._table = table
-        self.is_open = True
-
-    def table(self) -> RangeTable:
-        """See store.records.View."""
-        return self._table
-
-    def listing(self, range_: StateRange) -> bytes:
-        """See store.records.View."""
-        return self._env.nodes_db.get(self.transaction, LISTING + range_.low) or b""
-
-    def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
-        """See store.records.View."""
-        walk = self._env.records_db.walk(self.transaction, range_.low, range_.high)
-        return ((key, value()) for key, value in walk)
-
-    def close(self) -> None:
-        """See store.records.View."""
-        if self.is_open:
-            self.is_open = False
-            self._env.closed(self)
-
-
 class _HeldNodes:
     """The ranges and listings of the digest: changed ones in memory, and the others on disk."""
 
-    def __init__(self, env: LmdbRecords) -> None:
+    def __init__(self, records: LmdbRecords) -> None:
         self.held: dict[bytes, bytes | None] = {}
+        """The nodes that are not committed yet."""
         self.changed: dict[bytes, bytes | None] = {}
-        self._env = env
+        """The nodes that have changed since the last seal."""
+        self._records = records
 
     def get(self, name: bytes) -> bytes | None:
-        """See digest.DigestNodes."""
+        """Return a node, or None if it does not exist."""
         if name in self.held:
             return self.held[name]
-        return self._env.stored_node(name)
+        return self._records.stored_node(name)
 
     def set(self, name: bytes, node: bytes | None) -> None:
-        """See digest.DigestNodes."""
-        self.held[name] = self.changed[name] = node
+        """Change a node. None removes it."""
+        self.held[name] = node
+        self.changed[name] = node
 
     def fail(self) -> NoReturn:
-        """See digest.DigestNodes. Raises DiskFailure."""
-        if self._env.guard is not None:
-            self._env.guard.note_damage()
+        """Note that the records do not match their digest, and raise DiskFailure."""
+        if self._records.guard is not None:
+            self._records.guard.note_damage()
         raise DiskFailure("a record of the state is damaged: a restart repairs it")
 
 
@@ -151,15 +130,11 @@ class LmdbRecords:
         """Why the last commit failed; None if it succeeded."""
         self.unsaved_bytes = 0
         """The size of the changes in memory when the last commit failed."""
-        self._directory = directory
-        self._is_temporary = False
-        self._open(map_bytes)
-        self._views: list[_View] = []
-        self._copying = threading.Lock()
+        self._file = LmdbFile(directory, map_bytes)
         self._held = Overlay()
         """The changes that are not committed yet. None stands for a removed record."""
         self._recent: dict[bytes, bytes | None] = {}
-        """The last records that were read from disk. A write reads the old one three times."""
+        """A cache of records from the file. A write reads the record's old value three times."""
         self._skips: tuple[dict[bytes, bytes], ...] = ({}, {})
         """Shortcuts for `_merged`, forwards and backwards. They last until a commit."""
         self._changed: dict[bytes, bytes | None] = {}
@@ -169,13 +144,11 @@ class LmdbRecords:
         self._table = self._load_table()
         """The ranges of the committed state."""
         self._digest = RangeDigest(self.get, self.scan, self._nodes, self._table)
-        held = self._meta_db.get(self._read, _TARGET)
         self._target: Target | None = None
         self._writing: LmdbWriter | None = None
-        self._before: tuple[bytes, int] | None = None
-        """While the file has a part of a write: its header pages and its size before that."""
-        if held is not None:
-            self._target = msgspec.msgpack.decode(held, type=tuple[int, bytes])
+        saved_target = self._file.meta_db.get(self._file.read, _TARGET)
+        if saved_target is not None:
+            self._target = msgspec.msgpack.decode(saved_target, type=tuple[int, bytes])
 
     @classmethod
     def temporary(cls) -> Self:
@@ -185,47 +158,28 @@ class LmdbRecords:
         """
         with TemporaryDirectory() as scratch:
             records = cls(Path(scratch))
-        records._is_temporary = True
+        records._file.is_temporary = True
         return records
 
-    def _open(self, map_bytes: int) -> None:
-        self._env = lmdb.open(
-            str(self._directory),
-            map_size=map_bytes,
-            max_dbs=8,
-            max_readers=64,
-            sync=False,
-            metasync=False,
-            writemap=False,
-            readahead=False,
-            meminit=False,
-        )
-        self.records_db = LmdbTable(self._env, b"records")
-        self.nodes_db = LmdbTable(self._env, b"nodes")
-        self._meta_db = LmdbTable(self._env, b"meta")
-        self._map_bytes = self._env.info()["map_size"]
-        self.page_bytes: int = self._env.stat()["psize"]
-        self._read = self._env.begin()
-
     def _load_table(self) -> RangeTable:
-        walk = self.nodes_db.walk(self._read, RANGE, after(RANGE))
+        walk = self._file.nodes_db.walk(self._file.read, RANGE, after(RANGE))
         table = load_table(node() for _, node in walk)
         if table is None:
-            self._env.close()
+            self._file.env.close()
             raise lmdb.CorruptedError("the digest's ranges are damaged")
         return table
 
     # --- records ---------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """See store.records.ReadableRecords."""
+        """Return the value of a key, or None."""
         held = self._held.values
         if key in held:
             return held[key]
         recent = self._recent
         if key in recent:
             return recent[key]
-        value = self.records_db.get(self._read, key)
+        value = self._file.records_db.get(self._file.read, key)
         if value is None or len(value) <= RECENT_VALUE_BYTES_MAX:
             if len(recent) >= RECENT_MAX:
                 recent.clear()
@@ -235,11 +189,11 @@ class LmdbRecords:
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See store.records.ReadableRecords."""
+        """Iterate over the records in [low, high), in key order."""
         return self._merged(low, high, reverse=reverse, has_values=True)
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """See store.records.ReadableRecords."""
+        """Iterate over the keys in [low, high), without reading their values."""
         return map(itemgetter(0), self._merged(low, high, reverse=False, has_values=False))
 
     def _merged(
@@ -247,30 +201,34 @@ class LmdbRecords:
     ) -> Iterator[tuple[bytes, bytes]]:
         """Combine the records on disk with the changes in memory.
 
-        The store cannot meter the work of passing changed records on disk, because members commit
-        at different times. So each passed key remembers the last key of its run, and a deleted
-        range is walked only once.
+        A record on disk is skipped if it was changed or deleted in memory. The store cannot charge
+        that work to a request, because it differs between members, which commit at different times.
+        So it must be cheap: `_skips` maps each skipped key to the end of its run of skipped keys,
+        and later scans jump there.
         """
         held = self._held.keys(low, high, reverse=reverse)
         values = self._held.values
         changed_key = next(held, None)
         skips = self._skips[reverse]
         passed: list[bytes] = []
-        walk: Walk | None = self.records_db.walk(self._read, low, high, reverse=reverse)
+        walk: Walk | None = self._file.records_db.walk(self._file.read, low, high, reverse=reverse)
         while walk is not None:
-            stored, walk = walk, None
+            stored = walk
+            walk = None
             for key, value in stored:
                 if key in values:
                     passed.append(key)
-                    if (last := skips.get(key, key)) == key:
+                    last = skips.get(key, key)
+                    if last == key:
                         continue
                     passed.append(last)
                     rest = (low, last) if reverse else (last + b"\0", high)
-                    walk = self.records_db.walk(self._read, *rest, reverse=reverse)
+                    walk = self._file.records_db.walk(self._file.read, *rest, reverse=reverse)
                     break
                 if passed:
                     skips.update(dict.fromkeys(passed, passed[-1]))
                     passed.clear()
+                # First yield the changed records that precede this key in the scan's direction.
                 while changed_key is not None and (changed_key > key) == reverse:
                     yield changed_key, values[changed_key] or b""
                     changed_key = next(held, None)
@@ -282,19 +240,19 @@ class LmdbRecords:
             changed_key = next(held, None)
 
     def set(self, key: bytes, value: bytes) -> None:
-        """See store.records.WritableRecords."""
+        """Set the value of a key."""
         check_record(key, value)
         self._hold(key, value)
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """See store.records.WritableRecords."""
+        """Change several records. A value of None removes its record."""
         check_records(changes)
         self._digest.will_change(changes)
         self._held.update(changes)
         self._changed.update(changes)
 
     def remove(self, key: bytes) -> None:
-        """See store.records.WritableRecords."""
+        """Remove a record, if it exists."""
         if self.get(key) is not None:
             self._hold(key, None)
 
@@ -304,21 +262,21 @@ class LmdbRecords:
         self._changed[key] = value
 
     def digest(self) -> bytes:
-        """See store.records.WritableRecords. Raises DiskFailure."""
+        """The digest of the current state. Raises DiskFailure."""
         return self.ranges().table().digest
 
     def ranges(self) -> RangeDigest:
-        """See store.records.StateRecords. Raises DiskFailure."""
+        """Bring the digest's ranges up to date, and return them. Raises DiskFailure."""
         self._digest.flush()
         return self._digest
 
     def stored_node(self, name: bytes) -> bytes | None:
         """A node of the digest as of the last commit, or None."""
-        return self.nodes_db.get(self._read, name)
+        return self._file.nodes_db.get(self._file.read, name)
 
     def check_order(self) -> None:
         """Read all keys on disk. Raises lmdb.Error if a damaged one is out of order."""
-        keys = map(itemgetter(0), self.records_db.walk(self._read, b"", None))
+        keys = map(itemgetter(0), self._file.records_db.walk(self._file.read, b"", None))
         if any(first >= second for first, second in pairwise(keys)):
             raise lmdb.CorruptedError("the keys are out of order")
 
@@ -326,7 +284,7 @@ class LmdbRecords:
 
     @property
     def target(self) -> Target | None:
-        """See store.records.StateRecords."""
+        """The checkpoint that a state transfer is fetching; None if there is no transfer."""
         return self._target
 
     @property
@@ -339,23 +297,28 @@ class LmdbRecords:
     @property
     def used_bytes(self) -> int:
         """The size of the database file."""
-        return int((self._env.info()["last_pgno"] + 1) * self.page_bytes)
+        return self._file.used_bytes
+
+    @property
+    def page_bytes(self) -> int:
+        """The size of one page of the file."""
+        return self._file.page_bytes
 
     @property
     def live_bytes(self) -> int:
         """The size of the pages that the committed state needs. A copy is about this large."""
-        pages = self.records_db.pages(self._read) + self.nodes_db.pages(self._read)
-        return pages * self.page_bytes
+        return self._file.live_bytes
 
     def set_target(self, target: Target | None) -> None:
-        """See store.records.StateRecords. Raises DiskFull."""
-        before, self._target = self._target, target
+        """Commit the start of a state transfer, or with None its end. Raises DiskFull."""
+        before = self._target
+        self._target = target
         if not self.commit():
             self._target = before
             raise DiskFull("no room to start or end a state transfer: it will be tried again")
 
     def seal(self, index: int) -> bytes:
-        """See store.records.StateRecords. Raises DiskFailure."""
+        """Make a checkpoint at this index, and return its digest. Raises DiskFailure."""
         self.ranges().rebalance()
         self._add_layer(index)
         return self.digest()
@@ -367,13 +330,16 @@ class LmdbRecords:
         self._nodes.changed = {}
 
     def commit(self) -> bool:
-        """See store.records.StateRecords. Raises DiskFailure."""
-        self._writing = None  # its changes are written again
+        """Write all changes at once. False if the disk is full. Raises DiskFailure."""
+        self._writing = None  # the new write includes the changes of an unfinished write
         self._add_layer(NOW)
         return self._write(NOW, NOW) is not None
 
     def write(self, upto: int) -> int | None:
-        """See store.records.StateRecords. Raises DiskFailure."""
+        """Do one step of writing the changes up to the checkpoint `upto`. Raises DiskFailure.
+
+        Returns the index of the saved checkpoint when a write is complete, and otherwise None.
+        """
         self._merge_layers(upto)
         if self._writing is None and self.guard is not None and not self.guard.allows_commit:
             return None
@@ -381,33 +347,32 @@ class LmdbRecords:
 
     @property
     def is_writing(self) -> bool:
-        """See store.records.StateRecords."""
+        """True while a write has begun and needs more steps."""
         return self._writing is not None
 
     def _write(self, upto: int, count_max: int) -> int | None:
         """Continue or start writing. If the map is full, enlarge it and try again."""
         while True:
             try:
-                self._writing = self._writing or self._begin(upto)
+                if self._writing is None:
+                    self._writing = self._begin(upto)
                 if not self._writing.write_some(count_max):
                     return None
             except lmdb.MapFullError:
-                self._map_bytes *= 2
+                self._file.enlarge_map()
                 self._undo_write()
             except lmdb.PanicError as error:
                 raise DiskFailure(f"the state cannot be written: {error}") from error
             except (lmdb.Error, DiskFull) as error:
-                # LMDB reports a short write as an I/O error. Changes that are not committed stay in
-                # memory.
+                # LMDB reports a short write as an I/O error, so any error may mean a full disk.
+                # Nothing is lost, because the changes stay in memory.
                 self._undo_write()
-                self.failure = f"the state cannot be written to {self._directory} ({error})"
+                self.failure = f"the state cannot be written to {self._file.directory} ({error})"
                 self.unsaved_bytes = self.held_bytes
-                self._close_views()
+                self._file.close_views()
                 return None
             else:
-                assert self._before is not None, "something was written"
-                if self.used_bytes > max(self._before[1], self.view_bytes_max):
-                    self._close_views()
+                self._file.end_write(self.view_bytes_max)
                 return self._written()
 
     def _begin(self, upto: int) -> LmdbWriter:
@@ -418,16 +383,12 @@ class LmdbRecords:
             raise DiskFull("the history would take the log's room: compact it")
         target = None if self._target is None else msgspec.msgpack.encode(self._target)
         changes = {
-            self.records_db: due.records,
-            self.nodes_db: due.nodes,
-            self._meta_db: {_TARGET: target},
+            self._file.records_db: due.records,
+            self._file.nodes_db: due.nodes,
+            self._file.meta_db: {_TARGET: target},
         }
-        if self._is_temporary:
-            self._before = b"", self.used_bytes
-        elif self._before is None:
-            with _file_errors(), (self._directory / DATA).open("rb") as file:
-                self._before = file.read(2 * self.page_bytes), file.seek(0, os.SEEK_END)
-        return LmdbWriter(self._env, upto, changes)
+        self._file.begin_write()
+        return LmdbWriter(self._file.env, upto, changes)
 
     def _due(self, upto: int) -> _Layer:
         """All uncommitted changes up to a checkpoint."""
@@ -445,26 +406,14 @@ class LmdbRecords:
             self._layers[start].index = later.index
 
     def _count(self, upto: int) -> int:
-        """The number of layers up to a checkpoint. A failed commit may have left an extra one."""
-        return max((n for n, one in enumerate(self._layers, 1) if one.index <= upto), default=0)
+        """The number of layers up to a checkpoint."""
+        # The indexes are not always sorted: a failed `commit` leaves a layer with the index NOW.
+        counts = (count for count, layer in enumerate(self._layers, 1) if layer.index <= upto)
+        return max(counts, default=0)
 
     def _undo_write(self) -> None:
-        """Take back the written part, and open the file again. Raises DiskFailure.
-
-        Nobody may read meanwhile. All views are closed, and a running copy is completed first.
-        """
-        if self._before is None:
-            return
-        if self._is_temporary:
-            raise OSError(errno.ENOSPC, "no room for the state in the temporary directory")
-        (header, size_bytes), self._before = self._before, None
-        with self._copying, _file_errors():
-            self.close()
-            with (self._directory / DATA).open("r+b") as file:
-                if file.read(len(header)) != header:
-                    os.pwrite(file.fileno(), header, 0)
-                file.truncate(size_bytes)  # the log needs the space that the attempt has taken
-            self._open(self._map_bytes)
+        self._file.undo_write()
+        self._writing = None
 
     def _written(self) -> int:
         """A write is complete: drop its changes from memory. Returns the checkpoint's index."""
@@ -473,8 +422,6 @@ class LmdbRecords:
         self._writing = None
         written = self._due(upto)
         self._layers = self._layers[self._count(upto) :]
-        old, self._read, self._before = self._read, self._env.begin(), None
-        self._release(old)
         self._recent.clear()
         self._table = written.table
         self._forget(written)
@@ -493,63 +440,27 @@ class LmdbRecords:
         for name in written.nodes.keys() - set().union(*(layer.nodes for layer in later)):
             del self._nodes.held[name]
 
-    def view(self) -> _View:
-        """See store.records.StateRecords."""
-        # During a write, a new transaction would see a part of it.
-        view = _View(self, self._read if self._before else self._env.begin(), self._table)
-        self._views.append(view)
-        return view
-
-    def closed(self, view: _View) -> None:
-        """Called by a view that was closed."""
-        self._views.remove(view)
-        self._release(view.transaction)
-
-    def _release(self, read: lmdb.Transaction) -> None:
-        """End a read transaction, unless it is still in use."""
-        if read is not self._read and all(view.transaction is not read for view in self._views):
-            read.abort()
+    def view(self) -> LmdbView:
+        """Open a snapshot of the committed state."""
+        return self._file.view(self._table)
 
     def copy_to(self, directory: Path) -> None:
         """Copy the committed state without free pages. Can run in any thread. Raises DiskFull."""
-        try:
-            with self._copying:
-                self._env.copy(str(directory), compact=True)
-        except lmdb.Error as error:
-            raise DiskFull(f"no room for a copy of the state ({error})") from error
+        self._file.copy_to(directory)
 
     def replace_file(self, copy: Path) -> None:
-        """Continue with a copy of the committed state. Raises OSError and lmdb.Error.
-
-        The old file stays beside `copy` if possible, because deleting a large file takes long.
-        """
-        self.close()
-        with suppress(OSError):
-            copy.with_suffix(".old").hardlink_to(self._directory / DATA)
-        copy.replace(self._directory / DATA)
-        self._open(self._map_bytes)
+        """Continue with a copy of the committed state. Raises OSError and lmdb.Error."""
+        self._writing = None
+        self._file.replace_file(copy)
 
     def close(self) -> None:
         """Close the database, without syncing it."""
         self._writing = None
-        self._close_views()
-        self._read.abort()
-        self._env.close()
-
-    def _close_views(self) -> None:
-        for view in list(self._views):
-            view.close()
-
-
-@contextmanager
-def _file_errors() -> Iterator[None]:
-    try:
-        yield
-    except (OSError, lmdb.Error) as error:
-        raise DiskFailure(f"cannot open the state's file: {error}") from error
+        self._file.close()
 
 
 def _is_history_above(records: dict[bytes, bytes | None], limit_bytes: int) -> bool:
+    """True if the records that hold the history of the keys are larger than the limit."""
     if sum(map(len, filter(None, records.values()))) <= limit_bytes:
         return False  # the usual case, and much faster
     events = (value for key, value in records.items() if value and key[0] == EVENT[0])

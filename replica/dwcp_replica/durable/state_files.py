@@ -56,7 +56,8 @@ from dwcp import system
 from dwcp_replica.consensus.state_ranges import listing_hash, listing_of
 from dwcp_replica.durable.faults import DiskFailure, DiskFull
 from dwcp_replica.durable.files import NO_SPACE, disk_errors
-from dwcp_replica.durable.lmdb_records import DATA, MAP_BYTES, LmdbRecords
+from dwcp_replica.durable.lmdb_file import DATA
+from dwcp_replica.durable.lmdb_records import MAP_BYTES, LmdbRecords
 from dwcp_runtime.files import make_directory, replace_file, sync_directory
 from dwcp_runtime.wire.state import StateRange
 

@@ -1,0 +1,214 @@
+"""The open LMDB file of a member's state: its tables, its readers, and the undoing of a write.
+
+lmdb_records.py decides what to write. One write consists of many LMDB transactions, and this module
+makes it atomic:
+
+    begin_write    remember the file's size and its two header pages, which point to the data
+    end_write      let readers see the new state
+    undo_write     put the header pages and the size back
+
+Undoing works because a read transaction of the earlier state stays open during the write. LMDB does
+not reuse the pages of a state that is being read. Nothing is synced here; state_files.py does that.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import lmdb
+
+from dwcp_replica.consensus.state_ranges import RangeTable
+from dwcp_replica.durable.faults import DiskFailure, DiskFull
+from dwcp_replica.durable.lmdb_table import LmdbTable
+from dwcp_replica.store.digest import LISTING
+from dwcp_runtime.wire.state import StateRange
+
+DATA: Final = "data.mdb"
+
+
+class LmdbView:
+    """A snapshot of the committed state, for a backup or a peer (store.records.View)."""
+
+    def __init__(self, file: LmdbFile, transaction: lmdb.Transaction, table: RangeTable) -> None:
+        self._file = file
+        self.transaction = transaction
+        self._table = table
+        self.is_open = True
+
+    def table(self) -> RangeTable:
+        """The key ranges into which the state is divided for its digest."""
+        return self._table
+
+    def listing(self, range_: StateRange) -> bytes:
+        """The data that the digest stores for one range (store/digest.py)."""
+        return self._file.nodes_db.get(self.transaction, LISTING + range_.low) or b""
+
+    def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
+        """The keys and values of one range, in order."""
+        walk = self._file.records_db.walk(self.transaction, range_.low, range_.high)
+        return ((key, read_value()) for key, read_value in walk)
+
+    def close(self) -> None:
+        """Release the snapshot, so that LMDB can reuse its pages."""
+        if self.is_open:
+            self.is_open = False
+            self._file.forget_view(self)
+
+
+@dataclass(frozen=True, slots=True)
+class _UndoPoint:
+    """The file's header pages and its size before a write."""
+
+    header: bytes
+    size_bytes: int
+
+
+class LmdbFile:
+    """The LMDB environment in `directory`. Use it from one thread only, except for `copy_to`."""
+
+    def __init__(self, directory: Path, map_bytes: int) -> None:
+        self.directory = directory
+        self.is_temporary = False
+        """True if the file has no name any more, so that it cannot be opened again."""
+        self._open(map_bytes)
+        self._views: list[LmdbView] = []
+        self._copying = threading.Lock()
+        self._undo: _UndoPoint | None = None
+
+    def _open(self, map_bytes: int) -> None:
+        self.env = lmdb.open(
+            str(self.directory),
+            map_size=map_bytes,
+            max_dbs=8,
+            max_readers=64,
+            sync=False,
+            metasync=False,
+            writemap=False,
+            readahead=False,
+            meminit=False,
+        )
+        self.records_db = LmdbTable(self.env, b"records")
+        self.nodes_db = LmdbTable(self.env, b"nodes")
+        self.meta_db = LmdbTable(self.env, b"meta")
+        self._map_bytes = self.env.info()["map_size"]
+        self.page_bytes: int = self.env.stat()["psize"]
+        self.read = self.env.begin()
+        """The read transaction of the last complete write."""
+
+    @property
+    def used_bytes(self) -> int:
+        """The size of the database file."""
+        return int((self.env.info()["last_pgno"] + 1) * self.page_bytes)
+
+    @property
+    def live_bytes(self) -> int:
+        """The size of the pages that the committed state needs. A copy is about this large."""
+        pages = self.records_db.pages(self.read) + self.nodes_db.pages(self.read)
+        return pages * self.page_bytes
+
+    def begin_write(self) -> None:
+        """Remember how to undo a write, unless one is already under way. Raises DiskFailure."""
+        if self.is_temporary:
+            self._undo = _UndoPoint(b"", self.used_bytes)
+        elif self._undo is None:
+            with _file_errors(), (self.directory / DATA).open("rb") as file:
+                header = file.read(2 * self.page_bytes)
+                size_bytes = file.seek(0, os.SEEK_END)
+                self._undo = _UndoPoint(header, size_bytes)
+
+    def end_write(self, view_bytes_max: int) -> None:
+        """Complete the write. Close all views if it made the file grow beyond `view_bytes_max`."""
+        assert self._undo is not None, "something was written"
+        # An open view keeps LMDB from reusing pages, so the file would continue to grow.
+        if self.used_bytes > max(self._undo.size_bytes, view_bytes_max):
+            self.close_views()
+        earlier = self.read
+        self.read = self.env.begin()
+        self._undo = None
+        self._release(earlier)
+
+    def enlarge_map(self) -> None:
+        """Double LMDB's address space. This takes effect when `undo_write` reopens the file."""
+        self._map_bytes *= 2
+
+    def undo_write(self) -> None:
+        """Undo an incomplete write, and reopen the file. Raises DiskFailure.
+
+        Nobody may read meanwhile. So this waits for a running copy, and closes all views.
+        """
+        undo = self._undo
+        if undo is None:
+            return
+        if self.is_temporary:
+            raise OSError(errno.ENOSPC, "no room for the state in the temporary directory")
+        self._undo = None
+        with self._copying, _file_errors():
+            self.close()
+            with (self.directory / DATA).open("r+b") as file:
+                if file.read(len(undo.header)) != undo.header:
+                    os.pwrite(file.fileno(), undo.header, 0)
+                file.truncate(undo.size_bytes)  # the log needs the space that the attempt has taken
+            self._open(self._map_bytes)
+
+    def view(self, table: RangeTable) -> LmdbView:
+        """Open a snapshot of the committed state, whose key ranges are `table`."""
+        # During a write, a new transaction would see a part of that write.
+        transaction = self.env.begin() if self._undo is None else self.read
+        view = LmdbView(self, transaction, table)
+        self._views.append(view)
+        return view
+
+    def forget_view(self, view: LmdbView) -> None:
+        """Called by a view that was closed."""
+        self._views.remove(view)
+        self._release(view.transaction)
+
+    def _release(self, read: lmdb.Transaction) -> None:
+        """End a read transaction, unless it is still in use."""
+        if read is not self.read and all(view.transaction is not read for view in self._views):
+            read.abort()
+
+    def copy_to(self, directory: Path) -> None:
+        """Copy the committed state without free pages. Can run in any thread. Raises DiskFull."""
+        try:
+            with self._copying:
+                self.env.copy(str(directory), compact=True)
+        except lmdb.Error as error:
+            raise DiskFull(f"no room for a copy of the state ({error})") from error
+
+    def replace_file(self, copy: Path) -> None:
+        """Continue with a copy of the committed state. Raises OSError and lmdb.Error.
+
+        The old file stays beside `copy` if possible, because deleting a large file takes long.
+        """
+        self.close()
+        with suppress(OSError):
+            copy.with_suffix(".old").hardlink_to(self.directory / DATA)
+        copy.replace(self.directory / DATA)
+        self._open(self._map_bytes)
+
+    def close(self) -> None:
+        """Close the database, without syncing it."""
+        self.close_views()
+        self.read.abort()
+        self.env.close()
+
+    def close_views(self) -> None:
+        """Close all snapshots."""
+        for view in list(self._views):
+            view.close()
+
+
+@contextmanager
+def _file_errors() -> Iterator[None]:
+    try:
+        yield
+    except (OSError, lmdb.Error) as error:
+        raise DiskFailure(f"cannot open the state's file: {error}") from error
