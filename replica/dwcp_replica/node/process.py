@@ -466,7 +466,7 @@ class ReplicaProcess:
 
     def evidence(self) -> list[EvidenceView]:
         """The proofs against members that this replica holds."""
-        return [] if self.running is None else list(self.running.proofs.by_member.values())
+        return [] if self.running is None else list(self.running.events.proofs.by_member.values())
 
     def refresh_metrics(self) -> None:
         """Update the gauges."""

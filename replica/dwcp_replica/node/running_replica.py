@@ -1,4 +1,18 @@
-"""A running member: its engine, log, store, peers and clients."""
+"""Builds the parts of a running replica, and connects them to each other.
+
+process.py creates a `RunningReplica` after it has read the log and the state from disk.
+
+    peers ───> mesh ──> intake ──┐             ┌──> mesh ───────> peers
+                                 ├──> engine ──┼──> admission ──> answers to clients
+    clients ──> admission ───────┘             └──> events ─────> log lines and metrics
+
+An *epoch* is a period with fixed members and settings, which its *record* lists. When the engine
+enters a new epoch, this module passes the record on to all parts. The epoch is *settled* once a
+quorum has its starting state.
+
+A replica does not always vote. A *learner* is not a member yet, and only fetches the state.
+A *mute* member may have lost votes from its disk, so it signs nothing that could contradict them.
+"""
 
 from __future__ import annotations
 
@@ -17,38 +31,25 @@ from dwcp.wire.quorum import quorum
 from dwcp.wire.records import EpochRecord, scope_of
 from dwcp.wire.signing import Signer
 from dwcp.wire.sites import SitesOrder
-from dwcp.wire.status import EvidenceView
 from dwcp_replica.api.metrics import ReplicaMetrics
 from dwcp_replica.consensus.effects import (
     EVERYONE,
-    CheckpointStable,
     EpochEntered,
     EpochSealed,
     Event,
-    EvidenceFound,
     FromPeer,
-    Halted,
     HandOver,
-    MessageRefused,
     Order,
     Outbound,
-    Panicked,
     Retired,
-    SourceLied,
-    StateDiverged,
-    SteppedDown,
     Stopping,
     Submit,
-    TransferDone,
-    TransferStarted,
     Unmuted,
-    ViewChangeStarted,
-    ViewEntered,
 )
 from dwcp_replica.consensus.epochs.directory import OUTSIDERS
 from dwcp_replica.durable.archive import Archive
 from dwcp_replica.durable.datadir import DataDirectory
-from dwcp_replica.durable.proofs import ProofArchive
+from dwcp_replica.durable.recovery import Damage
 from dwcp_replica.node.clients.admission import Admission
 from dwcp_replica.node.config import Address, NodeConfig
 from dwcp_replica.node.documents.document_thread import DocumentThread
@@ -59,6 +60,7 @@ from dwcp_replica.node.engine.log_compactor import LogCompactor
 from dwcp_replica.node.engine.runner import Engine
 from dwcp_replica.node.engine.signatures import SignatureGate
 from dwcp_replica.node.engine.volume_keeper import VolumeKeeper
+from dwcp_replica.node.event_reporter import EventReporter
 from dwcp_replica.node.failure_reporter import FailureReporter
 from dwcp_replica.node.health import HealthMonitor
 from dwcp_replica.node.mesh import LEAVING_S_MAX, Mesh
@@ -89,14 +91,6 @@ FLUSH_S_MAX: Final = 0.5
 _log = logging.getLogger(__name__)
 
 
-class StateDivergedError(Exception):
-    """This replica's state differs from the one that a quorum signed, so it must stop."""
-
-
-class HaltedError(Exception):
-    """The engine stopped, because continuing could break a guarantee."""
-
-
 class RunningReplica:
     """Connects the recovered state to peers and clients. Implements runner.Effects."""
 
@@ -109,31 +103,36 @@ class RunningReplica:
         config: NodeConfig,
     ) -> None:
         status = recovered.core.status()
-        self._keys = recovered.keys
-        signer = recovered.keys.of(status.record)[0]
+        self._recovered = recovered
+        signer, _ = recovered.keys.of(status.record)
         store = recovered.store
         store.enter(status.record)
         self.genesis = genesis
         self.record = status.record
         self.me = status.me
+        """This replica's position among the record's members; None if it is not a member."""
         self.settled = self.record.epoch == 0
         self.removed = asyncio.Event()
-        self.damage = recovered.damage
+        self.ended: EpochSealed | None = None
+        """The last epoch that this process has sealed, and why."""
         self.store = store
         self._directory = directory
         self._metrics = metrics
         self.refusals = metrics.refusals
         self._spans: MemberSpans | None = None
-        self._journal = recovered.journal
         self.supervisor = TaskSupervisor(metrics.background_failures)
         self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
         self._gate = SignatureGate(recovered.verifier, self._threads)
-        self._state = recovered.state
-        self._checkpoints = recovered.checkpoints
         archive = Archive(directory.archive_path)
         self.compactor = LogCompactor(recovered.wal, recovered.state, archive, config)
         self.engine = Engine(
-            recovered.core, store, self._checkpoints, self._journal, self.compactor, self, metrics
+            recovered.core,
+            store,
+            recovered.checkpoints,
+            recovered.journal,
+            self.compactor,
+            self,
+            metrics,
         )
         self.engine.serve(self.record)
         self.health = HealthMonitor(self.engine)
@@ -155,7 +154,11 @@ class RunningReplica:
         self._set_up_answers()
         self._set_up_documents(recovered, signer)
         self._set_up_network(recovered, signer)
-        self._set_up_files(recovered)
+        sign_as = (genesis.hash(), lambda: self.signer)
+        self.volume = VolumeKeeper(directory.path, recovered, self.engine, self.compactor, sign_as)
+        self.events = EventReporter(
+            directory, self.engine, metrics, self.supervisor, lambda: self.record, self._name
+        )
         self.leader_changes = LeaderChanges(self.record, status.view, self._is_present, metrics)
         self._lease_voter = LeaseVoter(genesis.hash(), recovered.core, store)
 
@@ -164,28 +167,6 @@ class RunningReplica:
         self._failures = FailureReporter(
             self.store, self.genesis.hash(), lambda: self.signer, self._submit, self._metrics
         )
-
-    def _set_up_files(self, recovered: Recovered) -> None:
-        """Load the saved proofs, and add those that reached only the log before a crash."""
-        sign_as = (self.genesis.hash(), lambda: self.signer)
-        self.volume = VolumeKeeper(
-            self._directory.path, recovered, self.engine, self.compactor, sign_as
-        )
-        self.ended: EpochSealed | None = None
-        """The last epoch that this process has sealed, and why."""
-        self.proofs = ProofArchive(self._directory.archive_path)
-        self.supervisor.guard("proofs", self.proofs.load)()
-        for event in self.engine.status.evidence:
-            self.supervisor.guard("proofs", self._keep_proof)(event)
-
-    def _keep_proof(self, event: EvidenceFound) -> None:
-        liar = self.record.members[event.member]
-        header = event.evidence.first
-        # The proof outlives the record of its epoch in the chain, and cannot be checked without it.
-        record = self.engine.core.chain.record(header.epoch) or self.record
-        encoded = map(msgspec.msgpack.encode, (event.evidence, record))
-        proof = EvidenceView(liar.name, event.kind, header.term, header.index, *encoded)
-        self.proofs.add(liar.identity, proof)
 
     def _set_up_documents(self, recovered: Recovered, signer: Signer) -> None:
         """Open the shared documents. Their own thread will load them."""
@@ -221,8 +202,15 @@ class RunningReplica:
         )
         self.mesh.set_peers(recovered.core.peers)
         self.mesh.enter(signer, self.record)  # marks which known peers are current members
-        parts = (self._gate, self.engine.inbox, self.mesh.server.throttle)
-        self.intake = Intake(genesis, self.record, *parts, self._leads, self.mesh.roster.account)
+        self.intake = Intake(
+            genesis,
+            self.record,
+            self._gate,
+            self.engine.inbox,
+            self.mesh.server.throttle,
+            self._leads,
+            self.mesh.roster.account,
+        )
         self.documents.set_waker(self.mesh.dialer)
         self.modes = ModeAgent(
             genesis,
@@ -247,8 +235,10 @@ class RunningReplica:
         await self.mesh.start(listen, context)
 
     def _check_machine(self) -> None:
-        """Stop now, and not at the first command. A learner may skip this record's version."""
-        if self.me is not None and (machine := self.record.settings.machine):
+        """Load the user's state machine, so that missing code is noticed before a command runs."""
+        machine = self.record.settings.machine
+        # A learner may never need the version of the machine that this record names.
+        if self.me is not None and machine:
             load_machine(machine)
 
     def start_parts(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
@@ -278,7 +268,8 @@ class RunningReplica:
             pause_s = (voter.due_ms() - monotonic_ms()) / 1000
             await wait_at_most(pause_s, self.engine.watch(voter.has_news))
             vote = voter.poll(monotonic_ms(), self.signer)
-            # Nobody can renew a lease here now, so its keys must stay for the recovery.
+            # While the states differ, clients cannot renew leases here. Voting for their expiry
+            # would delete keys that the recovery needs.
             if vote is not None and self.engine.comparison.divergence is None:
                 self._submit(vote)
 
@@ -288,7 +279,8 @@ class RunningReplica:
         reported = None
         while True:
             await asyncio.sleep(comparison.POLL_MS / 1000)
-            if (samples := states.poll(self.record)) is not None:
+            samples = states.poll(self.record)
+            if samples is not None:
                 for member in filter(roster.is_member, roster.others()):
                     self.mesh.dialer.send_frame(member, msgspec.msgpack.encode(samples))
             if states.divergence == reported:
@@ -296,9 +288,9 @@ class RunningReplica:
             reported = states.divergence
             self._metrics.state_diverged.set(reported is not None)
             if reported is None:
-                self._report("state-agrees-again", logging.WARNING)
+                self.events.log("state-agrees-again", logging.WARNING)
             else:
-                self._report("state-diverged", logging.CRITICAL, detail=reported.cause)
+                self.events.log("state-diverged", logging.CRITICAL, detail=reported.cause)
 
     def _key_store(self) -> KeyStore | None:
         """The store with the documents' agreed settings; None in a transfer or after `close`."""
@@ -327,16 +319,17 @@ class RunningReplica:
         if self.engine.is_disk_stalled:
             return "the disk is stalled"
         needed = quorum(len(self.record.members), self.record.trust) - 1
-        if (reached := self.mesh.reached) < needed:
+        reached = self.mesh.reached
+        if reached < needed:
             return f"connected to {reached} other members; a quorum needs {needed} others"
         return "the disk is full" if self.engine.disk.is_full else None
 
     def _may_read(self, reads: Sequence[Read]) -> bool:
         """True if this member may answer these reads without the log."""
         executed = self.store.applied_index - self.store.in_entry
-        # A read must not miss a write that this member has confirmed. Before a restart it may have
-        # executed any entry of its log, without having recorded that it is final. A mute member may
-        # even have lost some (engine.md, Reads beside the log).
+        # A read must not miss a write that this member has confirmed. Before a restart, the member
+        # may have confirmed any entry of its log, so it must first execute them all. A mute member
+        # may even have lost such entries (engine.md, Reads beside the log).
         if (
             self.mute is not None
             or self.store.is_fetching_state
@@ -345,10 +338,15 @@ class RunningReplica:
             return False
         if self.engine.comparison.divergence is not None:
             return False
-        # Other members may still overrule the failed step, and with it this state.
+        # An operation has failed unexpectedly here. If it succeeds elsewhere, this state is wrong.
         if self.store.failed.state.pending:
             return False
         return self.engine.status.shows_newest(executed) or may_be_old(reads)
+
+    @property
+    def damage(self) -> Damage | None:
+        """The damage that was found in the log at the start, if any."""
+        return self._recovered.damage
 
     @property
     def mute(self) -> str | None:
@@ -370,16 +368,19 @@ class RunningReplica:
     @property
     def signer(self) -> Signer:
         """This replica's key in the current record."""
-        return self._keys.of(self.record)[0]
+        signer, _ = self._recovered.keys.of(self.record)
+        return signer
 
     @property
     def was_member(self) -> bool:
-        """True when any record up to the present one names this replica.
-
-        The engine may know later ones already, whose events are still to be published.
-        """
-        known = (one for one in self.engine.core.chain.records if one.epoch <= self.record.epoch)
-        return any(self._keys.of(record)[1] is not None for record in known)
+        """True if this replica is a member of the current epoch, or was one of an earlier epoch."""
+        for record in self.engine.core.chain.records:
+            # The engine may already know later epochs, whose events are not published yet.
+            if record.epoch <= self.record.epoch:
+                _, position = self._recovered.keys.of(record)
+                if position is not None:
+                    return True
+        return False
 
     def next_key(self, request: KeyRequest) -> NextKey | Refusal:
         """Create or return this member's next key, or return the reason for refusing.
@@ -396,12 +397,12 @@ class RunningReplica:
         if refusal is not None:
             return refusal
         following = self._directory.make_next_key()
-        self._keys.expect(following)
+        self._recovered.keys.expect(following)
         scope = scope_of(self.genesis, self.record)
         return sign_next_key(request, scope, self.signer, following)
 
     def order(self, order: AdminOrder | SitesOrder) -> Refusal | None:
-        """Accept an order of the admin or of sites, or return a reason code and a message."""
+        """Pass a signed order to change the cluster to the engine, or return why it is refused."""
         core = self.engine.core
         if isinstance(order, SitesOrder):
             refusal = sites_order_fault(core.chain.records, order, core.clock_ms)
@@ -424,7 +425,7 @@ class RunningReplica:
         self._check_machine()
         self.settled = False
         self.engine.serve(self.record)
-        # First the record, so that a client whose connection is closed next knows why.
+        # Announce the record first, so that a client knows why its connection is closed next.
         self.admission.replies.announce(self.record.epoch, event.certified)
         if event.me is not None:
             self.admission.enter(self.record, event.me, self.signer)
@@ -433,8 +434,8 @@ class RunningReplica:
         self.documents.enter(self.record, self.me, self.signer)
         record = self.record
         leader = record.members[record.leader].name
-        barred = [record.members[m].name for m in record.barred]
-        self._report(
+        barred = [record.members[member].name for member in record.barred]
+        self.events.log(
             "epoch-entered",
             number=record.epoch,
             start=record.start_index,
@@ -443,7 +444,7 @@ class RunningReplica:
         )
 
     async def hand_over(self) -> None:
-        """Hand over if this member is the primary. Waits at most HAND_OVER_S_MAX."""
+        """If this member leads, let another member take over. Waits at most HAND_OVER_S_MAX."""
         status = self.engine.status
         if status.active and status.primary == self.me and self.mute is None:
             self.engine.inbox.put(HandOver())
@@ -459,7 +460,7 @@ class RunningReplica:
     async def leave(self) -> None:
         """Return when this member was removed, and has handed its documents over."""
         await self.removed.wait()
-        # Shorter than the others wait, so that the key is erased before the process is stopped.
+        # Give up before the other members do, to erase the key before the process is stopped.
         if not await wait_at_most(LEAVING_S_MAX - 5, self.documents.hand_over()):
             _log.warning("documents-not-handed-over")
 
@@ -478,9 +479,7 @@ class RunningReplica:
         self._threads.shutdown()
         await self.documents.close()
         self.volume.close()
-        self._journal.close()
-        self._checkpoints.drop()
-        self._state.close()
+        self._recovered.close()
 
     # --- peers ----------------------------------------------------------------------------------
 
@@ -512,8 +511,8 @@ class RunningReplica:
     # --- runner.Effects -------------------------------------------------------------------------
 
     def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
-        """The peers for a `Tick`: connected, arriving and leaving."""
-        self._follow_peers()  # a single member sends nothing, but can have learners too
+        """The peers for a `Tick`: its fields `connected`, `arriving` and `leaving`."""
+        self._follow_peers()  # a lone member never calls `send`, but it can have learners
         return self.mesh.present, self.mesh.server.arriving, self.mesh.dialer.leaving
 
     def send(self, messages: list[Outbound]) -> None:
@@ -524,7 +523,7 @@ class RunningReplica:
         )
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
-        """Answer the clients that wait for these."""
+        """Answer the clients that wait for these outcomes."""
         self.advanced()  # first, so that the events and the answers leave in one write
         self._answer(self._failures.release(outcomes))
         if self._spans is not None:
@@ -535,83 +534,34 @@ class RunningReplica:
 
     def advanced(self) -> None:
         """Announce the time, notify watches and reads, and report steps that have failed."""
-        # Also without requests: an empty entry can expire sessions, and so outdate the last time.
+        # Even an entry without requests can expire sessions, so clients always need the new time.
         self.admission.replies.note_time(self.store.stamp_ms)
         self._failures.catch_up()
         self.admission.pulls.catch_up()
         self.admission.reads.catch_up()
 
     def publish(self, events: list[Event]) -> None:
-        """Log and count. Raises StateDivergedError, HaltedError and MachineError."""
+        """Act on events and report them. Raises StateDivergedError, HaltedError, MachineError."""
         for event in events:
-            self._publish(event)
+            match event:
+                case EpochSealed() | EpochEntered() | Unmuted() | Retired():
+                    self._publish_epoch(event)
+                case _:
+                    self.events.report(event)
             self.leader_changes.note(event)
-
-    def _publish(self, event: Event) -> None:
-        metrics = self._metrics
-        match event:
-            case ViewChangeStarted(view, reason):
-                metrics.view_changes.labels(reason).inc()
-                self._report("view-change", view=view, reason=str(reason))
-            case ViewEntered(view, primary):
-                self._report("view-entered", view=view, primary=self._name(primary))
-            case CheckpointStable(index, state):
-                _log.debug("checkpoint-stable", extra={"index": index, "state": state.hex()})
-            case SteppedDown() | Panicked():
-                self._publish_raft(event)
-            case EvidenceFound(member, kind, _):
-                metrics.evidence.labels(kind).inc()
-                self.supervisor.guard("proofs", self._keep_proof)(event)
-                self._report(
-                    "byzantine-evidence", logging.WARNING, member=self._name(member), kind=kind
-                )
-            case MessageRefused(sender, kind, reason):
-                metrics.messages_refused.labels(kind, reason).inc()
-                extra = {"from": self._name(sender), "kind": kind, "reason": reason}
-                _log.debug("message-refused", extra=extra)
-            case EpochSealed() | EpochEntered() | Unmuted() | Retired():
-                self._publish_epoch(event)
-            case TransferStarted() | TransferDone() | SourceLied():
-                self._publish_transfer(event)
-            case Halted(reason, is_outdated=True):
-                raise HaltedError(reason)
-            case Halted(reason):
-                metrics.halted.set(1)
-                raise HaltedError(
-                    f"{reason}: more than f members have lied or lost data, or this one's disk is "
-                    f"wrong; keep {self._directory.path}, which may be the only good copy, and "
-                    "check the cluster's status before you replace this member"
-                )
-            case StateDiverged(index, mine, stable):
-                metrics.state_diverged.set(1)
-                raise StateDivergedError(
-                    f"after entry {index} the state's digest is {mine.hex()} here, but a quorum "
-                    f"signed {stable.hex()}: keep {self._directory.path} as evidence, and replace "
-                    "this member"
-                )
-
-    def _publish_raft(self, event: Event) -> None:
-        metrics = self._metrics
-        match event:
-            case SteppedDown(term, reason):
-                metrics.stepped_down.inc()
-                self._report("stepped-down", term=term, reason=str(reason))
-            case Panicked(term, why):
-                metrics.panics.labels(why).inc()
-                self._report("panic", term=term, reason=str(why))
 
     def _publish_epoch(self, event: EpochSealed | EpochEntered | Unmuted | Retired) -> None:
         match event:
             case EpochSealed(epoch, reason):
                 self.ended = event
-                self._report("epoch-sealed", number=epoch, reason=reason)
+                self.events.log("epoch-sealed", number=epoch, reason=reason)
             case EpochEntered():
                 self._entered(event)
             case Unmuted(epoch):
                 self.compactor.clear_damage()
-                self._report("unmuted", number=epoch)
+                self.events.log("unmuted", number=epoch)
             case Retired(epoch):
-                self._report("epoch-ready", number=epoch)
+                self.events.log("epoch-ready", number=epoch)
                 self._settled()
 
     def _settled(self) -> None:
@@ -625,31 +575,8 @@ class RunningReplica:
             self.removed.set()
         elif self.me is not None and self.signer is self._directory.next_signer:
             self._directory.adopt_next_key()
-            self._keys.adopted()
-            self._report("key-changed", key=self.signer.public_key.hex())
-
-    def _publish_transfer(self, event: TransferStarted | TransferDone | SourceLied) -> None:
-        metrics = self._metrics
-        match event:
-            case TransferStarted(index, reason):
-                metrics.transfers.labels(reason).inc()
-                self._report("state-transfer", checkpoint=index, reason=reason)
-            case TransferDone(index, received_bytes):
-                metrics.transfer_bytes.inc(received_bytes)
-                self._report("state-transferred", checkpoint=index, bytes=received_bytes)
-            case SourceLied(member, index):
-                metrics.state_lies.labels(self._name(member)).inc()
-                self._report(
-                    "state-source-lied",
-                    logging.WARNING,
-                    member=self._name(member),
-                    checkpoint=index,
-                )
-
-    def _report(self, event: str, level: int = logging.INFO, /, **fields: object) -> None:
-        status = self.engine.status
-        extra = {"epoch": status.epoch, "index": status.final, **fields}
-        _log.log(level, event, extra=extra)
+            self._recovered.keys.adopted()
+            self.events.log("key-changed", key=self.signer.public_key.hex())
 
     def _peer_number(self, member: int) -> int | None:
         """The number of a peer's connection, from its number in the record."""

@@ -1,4 +1,9 @@
-"""Restores the engine and the log from the data directory at the start."""
+"""Rebuilds the consensus core and the store from a member's data directory.
+
+This runs at every start, before the member talks to anybody. The store continues from its last
+saved checkpoint, and the core from the write-ahead log. If the log has lost records, the member
+starts *mute*: it follows the cluster, but does not vote.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,11 @@ class ClosedLog:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """The result of startup: the restored core, and the log to append to."""
+    """Everything that `recover` has opened and rebuilt.
+
+    `journal` and `wal` are normally the same log. If that log cannot be written, `journal` is a
+    `ClosedLog` and `wal` is None. `mute` is the reason why the member must not vote, if any.
+    """
 
     core: Replica
     verifier: Ed25519Verifier
@@ -57,6 +66,12 @@ class Recovered:
     damage: Damage | None
     mute: str | None
     keys: Keys
+
+    def close(self) -> None:
+        """Close the log, the snapshots and the state file."""
+        self.journal.close()
+        self.checkpoints.drop()
+        self.state.close()
 
 
 def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
@@ -88,13 +103,15 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
         raise ForeignDirectory(str(error)) from error
     results.expect(results.read(store.applied_index))
     checkpoints = CheckpointStore(store)
-    # the state that a cluster began with is not in its log
+    # A cluster that was restored from a backup began with a state that is not in its log. An empty
+    # store then cannot be rebuilt from the log, and counts as lost.
     is_blank = genesis.previous != ZERO_HASH and store.is_blank
     applied = None if store.is_fetching_state or is_blank else store.applied_index
     verifier = Ed25519Verifier()
+    _, position = keys.of(genesis)
     core = Replica(
         genesis=genesis,
-        me=keys.of(genesis)[1],
+        me=position,
         signer=directory.signer,
         verifier=verifier,
         records=records,
@@ -109,9 +126,10 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
     directory.note_version(core.record.version)
     checkpoints.stable(core.stable_index)
     for record in records:
-        if isinstance(record, EntryRecord) and (
-            epoch_record := core.chain.record(record.entry.header.epoch)
-        ):
+        if not isinstance(record, EntryRecord):
+            continue
+        epoch_record = core.chain.record(record.entry.header.epoch)
+        if epoch_record is not None:
             store.look_ahead(record.entry, epoch_record)
     return Recovered(
         core, verifier, journal, writable, state, store, checkpoints, damage, mute, keys

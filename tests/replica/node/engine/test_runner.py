@@ -19,7 +19,7 @@ from dwcp import system
 from dwcp.wire.envelope import Reply
 from dwcp_replica.durable.faults import DiskFailure
 from dwcp_replica.limits import NodeLimits
-from dwcp_replica.node.running_replica import StateDivergedError
+from dwcp_replica.node.event_reporter import StateDivergedError
 from support.durable.descriptors import is_below
 from support.replica.harness import PATIENT, Place, Tasks
 from support.wait import until

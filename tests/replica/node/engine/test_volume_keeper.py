@@ -61,7 +61,7 @@ async def test_space_goes_back_one_member_at_a_time(
 
         def counted(state: StateDirectory) -> None:
             begin_copy(state)
-            copying.append(sum(one._state.is_copying for one in members(cluster)))
+            copying.append(sum(one._recovered.state.is_copying for one in members(cluster)))
 
         monkeypatch.setattr(StateDirectory, "begin_copy", counted)
         client = await cluster.bootstrap(SMALL)

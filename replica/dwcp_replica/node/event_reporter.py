@@ -1,0 +1,160 @@
+"""Turns the consensus engine's events into log lines, metrics and saved proofs.
+
+The engine does no I/O, so it returns an event for everything that an operator should know, such as
+an election or a member's lie. The running replica handles the events about epochs itself, and
+passes the others to this module. Two events mean that the process must stop, and become exceptions.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+import msgspec
+
+from dwcp.wire.records import EpochRecord
+from dwcp.wire.status import EvidenceView
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.consensus.effects import (
+    CheckpointStable,
+    Event,
+    EvidenceFound,
+    Halted,
+    MessageRefused,
+    Panicked,
+    SourceLied,
+    StateDiverged,
+    SteppedDown,
+    TransferDone,
+    TransferStarted,
+    ViewChangeStarted,
+    ViewEntered,
+)
+from dwcp_replica.durable.datadir import DataDirectory
+from dwcp_replica.durable.proofs import ProofArchive
+from dwcp_replica.node.engine.runner import Engine
+from dwcp_replica.node.supervisor import TaskSupervisor
+
+_log = logging.getLogger(__name__)
+
+
+class StateDivergedError(Exception):
+    """This replica's state differs from the one that a quorum signed, so it must stop."""
+
+
+class HaltedError(Exception):
+    """The engine stopped, because continuing could break a guarantee."""
+
+
+class EventReporter:
+    """Reports events, and keeps the proofs against members that have lied.
+
+    Events refer to members by number. `record` returns the epoch record that lists those members,
+    and `name_of` returns the name for a number.
+    """
+
+    def __init__(
+        self,
+        directory: DataDirectory,
+        engine: Engine,
+        metrics: ReplicaMetrics,
+        supervisor: TaskSupervisor,
+        record: Callable[[], EpochRecord],
+        name_of: Callable[[int], str],
+    ) -> None:
+        self._directory = directory
+        self._engine = engine
+        self._metrics = metrics
+        self._supervisor = supervisor
+        self._record = record
+        self._name = name_of
+        self.proofs = ProofArchive(directory.archive_path)
+        supervisor.guard("proofs", self.proofs.load)()
+        # After a crash, the log can contain proofs that have not reached the archive.
+        for event in engine.status.evidence:
+            supervisor.guard("proofs", self._keep_proof)(event)
+
+    def report(self, event: Event) -> None:
+        """Log and count an event. Raises StateDivergedError and HaltedError."""
+        metrics = self._metrics
+        match event:
+            case ViewChangeStarted(view, reason):
+                metrics.view_changes.labels(reason).inc()
+                self.log("view-change", view=view, reason=str(reason))
+            case ViewEntered(view, primary):
+                self.log("view-entered", view=view, primary=self._name(primary))
+            case CheckpointStable(index, state):
+                _log.debug("checkpoint-stable", extra={"index": index, "state": state.hex()})
+            case SteppedDown() | Panicked():
+                self._report_raft(event)
+            case EvidenceFound(member, kind, _):
+                metrics.evidence.labels(kind).inc()
+                self._supervisor.guard("proofs", self._keep_proof)(event)
+                self.log(
+                    "byzantine-evidence", logging.WARNING, member=self._name(member), kind=kind
+                )
+            case MessageRefused(sender, kind, reason):
+                metrics.messages_refused.labels(kind, reason).inc()
+                extra = {"from": self._name(sender), "kind": kind, "reason": reason}
+                _log.debug("message-refused", extra=extra)
+            case TransferStarted() | TransferDone() | SourceLied():
+                self._report_transfer(event)
+            case Halted(reason, is_outdated=True):
+                raise HaltedError(reason)
+            case Halted(reason):
+                metrics.halted.set(1)
+                raise HaltedError(
+                    f"{reason}: more than f members have lied or lost data, or this one's disk is "
+                    f"wrong; keep {self._directory.path}, which may be the only good copy, and "
+                    "check the cluster's status before you replace this member"
+                )
+            case StateDiverged(index, mine, stable):
+                metrics.state_diverged.set(1)
+                raise StateDivergedError(
+                    f"after entry {index} the state's digest is {mine.hex()} here, but a quorum "
+                    f"signed {stable.hex()}: keep {self._directory.path} as evidence, and replace "
+                    "this member"
+                )
+
+    def _report_raft(self, event: Event) -> None:
+        metrics = self._metrics
+        match event:
+            case SteppedDown(term, reason):
+                metrics.stepped_down.inc()
+                self.log("stepped-down", term=term, reason=str(reason))
+            case Panicked(term, why):
+                metrics.panics.labels(why).inc()
+                self.log("panic", term=term, reason=str(why))
+
+    def _report_transfer(self, event: TransferStarted | TransferDone | SourceLied) -> None:
+        metrics = self._metrics
+        match event:
+            case TransferStarted(index, reason):
+                metrics.transfers.labels(reason).inc()
+                self.log("state-transfer", checkpoint=index, reason=reason)
+            case TransferDone(index, received_bytes):
+                metrics.transfer_bytes.inc(received_bytes)
+                self.log("state-transferred", checkpoint=index, bytes=received_bytes)
+            case SourceLied(member, index):
+                metrics.state_lies.labels(self._name(member)).inc()
+                self.log(
+                    "state-source-lied",
+                    logging.WARNING,
+                    member=self._name(member),
+                    checkpoint=index,
+                )
+
+    def log(self, event: str, level: int = logging.INFO, /, **fields: object) -> None:
+        """Write a log line with the current epoch and the index of the last final entry."""
+        status = self._engine.status
+        extra = {"epoch": status.epoch, "index": status.final, **fields}
+        _log.log(level, event, extra=extra)
+
+    def _keep_proof(self, event: EvidenceFound) -> None:
+        liar = self._record().members[event.member]
+        header = event.evidence.first
+        # Save the epoch record too. Checking the proof needs it, and the engine drops old records.
+        record = self._engine.core.chain.record(header.epoch) or self._record()
+        encoded = map(msgspec.msgpack.encode, (event.evidence, record))
+        proof = EvidenceView(liar.name, event.kind, header.term, header.index, *encoded)
+        self.proofs.add(liar.identity, proof)
