@@ -1,4 +1,8 @@
-"""The options and exit codes of a replica process."""
+"""The options and exit codes of a replica process.
+
+`__main__.py` builds a `NodeConfig` from the command line, and process.py runs with it. The exit
+code tells the operator why a member has stopped, and so whether a restart can help.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from dwcp_runtime.certificates import TlsFiles
 
 EXIT_STOPPED: Final = 0
 EXIT_MACHINE: Final = 69
-"""The code of the user's machine is missing or wrong. The volume is intact."""
+"""The code of the user's custom state machine is missing or wrong. The volume is intact."""
 EXIT_FAULT: Final = 70
 """An invariant was violated or the disk failed, so the process cannot continue."""
 EXIT_STUCK: Final = 71
@@ -32,17 +36,18 @@ class Address:
 
     @classmethod
     def parse(cls, text: str) -> Address:
-        """See `split_address`. Raises ValueError with a message."""
+        """Parse `host:port`. Raises ValueError with a message for the user."""
         return cls(*split_address(text))
 
 
 @dataclass(frozen=True, slots=True)
 class NodeConfig:
-    """The command-line options. `token` is the one-time secret of this member, if any.
+    """The command-line options.
 
+    - `token`: the secret with which the operator proves that it may assign a cluster to this member
     - `stay_on_refusal`: if the data directory cannot be used, stay up and report why
     - `is_copy`: this process runs in a restored Pod, so its volume may have forgotten votes
-    - `log_bytes`: the growth that triggers a cut of the log; None derives it from the quota
+    - `log_bytes`: compact the log when it has grown this much; None derives it from the quota
     - `log_retention_bytes`: how much truncated log to keep for incremental backups
     - `client_tls_files`: a certificate for the client port, instead of the member's own
     - `restore`: the path or https URL of the backup to restore

@@ -1,6 +1,9 @@
-"""Logs the store's unexpected exceptions, reports them to the other members, and holds answers.
+"""Handles unexpected exceptions that the store meets while it executes a request.
 
-store/failed_steps.py explains why answers wait until a quorum has reported the same failure.
+Such a *failed step* may happen on all members, or only on this one. In the second case, this
+member's state is wrong from then on, and clients must not see its answers. So the member reports
+the failure through the replicated log, and holds back its answers until a quorum has reported the
+same failure. Until then the step is *pending*. store/failed_steps.py has the rules.
 """
 
 from __future__ import annotations
@@ -52,17 +55,21 @@ class FailureReporter:
         """Add the newest outcomes. Returns all held outcomes that clients may see now."""
         store = self._store
         held = self._held
-        if self._failed is not store.failed:  # a state transfer has replaced their state
+        if self._failed is not store.failed:  # a state transfer has made the held outcomes obsolete
             self._failed = store.failed
             held.clear()
         held.append((store.applied_index, outcomes))
         released: list[Outcome] = []
-        while held and store.failed.is_certain(held[0][0]):
-            released += held.popleft()[1]
+        while held:
+            index, oldest = held[0]
+            if not store.failed.is_certain(index):
+                break
+            released += oldest
+            held.popleft()
         return tuple(released)
 
     def catch_up(self) -> None:
-        """Start to report if a step is pending, or an old report may have to be withdrawn."""
+        """Wake `run` if the failures have changed, so that it sends or withdraws a report."""
         if self._store.failed.state != self._settled:
             self._changed.set()
 
@@ -82,6 +89,7 @@ class FailureReporter:
 
     def _note(self, error: Exception) -> None:
         self._metrics.internal_errors.inc()
-        if (now_s := time.monotonic()) >= self._log_at_s:
+        now_s = time.monotonic()
+        if now_s >= self._log_at_s:
             self._log_at_s = now_s + LOG_EVERY_S
             _log.error("internal-error", exc_info=error, extra={"index": self._store.applied_index})

@@ -1,7 +1,12 @@
-"""Receives this replica's genesis through an authenticated offer. It never changes afterwards.
+"""Lets a new replica learn which cluster it belongs to. That never changes afterwards.
 
-A founding member signs the genesis. A member that joins later gets an invitation: the complete
-genesis, all later epoch records, and the admin's anchor.
+The *genesis* is a cluster's first record: its members, its admin key and its settings. The operator
+sends it to a new replica in one of two ways, and authenticates with the replica's secret token.
+
+- A founding member gets an *offer*, and signs it. The genesis is *complete* when all founding
+  members have signed. The operator distributes their signatures, and members also ask each other.
+- A member that joins later gets an *invitation*. This contains the complete genesis, the records of
+  all later epochs, and an *anchor*: the admin's signature on a recent record.
 """
 
 from __future__ import annotations
@@ -76,11 +81,13 @@ class MemberGenesis:
                 "this member has another genesis already: "
                 "offer that one, or use a new member with an empty directory",
             )
-        if fault := check_genesis(offer, self._verifier) or version_problem(offer.record.version):
+        fault = check_genesis(offer, self._verifier) or version_problem(offer.record.version)
+        if fault:
             raise RequestError(400, "genesis-invalid", fault)
-        if (fault := self._foreign_reason(offer.record)) is not None:
+        fault = self._foreign_reason(offer.record)
+        if fault is not None:
             raise RequestError(409, "genesis-foreign", fault)
-        # The signature leaves only after it is stored, so a crash cannot make us sign another one.
+        # Store the signature before returning it, so that a crash cannot make us sign twice.
         return self._store(self._signed(offer))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
@@ -117,14 +124,14 @@ class MemberGenesis:
         records = invitation.records.unpacked()
         if fault := chain.extend(records) or version_problem(chain.current.version):
             return fault
-        # A valid chain is not enough: stolen keys of removed members can sign another one. The
+        # A valid chain is not enough: stolen keys of removed members can sign a false chain. The
         # admin's anchor rules that out (epochs.md, Changing members).
         if invitation.anchor is not None and (fault := chain.anchor_fault(invitation.anchor)):
             return fault
-        # A replica with an empty directory has none of the votes of the earlier member with this
-        # name.
-        if any(one.member_named(self._config.name) is not None for one in chain.records):
-            name = self._config.name
+        # This replica does not know the votes of an earlier member with its name, so it must not
+        # take that member's place.
+        name = self._config.name
+        if any(earlier.member_named(name) is not None for earlier in chain.records):
             return f"the name {name} was used in this cluster: names are never used again"
         return None
 
@@ -140,7 +147,9 @@ class MemberGenesis:
             while not self.complete.is_set():
                 stored = self._directory.genesis
                 members = stored.record.members if stored else ()
-                others = clients_of(http, (m for m in members if m.name != self._config.name))
+                others = clients_of(
+                    http, (member for member in members if member.name != self._config.name)
+                )
                 await ask_all(others, self._ask, lambda _: self.complete.is_set())
                 if not self.complete.is_set():
                     await asyncio.sleep(ASK_PEERS_EVERY_S * random.uniform(0.5, 1.5))  # noqa: S311
@@ -166,9 +175,10 @@ class MemberGenesis:
             raise RequestError(403, "token-mac", "the token MAC does not match this member's token")
 
     def _is_our_cluster(self, record: EpochRecord) -> bool:
-        """Each site chooses its own namespace."""
-        fits = self._config.site_key is not None or record.namespace == self._config.namespace
-        return fits and record.cluster == self._config.cluster
+        # If a cluster spans several sites, each site chooses its own namespace.
+        has_sites = self._config.site_key is not None
+        namespace_fits = has_sites or record.namespace == self._config.namespace
+        return namespace_fits and record.cluster == self._config.cluster
 
     def _foreign_reason(self, record: EpochRecord) -> str | None:
         """Why a valid record is not this member's, or None."""

@@ -1,8 +1,12 @@
 """Explains why this replica is unhealthy, or why it suspects another one.
 
-A replica is healthy if it has committed recently, or is idle and able to commit: it votes, reaches
-a quorum, takes part in its view, and no request has waited long. A process without a genesis is not
-healthy. A suspicion is only one replica's observation and triggers no action.
+The results appear in the replica's status and metrics (process_status.py).
+
+A replica is healthy if it has committed recently, or is idle and able to commit. It is unhealthy if
+it has had no working leader for too long, or if requests wait and nothing is committed.
+
+A *suspicion* says what seems wrong with another member, such as "silent" or "lagging". It is only
+this replica's observation, and triggers no action.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ from dwcp_runtime.wire.peer import Status
 PATIENCE_TIMEOUTS: Final = 3
 """A member is unhealthy after this many request timeouts without progress."""
 SILENT_MS_MAX: Final = 5000
-"""A member sends its status several times per request timeout."""
+"""A longer silence is suspicious, because members send their status even when they are idle."""
 
 
 class HealthMonitor:
@@ -45,7 +49,8 @@ class HealthMonitor:
                 self._able = not self._able
                 self._unable_since_ms = None if self._able else monotonic_ms()
             if engine.record.epoch != self._epoch:
-                self._epoch, self._epoch_since_ms = engine.record.epoch, monotonic_ms()
+                self._epoch = engine.record.epoch
+                self._epoch_since_ms = monotonic_ms()
 
     @property
     def is_starting(self) -> bool:
@@ -55,9 +60,9 @@ class HealthMonitor:
     @property
     def epoch_age_ms(self) -> int:
         """Milliseconds since this process entered its epoch."""
-        return (
-            monotonic_ms() - self._epoch_since_ms if self._engine.record.epoch == self._epoch else 0
-        )
+        if self._engine.record.epoch != self._epoch:
+            return 0  # `watch` has not seen the new epoch yet
+        return monotonic_ms() - self._epoch_since_ms
 
     @property
     def commit_age_ms(self) -> int | None:
@@ -67,11 +72,12 @@ class HealthMonitor:
 
     def illness(self) -> str | None:
         """Why this member does not commit; None if it is healthy."""
-        if (divergence := self._engine.comparison.divergence) is not None:
+        divergence = self._engine.comparison.divergence
+        if divergence is not None:
             return f"its state has diverged: {divergence.cause}"
-        unable_ms = (
-            None if self._unable_since_ms is None else monotonic_ms() - self._unable_since_ms
-        )
+        unable_ms = None
+        if self._unable_since_ms is not None:
+            unable_ms = monotonic_ms() - self._unable_since_ms
         return illness(self._engine.status, self._engine.now_ms, unable_ms, self.commit_age_ms)
 
 
@@ -80,14 +86,14 @@ def illness(
 ) -> str | None:
     """Why a member does not commit; None if it is healthy. Times are in milliseconds.
 
-    `now_ms` is the engine's time. `unable_ms`: for how long it has taken no part in a view.
+    `now_ms` is the engine's time. `unable_ms` says how long the member has had no working leader.
     """
     if status.halted is not None:
         return f"halted: {status.halted}"
     patience_ms = PATIENCE_TIMEOUTS * status.record.settings.request_timeout_ms
     if unable_ms is not None and unable_ms > patience_ms:
-        what = f"an epoch after {status.epoch}" if status.sealed else "a leader that works"
-        return f"without {what} for {unable_ms / 1000:.1f} s"
+        missing = f"an epoch after {status.epoch}" if status.sealed else "a leader that works"
+        return f"without {missing} for {unable_ms / 1000:.1f} s"
     waited_ms = 0 if status.waits_since_ms is None else now_ms - status.waits_since_ms
     stalled_ms = waited_ms if commit_age_ms is None else min(waited_ms, commit_age_ms)
     if stalled_ms > patience_ms:

@@ -1,7 +1,10 @@
-"""A member's part of a trace: the phases of a request, from the client's note to the reply.
+"""Creates a member's OpenTelemetry spans for the requests that clients trace.
 
-The core knows nothing of traces. As in phase_timer.py, its effects show when an entry was accepted,
-prepared and final. Only these times are kept, and the spans are created after the reply.
+A client announces a traced request with a *note*, which carries the W3C `traceparent`. The member
+then records a span "consensus" with one child for each phase: propose, prepare, commit and execute.
+
+The consensus core knows nothing of traces, but the records that it writes show when each phase
+ends. Only these times are kept. The spans are created after the reply, so they do not delay it.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ class MemberSpans:
             self._notes.popitem(last=False)
 
     def stepped(self, ready: Ready) -> None:
-        """Take the times from the effects of one step."""
+        """Note which phases have ended in one step of the core."""
         now_ns = time.time_ns()
         for record in ready.persist:
             match record:
@@ -49,15 +52,17 @@ class MemberSpans:
                     if len(self._ends_ns) > KEPT_MAX:
                         self._ends_ns.popitem(last=False)
                 case CertificateRecord(certificate) if certificate.kind == "prepare":
-                    index = certificate.header.index  # it covers the entries before it, too
-                    while len(ends_ns := self._ends_ns.get(index, {})) == 1:
-                        ends_ns["prepare"] = now_ns
+                    # A certificate also covers earlier entries that have only been proposed.
+                    index = certificate.header.index
+                    while len(self._ends_ns.get(index, ())) == 1:
+                        self._ends_ns[index]["prepare"] = now_ns
                         index -= 1
         for entry in ready.apply:
-            self._ends_ns.get(entry.header.index, {})["commit"] = now_ns
+            if entry.header.index in self._ends_ns:
+                self._ends_ns[entry.header.index]["commit"] = now_ns
 
     def executed(self, outcomes: tuple[Outcome, ...], protocol: str, view: int) -> None:
-        """Create the spans of the announced requests among these."""
+        """Create spans for the executed requests that a client has announced."""
         for outcome in outcomes:
             note = self._notes.pop((outcome.client, outcome.request), None)
             if note is not None:

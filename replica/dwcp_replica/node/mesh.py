@@ -1,7 +1,14 @@
 """Keeps this replica's connections in line with the engine's list of peers.
 
-The engine learns of peers from records and admin orders (`Replica.peers`). The roster decides which
-may connect and which are dialed. The dialer and the server make the connections.
+Two replicas have one connection in each direction. The *dialer* opens ours and sends on them, and
+the *server* accepts theirs and receives. The *roster* numbers the peers, and knows their roles:
+
+- A *member* belongs to the current epoch.
+- A *learner* is about to become a member, and fetches the state.
+- A *former* member was removed. For a short time it is *leaving*, and may still hand over shared
+  documents that only it has.
+
+The running replica tells the mesh whenever the peers or their roles change.
 """
 
 from __future__ import annotations
@@ -25,7 +32,7 @@ from dwcp_runtime.wire.peer import PeerMessage
 from dwcp_runtime.wire.state_samples import StateSamples
 
 LEAVING_S_MAX: Final = 30.0
-"""How long a removed member may hand its documents over. A liar could stay forever otherwise."""
+"""How long a removed member may hand over its documents. Without a limit, a liar would stay."""
 _LINK_MESSAGES: Final = (Ping, Pong)
 Deliver = Callable[[int, PeerMessage | GossipMessage | StateSamples, int], Awaitable[None] | None]
 
@@ -39,7 +46,7 @@ class PeerDocuments(LowPriorityFrames, Protocol):
 
 
 class _DocumentFrames:
-    """Connects the documents to members, learners and leaving members."""
+    """Passes the dialer's calls on to the documents, but hides former members that have left."""
 
     def __init__(
         self, roster: Roster, documents: PeerDocuments, closed: Callable[[], None]
@@ -49,23 +56,24 @@ class _DocumentFrames:
         self._documents = documents
 
     def connected(self, number: int) -> None:
-        """See LowPriorityFrames."""
+        """Our connection to this peer has opened."""
         if not self._roster.is_former(number) or number in self._roster.leaving:
             self._documents.connected(number)
 
     def lost(self, number: int) -> None:
-        """See LowPriorityFrames."""
+        """Our connection to this peer has closed."""
         self._documents.lost(number)
         self._closed()
 
     def next_frame(self, number: int) -> bytes | None:
-        """See LowPriorityFrames."""
+        """The next message about documents for this peer, or None."""
         return self._documents.next_frame(number)
 
 
 class Mesh:
     """Manages the peer connections, and passes permitted messages to `deliver`.
 
+    `keys` are this replica's signer and the fingerprint of its TLS certificate.
     Set `on_link_message` to receive pings and pongs. `on_close` is called when a connection ends.
     """
 
@@ -83,12 +91,12 @@ class Mesh:
         self._documents = documents
         self._on_close = on_close
         self._genesis = genesis
-        self._certificate = keys[1]
+        signer, self._certificate = keys
         self._deliver = deliver
         self._counters = counters
         self._has_retired_peers = asyncio.Event()
         self.on_link_message: Callable[[int, LinkMessage], None] | None = None
-        self.roster = Roster(self._local(keys[0], record), record)
+        self.roster = Roster(self._local(signer, record), record)
         frames = _DocumentFrames(self.roster, documents, on_close)
         self.dialer = PeerDialer(self.roster, counters, frames)
         self.server = PeerServer(
@@ -111,17 +119,17 @@ class Mesh:
     def enter(self, signer: Signer, record: EpochRecord) -> None:
         """Switch to a new epoch record. `signer` has our key for that epoch."""
         roster = self.roster
-        before = self.roster.local.signer.public_key
-        members = set(filter(roster.is_member, roster.others()))
+        old_key = self.roster.local.signer.public_key
+        old_members = set(filter(roster.is_member, roster.others()))
         roster.enter(self._local(signer, record), record)
         for number in filter(roster.is_former, roster.others()):
-            if number in members and not roster.is_alias(number):
+            if number in old_members and not roster.is_alias(number):
                 roster.leaving.add(number)
                 asyncio.get_running_loop().call_later(LEAVING_S_MAX, self._end_leaving, number)
             elif number not in roster.leaving:
                 self._documents.lost(number)
         self._follow()
-        if signer.public_key != before:
+        if signer.public_key != old_key:
             self.dialer.redial()
 
     def _end_leaving(self, number: int) -> None:
@@ -131,7 +139,7 @@ class Mesh:
             self._has_retired_peers.set()
 
     def set_learners(self, learners: Mapping[bytes, bool]) -> None:
-        """Follow `Replica.learners`. A learner whose time is over is treated as a former member."""
+        """Set which learners may still fetch the state. The others count as former members."""
         for key, may_learn in learners.items():
             number = self.roster.number_of(key)
             if number is None or not self.roster.set_learning(number, may_learn=may_learn):
@@ -143,7 +151,7 @@ class Mesh:
             self._follow()
 
     def settle(self) -> None:
-        """A quorum has the epoch's start. Stop dialing former members, and disconnect them."""
+        """Disconnect former members. Call this once a quorum has started the new epoch."""
         self.roster.settle()
         self._has_retired_peers.set()
         self._follow()
@@ -165,12 +173,12 @@ class Mesh:
 
     @property
     def present(self) -> frozenset[int]:
-        """The peers with an open connection in either direction, so that one may be replaced."""
+        """The peers with a connection in either direction. A peer that redials stays present."""
         return self.server.inbound | self.dialer.outbound
 
     @property
     def reached(self) -> int:
-        """How many other members of the record we reach now, of those that have found us."""
+        """The number of other members that we are connected to, and that have connected to us."""
         members = filter(self.roster.is_member, self.roster.others())
         return sum(self.connected(number) and self._has_found_us(number) for number in members)
 
@@ -193,7 +201,7 @@ class Mesh:
             self._follow()
 
     def _received(self, sender: int, message: PeerFrame, size_bytes: int) -> Awaitable[None] | None:
-        """Deliver a message, unless its sender was removed and may only learn of that."""
+        """Deliver a message, unless it is one that a former member may no longer send."""
         if self.roster.is_denied(sender, message):
             self._counters.frame_refused("former-member")
             return None

@@ -1,8 +1,15 @@
-"""A member's part in choosing the mode: it reports its network, and asks for what was decided.
+"""A member's part in choosing the cluster's mode and its leader, from measurements of the network.
 
-links measured ──> reach ──> signed report ──log──> ModeTable: median, decision (store/modes.py)
-                                                         │
-SwitchRequest <── protocol_choice <── Preference <───────┘   while another protocol runs
+The *mode* determines the consensus protocol: Raft on a fast network, and PBFT on a slow one.
+
+1. Each member measures its links in rounds. Its *reach* is the quality of its links to a quorum.
+2. It submits its reach to the replicated log, as a signed report.
+3. Every store takes the median of the reports, and so decides on the same mode (store/modes.py).
+4. While the wrong protocol runs, each member passes a `Preference` to its engine. The engines then
+   agree on the switch (consensus/epochs/protocol_choice.py).
+
+The agent also hands leadership over, either to a member with much better links or at a user's
+request.
 """
 
 from __future__ import annotations
@@ -101,10 +108,12 @@ class ModeAgent:
 
     def after_round(self) -> None:
         """Handle the results of a measurement round."""
-        keys = (member.identity for member in self._engine.record.members)
-        self._engine.rtts_ms = {
-            key: us / 1000 for key in keys if (us := self.links.link_to(key).rtt_us)
-        }
+        rtts_ms = {}
+        for member in self._engine.record.members:
+            rtt_us = self.links.link_to(member.identity).rtt_us
+            if rtt_us:
+                rtts_ms[member.identity] = rtt_us / 1000
+        self._engine.rtts_ms = rtts_ms
         self._engine.round_trip_ms = (self.reach.rtt_us or 0) // 1000
         if not self._store.is_fetching_state and self._engine.status.me is not None:
             self._report()
@@ -137,8 +146,10 @@ class ModeAgent:
         record = status.record
         me = status.me
         leads = me is not None and self._engine.core.takes_part and status.primary == me
-        may = self._turns.note_role(monotonic_ms(), leads=leads, rotates=record.protocol == "pbft")
-        if me is None or not may:
+        may_hand_over = self._turns.note_role(
+            monotonic_ms(), leads=leads, rotates=record.protocol == "pbft"
+        )
+        if me is None or not may_hand_over:
             return
         rows_us = self.links.rows_us([member.identity for member in record.members])
         better = better_leader(
@@ -166,7 +177,8 @@ class ModeAgent:
 
         while True:
             await self._engine.watch(is_new)
-            if (wanted := self._store.modes.state.wanted_leader) is not None:
+            wanted = self._store.modes.state.wanted_leader
+            if wanted is not None:
                 await self._hand_over_to(wanted)
 
     async def _hand_over_to(self, wanted: WantedLeader) -> None:
@@ -174,24 +186,24 @@ class ModeAgent:
         until_ms = wanted.at_ms + REQUEST_VALID_MS
         while not request.is_over and self._store.start_ms + self._engine.core.clock_ms < until_ms:
             status = self._engine.status
-            to = status.record.member_with(wanted.member)
-            if to is None or status.me is None:
+            successor = status.record.member_with(wanted.member)
+            if successor is None or status.me is None:
                 return
-            if to == status.me:
+            if successor == status.me:
                 self._turns.keep(monotonic_ms())
             if request.is_due(
                 (status.epoch, status.view),
-                arrived=status.primary == to,
+                arrived=status.primary == successor,
                 leads=self._engine.core.takes_part and status.primary == status.me,
                 rotates=status.record.protocol == "pbft",
             ):
-                self._engine.inbox.put(HandOver(to))
+                self._engine.inbox.put(HandOver(successor))
             await asyncio.sleep(REQUEST_CHECK_S)
 
     # --- acting ---------------------------------------------------------------------------------
 
     def _ask(self) -> None:
-        """Ask for the protocol of the decided mode, while another runs."""
+        """Ask the engine to switch, if the decided mode needs another protocol."""
         status = self._engine.status
         if status.me is None:
             return
@@ -202,7 +214,8 @@ class ModeAgent:
     # --- logging --------------------------------------------------------------------------------
 
     def _log_change(self) -> None:
-        before, self._mode = self._mode, self.mode
+        before = self._mode
+        self._mode = self.mode
         if before is not self._mode:
             status = self._engine.status
             decided = self._store.modes.mode

@@ -1,4 +1,11 @@
-"""Checks the orders of the admin and of sites, and requests for a new key. Explains refusals."""
+"""Checks signed requests to change the cluster, and explains why one is refused.
+
+An *order* changes the cluster's members, clients or settings. The admin key signs it. If several
+independent sites run the cluster, they sign it instead. A *key request* asks one member to create
+its next identity key. Both are valid for one epoch only, so they cannot be replayed later.
+
+The running replica calls these checks when a request arrives through its HTTP API.
+"""
 
 from __future__ import annotations
 
@@ -45,20 +52,25 @@ _KEY_MESSAGES: Final = {
 
 
 def order_fault(records: Sequence[EpochRecord], order: AdminOrder, stamp_ms: int) -> Refusal | None:
-    """Why an order is refused at this agreed time, or None. `records` begin with the genesis."""
+    """Why an admin's order is refused, or None.
+
+    `records` are the epoch records from the genesis on, and `stamp_ms` is the cluster's time.
+    """
     genesis = records[0]
     record = records[-1]
     if record.has_sites:
         return "switch-signature", "this cluster has sites and no admin key: change its policy"
-    # Checked here too, and not only in the engine: an accepted order at once lets its new members
-    # connect.
+    # Do not leave this check to the engine alone. As soon as an order is accepted, the new members
+    # that it names may connect.
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
-    if (reason := admin_order_fault(membership, order, stamp_ms)) is not None:
+    reason = admin_order_fault(membership, order, stamp_ms)
+    if reason is not None:
         values = {"order": order.epoch, "epoch": record.epoch, "n": len(order.members)}
         template = _MESSAGES.get(reason, "the order does not fit epoch {epoch}")
         return reason, template.format(**values)
     for member in order.members:
-        if (reused := _reused(records, member)) is not None:
+        reused = _reused(records, member)
+        if reused is not None:
             return "switch-name", reused
     return None
 
@@ -66,16 +78,17 @@ def order_fault(records: Sequence[EpochRecord], order: AdminOrder, stamp_ms: int
 def sites_order_fault(
     records: Sequence[EpochRecord], order: SitesOrder, stamp_ms: int
 ) -> Refusal | None:
-    """Like `order_fault`, for an order of sites."""
+    """Why an order that sites have signed is refused, or None."""
     problem = order_problem(records[0].hash(), records[-1], order, stamp_ms, Ed25519Verifier())
     return None if problem is None else ("switch-sites", problem)
 
 
 def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
-    """Why a member cannot have this name. The same certificate means that only its key changes."""
+    """Return a message if a different member has had this member's name before."""
     for record in records:
         number = record.member_named(member.name)
         known = None if number is None else record.members[number]
+        # Compare certificates, because a member keeps its certificate when it changes its key.
         if known is None or known.certificate == member.certificate:
             continue
         return (
@@ -93,15 +106,20 @@ def key_refusal(
     settling: bool,
     mute: str | None,
 ) -> Refusal | None:
-    """A reason code and message, if refused. `records` are the genesis and the current record."""
+    """Why a key request is refused, or None.
+
+    `records` are the genesis and the current record, and `me` is this member's position in the
+    latter. `settling` means that the previous change of the key is not finished. `mute` is the
+    reason why this member signs nothing, if there is one.
+    """
     genesis, record = records
     scope = scope_of(genesis, record)
     name = "no member" if me is None else record.members[me].name
     reason = request_fault(record, scope, request, Ed25519Verifier())
     if reason is None and name != request.member:
         reason = "key-member"
-    # The disk holds one next key. Until the epoch is settled, that is the key in use, and it must
-    # not be offered as a new one.
+    # The disk has one file for the next key. Until the previous change is finished, that file holds
+    # the key in use, which must not be offered as a new key.
     if reason is None and settling:
         reason = "key-settling"
     if reason is None and mute is not None:

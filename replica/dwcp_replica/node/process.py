@@ -3,7 +3,11 @@
     Waiting ──genesis complete, or invited──> Running ──no member any more──> Removed
        └──────────────── the directory cannot be used ──────────> Refused
 
-A restart resumes in the same phase, because each phase's data is saved before it starts.
+A new replica waits until the operator gives it the *genesis*, the first record of its cluster
+(genesis.py). It then reads its log and its state, and runs (running_replica.py). A restart resumes
+in the same phase, because each phase's data is saved before the phase starts.
+
+The HTTP API is served in every phase, so that the operator can ask why a replica does not vote.
 """
 
 from __future__ import annotations
@@ -82,7 +86,7 @@ def _report_lost_volume(detail: str) -> None:
 
 
 class ReplicaProcess:
-    """One replica process (api.host.Host)."""
+    """Takes a replica through its phases, and serves the API's requests (api.host.Host)."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.config = config
@@ -142,13 +146,15 @@ class ReplicaProcess:
             _log.critical("start-refused", extra={"reason": "locked", "detail": str(fault)})
             return EXIT_LOCKED
         except DataFault as fault:
-            if (code := self._refuse(fault)) is not None:
+            code = self._refuse(fault)
+            if code is not None:
                 return code
         listen = self.config.client_listen
         await self._api.start(listen.host, listen.port, self._client_context())
         try:
-            if (inside := self.config.metrics_listen) is not None:
-                await self._api.metrics_port.start(inside.host, inside.port, None)
+            metrics_listen = self.config.metrics_listen
+            if metrics_listen is not None:
+                await self._api.metrics_port.start(metrics_listen.host, metrics_listen.port, None)
             _log.info("listening", extra={"phase": self.phase, "port": listen.port})
             code = await self._serve(tasks)
             await self._api.kubelet.wait_for_gap()
@@ -158,7 +164,8 @@ class ReplicaProcess:
 
     def _open(self) -> None:
         config = self.config
-        # In another namespace, it would even reach the original members, and vote with their key.
+        # A copy is not even safe in another namespace. It would still reach the original cluster,
+        # and vote there with the original member's key.
         if config.is_copy:
             raise ForeignDirectory(
                 "this Pod was restored from a backup, so its volume may have forgotten votes: "
@@ -203,7 +210,8 @@ class ReplicaProcess:
             try:
                 running = await self._recover_once_there_is_room()
             except DataFault as fault:
-                if (code := self._refuse(fault)) is not None:
+                code = self._refuse(fault)
+                if code is not None:
                     return code
             else:
                 if running is not None:
@@ -219,7 +227,9 @@ class ReplicaProcess:
         port = None
         if self.config.site_key is not None and self.record is None:
             # Other sites check that they reach this port before they agree to a genesis.
-            port = await asyncio.start_server(lambda _, one: one.close(), peer.host, peer.port)
+            port = await asyncio.start_server(
+                lambda _, writer: writer.close(), peer.host, peer.port
+            )
         stop = tasks.create_task(self._stop.wait())
         complete = tasks.create_task(self._genesis.complete.wait())
         supervisor = TaskSupervisor(self.metrics.background_failures)
@@ -282,7 +292,8 @@ class ReplicaProcess:
         running = RunningReplica(directory, genesis, recovered, self.metrics, self.config)
         if self._spans is not None:
             running.trace(self._spans)
-        if self._genesis is not None and (invitation := self._genesis.invitation) is not None:
+        invitation = None if self._genesis is None else self._genesis.invitation
+        if invitation is not None:
             running.introduce(invitation.records.unpacked())
         return running
 
@@ -290,7 +301,7 @@ class ReplicaProcess:
         """Run the member until the process is asked to stop."""
         try:
             if self._stop.is_set():
-                return  # while the log was read
+                return  # the signal arrived while the log was being read
             await running.start(self.config.peer_listen)
             async with asyncio.TaskGroup() as tasks:
                 work = running.start_parts(tasks)
@@ -309,7 +320,8 @@ class ReplicaProcess:
             try:
                 await self._api.disconnect_clients()  # after a failure, they are still connected
             finally:
-                if self._watch is not None:  # the log may have noticed it first
+                # If the log has failed because the volume is gone, report the volume as the cause.
+                if self._watch is not None:
                     self._watch.exit_if_gone()
                 await running.close()
         if running.removed.is_set():
@@ -419,7 +431,7 @@ class ReplicaProcess:
         )
 
     def results(self, after: int) -> ResultMarks:
-        """The hashes of the machine's results in the entries above this index."""
+        """The hashes of a custom state machine's results, for the entries above this index."""
         return ResultsFile(self.config.data).read(after)
 
     def backup(self) -> tuple[Outline, View | None] | None:

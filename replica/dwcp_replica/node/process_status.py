@@ -1,4 +1,11 @@
-"""Computes the status and the gauges of a replica process."""
+"""Computes a replica's status document and its Prometheus gauges.
+
+process.py calls `status` when the operator or the CLI asks, and `refresh` when the metrics are
+scraped. Both collect their figures from the parts of the running replica. A process that is not
+running yet reports only its identity, and why it does not vote.
+
+`StatusView` (dwcp/wire/status.py) explains the fields, and api/metrics.py explains the gauges.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +49,8 @@ MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
 """The role names of a follower and of a leader."""
 INDEX_STEPS: Final = (1, 4, 16, 64, 256)
-"""Busy members are rarely at the same entry. Rounded down to these steps, their indexes meet."""
+"""The operator compares the members' hashes at equal indexes, but busy members are rarely at the
+same index. So each also reports the hashes at its index rounded down to multiples of these."""
 
 
 def _disk_free_bytes(directory: Path) -> int | None:
@@ -61,11 +69,13 @@ def status(
     record: EpochRecord | None,
     running: RunningReplica | None,
 ) -> StatusView:
-    """The status of a process in any phase. `why_not_voting` is the reason why it does not vote."""
+    """The status of a process in any phase. `record` is the genesis, if the process has it."""
     present = record if running is None else running.record
     known = {} if present is None else _of_record(present, config.name)
     if running is not None:
-        known |= _of_running(running) | {"documents_behind": _lacks_documents(running)}
+        known |= _of_running(running)
+        known["documents_behind"] = _lacks_documents(running)
+    illness = illness_of(why_not_voting, running)
     return StatusView(
         cluster=config.cluster,
         namespace=config.namespace,
@@ -73,7 +83,7 @@ def status(
         phase=phase,
         reason=why_not_voting,
         ready=why_not_voting is None,
-        healthy=(illness := illness_of(why_not_voting, running)) is None,
+        healthy=illness is None,
         illness=illness,
         disk_free_bytes=_disk_free_bytes(config.data),
         version=VERSION,
@@ -84,13 +94,15 @@ def status(
 
 
 def with_hashes(view: StatusView, running: RunningReplica, query: HistoryQuery) -> StatusView:
-    """Add the hashes by which the operator notices that the history went back."""
+    """Add hashes of the log, so that the operator can detect a rollback of the history."""
     core = running.engine.core
     # Unlike an entry that has just become final, an executed one is on disk.
     executed = view.applied_index
     entry_hashes = {}
-    for index in (query.index, *(executed - executed % step for step in INDEX_STEPS)):
-        if 0 < index <= executed and (entry_hash := core.final_hash(index)) is not None:
+    rounded = [executed - executed % step for step in INDEX_STEPS]
+    for index in (query.index, *rounded):
+        entry_hash = core.final_hash(index) if 0 < index <= executed else None
+        if entry_hash is not None:
             entry_hashes[index] = entry_hash.hex()
     record = core.chain.record(query.epoch)
     record_hashes = {} if record is None else {record.epoch: record.hash().hex()}
@@ -98,10 +110,13 @@ def with_hashes(view: StatusView, running: RunningReplica, query: HistoryQuery) 
 
 
 def _lacks_documents(running: RunningReplica) -> bool:
+    """True until this replica has the shared documents of a quorum of members."""
     record = running.record
     roster = running.mesh.roster
     count = sum(map(roster.is_member, running.documents.member.catch_up.done))
-    return count + (running.me is not None) < quorum(len(record.members), record.trust)
+    if running.me is not None:
+        count += 1
+    return count < quorum(len(record.members), record.trust)
 
 
 def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> str | None:
@@ -116,7 +131,7 @@ def _backlogs(store: Store) -> dict[str, Backlog]:
     if store.is_fetching_state:
         return {}
     trail = store.trail.backlogs()
-    # Rows that were dropped before an archive's first part are no gap in it.
+    # A new archive starts at the oldest row that still exists, so it has not lost any rows.
     of_new_archive = Backlog(trail.after(TrailPosition()).ratio, has_lost_rows=False)
     backlogs = {NO_ARCHIVE: of_new_archive}
     for archive in store.key_store.archives.all():
@@ -152,7 +167,8 @@ def refresh(
     metrics.pending.set(status.pending)
     metrics.revision.set(running.store.revision)
     metrics.show_store(running.store.key_store.quota.view())
-    if (site_quota := running.store.key_store.quota.sites) is not None:
+    site_quota = running.store.key_store.quota.sites
+    if site_quota is not None:
         metrics.show_prefixes(site_quota.view())
     metrics.show_archives(_backlogs(running.store))
     metrics.pre_prepare_log_size.set(status.last - status.stable)
@@ -206,12 +222,15 @@ def _of_record(record: EpochRecord, name: str) -> dict[str, Any]:
 
 
 def _of_running(running: RunningReplica) -> dict[str, Any]:
-    """While a new epoch waits for the disk, `status.record` is newer than `running.record`."""
+    """The fields of the status that only a running replica has."""
+    # While a new epoch is being written to disk, `status.record` is newer than `running.record`.
     status = running.engine.status
     leads = status.active and status.primary == running.me
     ended = running.ended
-    # The operator stops former members once a quorum has settled.
-    is_settled = running.settled and not running.mesh.roster.leaving & running.mesh.present
+    # The operator stops former members once a quorum reports "settled". So wait for those that are
+    # still handing over their documents.
+    still_leaving = running.mesh.roster.leaving & running.mesh.present
+    is_settled = running.settled and not still_leaving
     return {
         "epoch": status.epoch,
         "protocol": status.record.protocol,
@@ -263,14 +282,20 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
 
 
 def _machine_version_needed(running: RunningReplica) -> int | None:
-    """The oldest version that has left the data, or entries that are kept for a replay."""
+    """The oldest version of the custom state machine whose code this member still needs.
+
+    It needs the version that last wrote the data, and the versions of entries that it may replay.
+    """
     status = running.engine.status
     records = running.engine.core.chain.records
     if status.record.settings.machine is None or running.store.is_fetching_state:
         return None
-    kept = (one for one, later in pairwise(records) if later.start_index > status.history_base)
-    machines = [one.settings.machine for one in (*kept, status.record)]
-    return min(one.version for one in (*machines, running.store.machine.latest()[0]) if one)
+    kept = (
+        record for record, later in pairwise(records) if later.start_index > status.history_base
+    )
+    machines = [record.settings.machine for record in (*kept, status.record)]
+    last_writer = running.store.machine.latest()[0]
+    return min(machine.version for machine in (*machines, last_writer) if machine)
 
 
 def _modes(running: RunningReplica) -> ModesView:
@@ -313,7 +338,7 @@ def _links(running: RunningReplica) -> dict[str, LinkState]:
     engine = running.engine
     waits_for_disk = engine.is_disk_stalled or engine.disk.is_full
     if running.health.is_starting or waits_for_disk or engine.status.halted is not None:
-        return {}  # its links are not to blame for the silence
+        return {}  # this member is not listening, so silence says nothing about the links
     timeout_ms = running.record.settings.request_timeout_ms
     links = {}
     for name, number in _other_members(running).items():
@@ -341,11 +366,11 @@ def _peers(running: RunningReplica) -> tuple[PeerView, ...]:
     peers = []
     others = [number for number in roster.others() if not roster.is_alias(number)]
     former = list(filter(roster.is_former, others))
-    for number in sorted({*others} - {*former[: -running.engine.limits.former_shown_max]}):
+    hidden = former[: -running.engine.limits.former_shown_max]
+    for number in sorted(set(others) - set(hidden)):
         member = roster.members[number]
         position = running.record.member_with(member.identity)
-        statuses = status.outsiders if position is None else status.peers
-        last = statuses.get(number if position is None else position)
+        last = status.outsiders.get(number) if position is None else status.peers.get(position)
         link = running.modes.links.link(number)
         silence_ms = running.mesh.server.silence_ms(number)
         contact = Contact(last, silence_ms, position in proven)

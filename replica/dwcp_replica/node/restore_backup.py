@@ -1,4 +1,7 @@
-"""Restores a member's first state from the backup that the genesis names.
+"""Loads a backup as the first state of a founding member.
+
+Restoring a backup creates a new cluster. Its first record, the *genesis*, identifies the backup in
+a field called `origin`, so that all members start from the same state.
 
 Before its first vote, the member fetches the backup, checks every part, and saves the state
 durably. A marker file records success; without it, the next start repeats the restore.
@@ -48,7 +51,7 @@ class RestoreError(Exception):
 
 
 def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
-    """True if the state that the genesis names is not restored yet, and no log follows it."""
+    """True if the genesis names a backup, and this member has neither restored it nor run yet."""
     if signed.origin is None or (directory.path / DONE).exists():
         return False
     return not any(directory.wal_path.iterdir())
@@ -64,14 +67,14 @@ async def restore(
     except (BackupFaultError, BackupDamagedError) as error:
         raise RestoreError(f"{source}: {error}") from None
     except (OSError, DiskFull, DocumentFileError, HTTPException) as error:
-        what = str(error) or type(error).__name__
+        detail = str(error) or type(error).__name__
         raise RestoreError(
-            f"{source} cannot be read, or its state cannot be stored: {what}"
+            f"{source} cannot be read, or its state cannot be stored: {detail}"
         ) from None
 
 
 def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
-    """Read a file or a URL in chunks. A copy of the backup would need room on the volume.
+    """Stream a file or a URL in chunks, so that the backup needs no room on the volume.
 
     Raises OSError, HTTPException, and RestoreError for a URL without TLS.
     """
@@ -100,7 +103,8 @@ def _import_backup(
 ) -> None:
     origin = signed.origin
     assert origin is not None, "the genesis names a backup"
-    # The origin can be compared only at the end. Until then, the file must not choose any code.
+    # A backup can name a custom state machine, whose code is then imported. The file is verified
+    # only at its end, so allow only the machines that the genesis names.
     machines = (origin.machine, signed.record.settings.machine)
     names = [machine.name for machine in machines if machine is not None]
     trusted = TrustedHistory(origin.genesis, machines=names)

@@ -1,8 +1,12 @@
-"""The file `results` in a member's volume: a hash of the machine's results for each recent entry.
+"""Remembers the results of a user's custom state machine across a restart.
 
-It is a ring of slots, and exists only if the cluster has a machine. A slot is written before the
-answer is sent, but it is not synced: a power failure or a full disk can leave the last entries
-without this check. No data depends on the file.
+A restarted member executes its recent log entries again. If the machine's code has changed, it may
+now compute other results than the ones that clients were given. To detect that, the member keeps a
+*mark* for each recent entry, with a hash of the entry's results.
+
+The file `results` holds the marks in a ring of slots. A slot is written before the answer
+is sent, but it is not synced. After a power failure or on a full disk, the last entries may
+therefore go unchecked. No data depends on the file.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ _SLOT: Final = struct.Struct(f">{_MARK.size}sL")
 
 
 class ResultsFile(ResultMarks):
-    """Results that outlive the process."""
+    """Keeps the marks in the member's volume."""
 
     def __init__(self, volume: Path) -> None:
         super().__init__()
@@ -35,12 +39,13 @@ class ResultsFile(ResultMarks):
     def read(self, after: int) -> tuple[ResultMark, ...]:
         """The marks of the entries above this index. Raises OSError."""
         data = self._path.read_bytes() if self._path.exists() else b""
-        slots = _SLOT.iter_unpack(data[: len(data) - len(data) % _SLOT.size])
+        whole_bytes = len(data) - len(data) % _SLOT.size
+        slots = _SLOT.iter_unpack(data[:whole_bytes])
         marks = (ResultMark(*_MARK.unpack(mark)) for mark, crc in slots if zlib.crc32(mark) == crc)
         return tuple(mark for mark in marks if mark.index > after)
 
     def keep(self, mark: ResultMark) -> None:
-        """See ResultMarks."""
+        """Write a mark to its slot. Errors of the disk are ignored."""
         data = _MARK.pack(*astuple(mark))
         flags = os.O_WRONLY | os.O_CREAT
         with suppress(OSError), os.fdopen(os.open(self._path, flags, PRIVATE), "wb", 0) as file:
@@ -48,6 +53,6 @@ class ResultsFile(ResultMarks):
             file.write(_SLOT.pack(data, zlib.crc32(data)))
 
     def clear(self) -> None:
-        """See ResultMarks."""
+        """Forget all marks, and delete the file."""
         super().clear()
         self._path.unlink(missing_ok=True)

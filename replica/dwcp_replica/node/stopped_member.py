@@ -1,7 +1,8 @@
-"""Reads a backup from the volume of a member that does not run. No entry is executed.
+"""Makes a backup from the volume of a stopped member, to recover a cluster that has no quorum.
 
-The volume may be the last copy of the data, and may be mounted read-only. A start changes files,
-for example to cut off a damaged end of the log. So this module starts from a copy.
+It opens the log and the state as a starting member would, but executes no entries. Opening them
+changes files, for example to cut off a damaged end of the log. The volume may hold the last copy of
+the data, and may be mounted read-only, so this module works on a temporary copy.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ _NOT_NEEDED = shutil.ignore_patterns("archive", SPARE, f"{_DOCUMENTS}*", "lost+f
 
 
 def _left_out(folder: str, names: list[str]) -> set[str]:
+    """Tell `copytree` which files to skip, and check that the others are safe to copy."""
     left_out = _NOT_NEEDED(folder, names)
     for name in set(names) - left_out:
         _check_regular(Path(folder, name))
@@ -61,7 +63,7 @@ def has_key(volume: Path) -> bool:
 
 
 def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:
-    """Read a volume's documents without verifying them, and its key. Raises like `backup_of`."""
+    """Return a volume's unverified documents and its key. For the errors, see `backup_of`."""
     with TemporaryDirectory() as scratch:
         for path in (volume / KEY, *volume.glob(f"{_DOCUMENTS}*")):
             _check_regular(path)
@@ -75,6 +77,9 @@ def backup_of(
 ) -> Generator[BackupPart, None, None]:
     """Generate an unverified backup: the saved state, and the final entries after it.
 
+    With `skip_commands_from`, the backup carries a signed instruction to skip the commands of the
+    custom state machine from that index on.
+
     It needs room for a copy of the volume in the temporary directory. Raises OSError and the
     faults of `durable`. A damaged or hostile volume can cause other exceptions, too.
     """
@@ -83,7 +88,8 @@ def backup_of(
         shutil.copytree(volume, copy, ignore=_left_out, copy_function=shutil.copyfile)
         member = msgspec.json.decode((copy / MEMBER).read_bytes(), type=MemberFile)
         directory = DataDirectory.open(copy, name=member.name, cluster=genesis.cluster)
-        signed = stack.enter_context(closing(directory)).genesis
+        stack.enter_context(closing(directory))
+        signed = directory.genesis
         if signed is None or signed.record != genesis:
             raise ForeignDirectory("it does not belong to this cluster")
         recovered = recover(directory, genesis)
@@ -105,6 +111,5 @@ def backup_of(
         head = BackupHead(
             FORMAT, signed, records, outline.checkpoint, outline.body, results, skipped
         )
-        yield from full_parts(
-            head, outline, None if outline.is_empty else recovered.checkpoints.view()
-        )
+        snapshot = None if outline.is_empty else recovered.checkpoints.view()
+        yield from full_parts(head, outline, snapshot)

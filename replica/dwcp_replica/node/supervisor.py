@@ -1,4 +1,9 @@
-"""Runs the parts of a process (consensus/background.py), and restarts those that may fail."""
+"""Runs a replica's background tasks, and keeps a bug in a minor task from stopping the replica.
+
+Each task belongs to a named *part*, such as "engine" or "watches". A part is *vital* if the member
+cannot vote without it (consensus/background.py has the list). An error in a vital part ends the
+process. Any other part is restarted after a pause. A failure of the disk always ends the process.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,7 @@ class TaskSupervisor:
             began_s = time.monotonic()
             try:
                 return await work()
-            except Exception as error:  # noqa: BLE001 - what voting does not need may fail
+            except Exception as error:  # noqa: BLE001 - this part is not vital
                 self.note(part, error)
             ran_s = time.monotonic() - began_s
             await asyncio.sleep(restarts.pause_s(ran_s, random.random()))  # noqa: S311 jitter
@@ -49,13 +54,13 @@ class TaskSupervisor:
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
             try:
                 act(*args, **kwargs)
-            except Exception as error:  # noqa: BLE001 - what voting does not need may fail
+            except Exception as error:  # noqa: BLE001 - this part is not vital
                 self.note(part, error)
 
         return guarded
 
     def note(self, part: str, error: Exception) -> None:
-        """Log and count an error, unless the disk failed: then the process must stop."""
+        """Log and count an error. A LocalFault is raised again, because the process must stop."""
         if any(isinstance(leaf, LocalFault) for leaf in leaves(error)):
             raise error
         self._failures.labels(part).inc()
@@ -63,7 +68,7 @@ class TaskSupervisor:
 
 
 def leaves(error: BaseException) -> list[BaseException]:
-    """The exceptions in a group and its subgroups, or this one if it is no group."""
+    """Flatten nested exception groups. A plain exception becomes a list of one."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for inner in error.exceptions for leaf in leaves(inner)]
     return [error]

@@ -1,14 +1,15 @@
-"""Names an entry whose execution does not end, such as a command with an endless loop.
+"""Detects a log entry whose execution does not end, such as a user's command with an endless loop.
 
 Entries run on the event loop, so a stuck member answers nothing, not even its status. Only a signal
-handler can still act. A thread could not: a regular expression keeps the interpreter lock.
+handler can still act. A thread would not do, because a long call into C, such as matching a regular
+expression, holds the interpreter lock.
 
 The event loop postpones an alarm again and again. If the loop stands still, the alarm rings once a
 second. After STUCK_S rings within one entry, the handler logs the entry and the stack. It then ends
 the process with EXIT_STUCK, because an exit is what every platform reports to the operator.
 
 The command may only be slow, as a large migration is. So the process leaves a note in the volume,
-and the next one gives that entry all the time that it needs.
+and after the restart that entry gets all the time that it needs.
 """
 
 from __future__ import annotations
@@ -48,7 +49,8 @@ class Watchdog:
         """Postpone the alarm until cancelled. Must run on the main thread."""
         with suppress(OSError, ValueError):
             self._excused_upto = int(self._note.read_text())
-            self._note.unlink()  # a new Pod or supervisor knows nothing of the earlier exit
+            # Use the note only once. A later Pod must exit again, or its status would show nothing.
+            self._note.unlink()
         signal.signal(signal.SIGALRM, self._ring)
         try:
             while True:
@@ -63,11 +65,11 @@ class Watchdog:
         if store is None or not store.in_entry:
             return
         index = store.applied_index
-        # The loop needs several turns to postpone the alarm, and each may execute a slow entry.
+        # Count for each entry separately. Several slow entries in a row can also hold up the loop.
         if index != self._ringing_index:
             self._ringing_index = index
             self._rings = 0
-        # Rings are counted, and not seconds: a process that was suspended hears only one.
+        # Count rings instead of seconds, so that a suspended process does not look stuck.
         self._rings += 1
         if self._rings != STUCK_S:
             return

@@ -1,4 +1,17 @@
-"""Decides which client envelopes reach the core: only signed, valid and new ones, within limits."""
+"""Checks the requests of clients, passes them on, and signs this member's answers.
+
+The API's connections bring three kinds of request:
+
+    admit    an *envelope* has operations for the replicated log     --> the consensus engine
+    ask      a *query* has reads that bypass the log                 --> read_queue.py
+    watch    a *pull* asks for the next page of a watch's events     --> pending_pulls.py
+
+An invalid request gets `Rejected`. If the member is overloaded or behind, it sends `BusyReply`, and
+the client tries again. All answers are signed, including these two.
+
+With Byzantine trust, a client compares the answers of several members. With Crash trust, members
+are assumed not to lie, and one answer is enough.
+"""
 
 from __future__ import annotations
 
@@ -123,21 +136,23 @@ class Admission:
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> Awaitable[None] | None:
-        """See ClientService."""
+        """Call `take` with a frame as soon as the client's site is within its share of time."""
         return self._engine.site_time.in_turn(client, take, frame)
 
     def admit(
         self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
     ) -> None:
-        """Accept an envelope, or answer it at once; see ClientService."""
+        """Accept an envelope, or answer it at once. `sender` is the key of the connection."""
         is_client = self.is_client(envelope.client)
-        if is_client and (divergence := self._engine.comparison.divergence) is not None:
+        divergence = self._engine.comparison.divergence if is_client else None
+        if divergence is not None:
             message = f"the members' states differ: {divergence.cause}. See the cluster's status"
             return self._reject(envelope, RefusalReason.STATE_DIVERGED, message, answer)
         verdict = self._rules.check(envelope, is_client=is_client)
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
-        # Only a client's own connection waits for its site's turn.
+        # The client's own connection has already waited in `in_turn`. An envelope that arrives in
+        # another way must not get around that pause.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
         if isinstance(verdict, Verdict) or self._engine.disk.is_full or is_early:
             if self._engine.disk.is_full:
@@ -162,14 +177,14 @@ class Admission:
     def ask(
         self, query: Query, answer: Callable[[Answer], None], sender: bytes | None = None
     ) -> None:
-        """Accept a query, or answer it at once; see ClientService."""
+        """Accept a query, or answer it at once. `sender` is the key of the connection."""
         request = query.digest()
         parsed = read_query(query)
         if query.client not in self._clients:
             parsed = (RefusalReason.UNKNOWN_CLIENT, "this key is not one of the cluster's clients")
         elif self.shares.sites and sender != query.client:
-            # Every site sees the queries of the others, and they never expire. It could replay them
-            # to use up their shares, and to go on reading after its eviction.
+            # Every site sees the queries of the other sites, and queries never expire. A hostile
+            # site could replay them to use up the others' shares, or to read after its eviction.
             parsed = (RefusalReason.UNKNOWN_CLIENT, "send a query over its client's own WebSocket")
         if not isinstance(parsed, QueryBody):
             return self._reject(query, *parsed, answer)
@@ -181,7 +196,7 @@ class Admission:
             return refuse(is_limit=True)
         body = parsed
         status = self._engine.status
-        is_fast = not may_be_old(parsed.operations)
+        is_linearizable = not may_be_old(parsed.operations)
         self.reads.hold(query)
 
         def on_verified(is_valid: bool) -> None:
@@ -189,12 +204,14 @@ class Admission:
                 self.reads.leave(query)
                 message = "the signature on the query does not verify"
                 self._reject(query, SIGNATURE, message, answer)
-            elif self.genesis.trust == "Crash" and is_fast:
-                # Under Crash trust the client believes one answer. A deposed leader could give an
-                # old one, so it first confirms that it still leads (Raft paper, section 8).
+            elif self.genesis.trust == "Crash" and is_linearizable:
+                # With Crash trust the client believes one answer. A deposed leader's answer could
+                # be stale, so the leader confirms that it still leads (Raft paper, section 8).
                 self._engine.prove_newest(request, self._supervisor.guard("answers", proven))
             else:
-                self.reads.enter(query, body, read, refuse, status.read_index if is_fast else 0)
+                self.reads.enter(
+                    query, body, read, refuse, status.read_index if is_linearizable else 0
+                )
 
         def proven(newest: bool) -> None:
             if newest:
@@ -204,9 +221,9 @@ class Admission:
             answer(self._busy(request, query.sig))
 
         def read(index: int, revision: int, results: bytes) -> None:
-            # A reply counts towards the quorum of the epoch that it names. Our votes in another
-            # epoch say nothing about that one.
-            is_outdated = is_fast and status.epoch != self._epoch
+            # The read has waited for the entries that we voted for in the epoch in which it
+            # arrived. That is not enough for a reply that counts towards a later epoch's quorum.
+            is_outdated = is_linearizable and status.epoch != self._epoch
             reply = None if is_outdated else self._query_reply(request, index, revision, results)
             self._metrics.queries.labels("answered" if reply else "busy").inc()
             answer(reply or self._busy(request, query.sig))
@@ -228,7 +245,7 @@ class Admission:
         answer: Callable[[Answer], None],
         has_room: Callable[[], bool],
     ) -> None:
-        """Accept a pull; see ClientService."""
+        """Accept a pull, or refuse it if the client has too many watches."""
         if self._lacks_rights_of(client):
             answer(self._busy(pull.digest(), bytes(SIGNATURE_BYTES)))
         elif not self.pulls.enter(client, pull, answer, has_room):
@@ -237,16 +254,16 @@ class Admission:
             answer(self._rejected(pull.digest(), bytes(SIGNATURE_BYTES), TOO_MANY_WATCHES, message))
 
     def _lacks_rights_of(self, client: bytes) -> bool:
-        """True if the store has not reached the epoch of a new key, and would wrongly refuse it."""
+        """True if the client is so new that the store does not know its permissions yet."""
         record = self._store.record
         return record.epoch < self._epoch and not record.has_client(client)
 
     def unwatch(self, answer: Callable[[Answer], None]) -> None:
-        """Forget the pulls of a connection; see ClientService."""
+        """Forget the pulls of the connection that `answer` writes to."""
         self.pulls.leave(answer)
 
     def unreadable(self, reason: str, message: str) -> Rejected:
-        """Reject a frame that contains no valid envelope; see ClientService."""
+        """Reject a frame that contains no valid envelope."""
         self._metrics.refused(reason)
         return self._rejected(ZERO_HASH, bytes(SIGNATURE_BYTES), reason, message)
 
@@ -269,8 +286,9 @@ class Admission:
             self._answer_together(shared[start : start + SHARED_REPLIES_MAX])
 
     def _may_share(self, outcome: Outcome) -> bool:
+        """True if this outcome's reply may share one signature with other replies."""
         return (
-            self.genesis.trust != "Crash"  # there, each reply carries its own proof
+            self.genesis.trust != "Crash"  # with Crash trust, each reply carries its own proof
             and len(outcome.results) <= LARGE_REPLY_BYTES
             and self.replies.may_share(outcome.client, outcome.session, outcome.request)
             and not self._was_removed_before(outcome.index)
@@ -368,12 +386,14 @@ class Admission:
     def _was_removed_before(self, index: int) -> bool:
         """True if this replica was no longer a member at this entry.
 
-        It could only sign under its old record, which would keep clients from the new one.
+        It must not answer then. Its answer would name the old epoch, so the client would not learn
+        that there is a new epoch.
         """
         engine = self._engine
         if engine.record.epoch == self._epoch or engine.status.me is not None:
             return False
-        return index > engine.core.chain.after(self._epoch, 1)[0].record.start_index
+        following = engine.core.chain.after(self._epoch, 1)[0]
+        return index > following.record.start_index
 
     def _unsigned_reply(self, outcome: Outcome) -> Reply:
         return Reply(

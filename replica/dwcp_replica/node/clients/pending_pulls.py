@@ -1,4 +1,7 @@
-"""Holds the pulls of watching clients until a matching event happens.
+"""Serves watches by long polling.
+
+A watching client sends a *pull*, which asks for the events in a key range after a given position.
+The answer is a signed *page* of events, and the client then sends its next pull.
 
 A pull is answered as soon as a matching event exists. After `progress_s` it gets an empty answer,
 which tells the client the current revision. Only the keys that were written are matched against
@@ -42,7 +45,7 @@ AGAIN_S: Final = 0.05
 SLICE_S_MAX: Final = 0.01
 """Matching yields to the event loop after this long."""
 SLOT_BYTES: Final = 1024
-"""For this limit, a pull with long keys counts once more for each such part of them."""
+"""Towards the limit of pulls, a pull counts once, plus once for each SLOT_BYTES of its keys."""
 PAGE_BUDGET: Final = 20_000
 """The work for one page (store/meter.py). It ends the scan earlier if the events are large."""
 
@@ -51,7 +54,7 @@ OnAnswer = Callable[[Answer], None]
 
 @dataclass(slots=True, eq=False)
 class _WaitingPull:
-    """A waiting pull. No event up to `quiet` matches it."""
+    """A waiting pull. The events up to the position `quiet` are known not to match it."""
 
     client: bytes
     pull: Pull
@@ -61,7 +64,7 @@ class _WaitingPull:
     since_s: float
     quiet: Place
     queued_as: Owner | None = None
-    """Its owner, while it waits for its turn to be examined."""
+    """The client or site in whose queue the pull waits to be examined; None if it is not queued."""
 
 
 def _weight(pull: Pull) -> int:
@@ -76,7 +79,7 @@ def _question(pull: Pull) -> Pull:
 class PendingPulls:
     """The waiting pulls. `sign` creates a signed page of events, and `deny` a refusal.
 
-    `charge` gets the time that each answer took.
+    `charge` is called with the client and the seconds that each answer took.
     """
 
     def __init__(
@@ -93,9 +96,11 @@ class PendingPulls:
         self._sign = sign
         self._deny = deny
         self._waiting: dict[tuple[OnAnswer, int], _WaitingPull] = {}
+        """The pulls by connection and watch, oldest first."""
         self._held: Counter[bytes] = Counter()
         self._seen_revision = store.revision
         self._arrived: list[_WaitingPull] = []
+        """The pulls to examine even without a new event: new ones and postponed ones."""
         self._queue: FairQueue[Owner, _WaitingPull] = FairQueue()
         self._filled = asyncio.Event()
 
@@ -111,8 +116,8 @@ class PendingPulls:
     ) -> bool:
         """Add a pull, replacing the same watch's older one. False if there are too many.
 
-        It is answered only while its connection `has_room`. Otherwise many watches behind a slow
-        link would overflow the connection, and start again on the next one.
+        The pull is answered only while its connection `has_room`. Otherwise many watches on a slow
+        link would overflow the connection, and would do so again after every reconnect.
         """
         request = pull.digest()
         slot = (answer, pull.watch)
@@ -126,7 +131,7 @@ class PendingPulls:
             client, pull, request, answer, has_room, time.monotonic(), pull.after
         )
         if old and _question(old.pull) == _question(pull):
-            # the same question again: what was examined may be compacted by now
+            # Keep the old pull's progress. The events that it has passed may be compacted by now.
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
             waiting.quiet = old.quiet
         self._drop(slot)
@@ -138,8 +143,9 @@ class PendingPulls:
 
     def leave(self, answer: OnAnswer) -> None:
         """Forget the pulls of a connection."""
-        for slot in [slot for slot in self._waiting if slot[0] == answer]:
-            self._drop(slot)
+        for connection, watch in list(self._waiting):
+            if connection == answer:
+                self._drop((connection, watch))
 
     def catch_up(self) -> None:
         """Schedule the matching of new revisions against the waiting pulls."""
@@ -148,7 +154,7 @@ class PendingPulls:
             self._filled.set()
 
     async def run(self) -> None:
-        """Answer what can be answered, until cancelled."""
+        """Answer pulls as they become due, until cancelled."""
         loop = asyncio.get_running_loop()
         timer = loop.call_later(0, self._filled.set)  # work may be left from before a restart
         due_s = 0.0
@@ -189,13 +195,16 @@ class PendingPulls:
             await give_way(began_s, SLICE_S_MAX)
 
     def _take_turn(self, owner: Owner, waiting: _WaitingPull) -> None:
-        waiting.queued_as, began_s = None, time.monotonic()
+        waiting.queued_as = None
+        began_s = time.monotonic()
         try:
             self._answer(waiting)
-        except Exception:  # its events must not count as examined
+        except Exception:
+            # If the pull stayed, `_matched` would move it past events that it has not delivered.
             self._drop((waiting.answer, waiting.pull.watch))
             raise
-        self._queue.charge(owner, cost_s := time.monotonic() - began_s)
+        cost_s = time.monotonic() - began_s
+        self._queue.charge(owner, cost_s)
         self._charge(waiting.client, cost_s)
 
     def _due(self) -> list[_WaitingPull]:
@@ -203,10 +212,14 @@ class PendingPulls:
         due = [*self._arrived, *self._matched()]
         self._arrived = []
         limit_s = time.monotonic() - self._limits.progress_s
-        return [*due, *takewhile(lambda one: one.since_s <= limit_s, self._waiting.values())]
+        due += takewhile(lambda waiting: waiting.since_s <= limit_s, self._waiting.values())
+        return due
 
     def _matched(self) -> Iterator[_WaitingPull]:
-        """The pulls that new events may match, or whose revision has come. The others move on."""
+        """Yield the pulls that new events may match, or that want an answer at this revision.
+
+        For all other pulls, `quiet` advances to this revision.
+        """
         self._seen_revision = self._store.revision
         written = self._store.key_store.keys.take_written()  # None after a state transfer
         if not self._waiting or written == set():
@@ -217,6 +230,7 @@ class PendingPulls:
         for waiting in self._waiting.values():
             if waiting.queued_as or waiting in new:  # it will search everything after `quiet`
                 continue
+            # Only the first written key at or after the start of the range needs to be tested.
             at = bisect_left(keys, waiting.pull.key)
             may_match = written is None or (at < len(keys) and covers(waiting.pull, keys[at]))
             if may_match or 0 < waiting.pull.prompt_at <= self._seen_revision:
@@ -239,8 +253,8 @@ class PendingPulls:
         if not access.covers(waiting.client, pull.key, pull.range_end, write=False):
             self._refuse(waiting, failures.PERMISSION_DENIED)
             return
-        # Events after a failed step stay hidden until a quorum has reported it. They could still be
-        # overruled (store/failed_steps.py).
+        # After an unexpected exception in the store, later events may be wrong. They stay hidden
+        # until a quorum has reported the same failure (store/failed_steps.py).
         certain = self._store.failed.certain_revision
         read = partial(
             read_page,
@@ -252,7 +266,8 @@ class PendingPulls:
             budget=PAGE_BUDGET,
             newest=certain,
         )
-        if (pulled := self._store.guarded(read)) is None:
+        pulled = self._store.guarded(read)
+        if pulled is None:
             self._refuse(waiting, failures.INTERNAL)
             return
         if certain is not None:

@@ -1,7 +1,10 @@
-"""Answers reads that need no log entry. Clients are served in turn, for a short time each.
+"""Answers queries, which are reads that need no log entry. Clients take turns.
 
-Clients rely on a replica never hiding a write that it has voted to commit
-(client/dwcp/_session/reads.py). So a linearizable read waits until those entries are executed.
+admission.py counts a query with `hold` while it checks the signature, and then calls `enter`.
+
+A linearizable read must see every write that this replica has voted to commit, because the write's
+client may already have its confirmation (client/dwcp/_session/reads.py). So a query comes with a
+log index, and waits until that entry is executed. A query that waits too long is refused.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ BYTES_MAX: Final = 32 * 1024 * 1024
 
 OnRead = Callable[[int, int, bytes], None]
 OnUnread = Callable[[bool], None]
-"""Gets True if the queue was too long, and False if this member has to catch up."""
+"""Called for a refusal: with True if the queue was too long, False if the member is behind."""
 
 
 @dataclass(slots=True, eq=False)
@@ -45,7 +48,7 @@ class _WaitingRead:
 
 
 class ReadQueue:
-    """The queries that wait for their turn at the store. `charge` gets the time of each."""
+    """The waiting queries. `charge` is called with the client and the seconds that a query took."""
 
     def __init__(
         self,
@@ -106,11 +109,13 @@ class ReadQueue:
 
     def catch_up(self) -> None:
         """Entries were executed. Queue the queries that have waited for them."""
-        self._executed, self._executed_s = self._store.applied_index, time.monotonic()
-        for waiting in [one for one in self._early if self._has_executed(one.index)]:
+        self._executed = self._store.applied_index
+        self._executed_s = time.monotonic()
+        for waiting in [early for early in self._early if self._has_executed(early.index)]:
             self._put(waiting)
 
     def _has_executed(self, index: int) -> bool:
+        # While `in_entry` is True, the entry at `applied_index` is only partly executed.
         return self._store.applied_index - self._store.in_entry >= index
 
     def _put(self, waiting: _WaitingRead) -> None:
@@ -134,14 +139,14 @@ class ReadQueue:
                     since_s = time.monotonic()
 
     async def refresh_index(self) -> None:
-        """Count keys in short slices until cancelled, so that a large count finds that done."""
+        """Update the store's key counts in the background, so that counting a range is fast."""
         while True:
             has_more = self._refresh_slice()
             idle_s = until_next_s(self._limits.index_pause_s)
             await asyncio.sleep(self._limits.read_slice_s_max if has_more else idle_s)
 
     def _refresh_slice(self) -> bool:
-        """Returns True if there is more to do."""
+        """Update the counts for a short time. Returns True if there is more to do."""
         until_s = time.monotonic() + self._limits.read_slice_s_max
         while not self._store.is_fetching_state and self._store.key_store.keys.index.refresh():
             if time.monotonic() >= until_s:
@@ -159,7 +164,8 @@ class ReadQueue:
             return
         revision, results = self._store.read(waiting.query.client, waiting.body.operations)
         waiting.then(self._store.applied_index, revision, results)
-        self._queue.charge(owner, cost_s := time.monotonic() - began_s)
+        cost_s = time.monotonic() - began_s
+        self._queue.charge(owner, cost_s)
         self._charge(waiting.query.client, cost_s)
 
 

@@ -1,4 +1,11 @@
-"""Passes members' messages to the engine, after checking limits and signatures."""
+"""Queues the messages of other members for the consensus engine.
+
+    connection --> Intake (limits) --> SignatureGate (signatures.py) --> Inbox --> runner.py
+
+A faulty member could send messages faster than the engine can process them. So each sender may have
+only a limited amount waiting, senders take turns, and the processor time of each message is
+reported to the throttle (net/throttle.py), which slows down a sender that wastes it.
+"""
 
 from __future__ import annotations
 
@@ -19,17 +26,17 @@ from dwcp_runtime.wire.peer import Append, PeerMessage, PrePrepare
 
 HELD_MAX: Final = 256
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024
-"""What one member may have waiting for the engine. Above it, its connection is not read."""
+"""A member's connection is not read while this many of its messages or bytes are waiting."""
 OURS: Final = -1
 """The sender of the process's own events."""
 Stepped = Callable[[Ready, float], None]
-"""Gets the effects of an event, and the seconds of processor time that its step took."""
+"""A callback that gets an event's effects, and the processor seconds that the event took."""
 
 
 class Inbox:
-    """The events that wait for the core: in order for each sender, and senders take turns.
+    """The events that wait for the engine. Each sender's stay in order, and senders take turns.
 
-    It accepts every event. `Intake` limits those of members, and the core's requests our own.
+    The inbox has no limit of its own. `Intake` limits the messages of members.
     """
 
     def __init__(self) -> None:
@@ -42,31 +49,36 @@ class Inbox:
     def put(
         self, event: Input | Preference, sender: int = OURS, then: Stepped | None = None
     ) -> None:
-        """Add an event. The engine calls `then` after its step."""
+        """Add an event. The engine calls `then` after it has processed the event."""
         self._queue.put(sender, (event, then))
         self.wake()
 
     def filled(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
-        """A future for the one reader. It is done after the next `put` or `wake`."""
+        """Return a future that completes at the next `put` or `wake`. Only one task may wait."""
         self._filled = loop.create_future()
         return self._filled
 
     def wake(self) -> None:
         """Wake the reader."""
-        filled, self._filled = self._filled, None
+        filled = self._filled
+        self._filled = None
         if filled is not None and not filled.done():
             filled.set_result(None)
 
     def take(self, count_max: int) -> list[tuple[Input | Preference, Stepped | None]]:
         """Take the next events."""
-        return [self._queue.pop()[1] for _ in range(min(count_max, len(self._queue)))]
+        events = []
+        for _ in range(min(count_max, len(self._queue))):
+            _sender, event = self._queue.pop()
+            events.append(event)
+        return events
 
 
 class Intake:
     """Brings messages to the engine's inbox, in order for each sender.
 
-    While a message has to wait, its sender's connection isn't read. `leads` says whether a sender
-    is the current leader, and `account` whose limits it uses.
+    `leads` says whether a sender is the current leader. `account` maps a sender to the number
+    under which its usage is counted, because several senders can share one set of limits.
     """
 
     def __init__(
@@ -125,8 +137,9 @@ class Intake:
 
         checks = [] if is_quick(message, size_bytes) else self._signatures.message(message)
         pass_on = partial(self._inbox.put, FromPeer(sender, message), account, stepped)
-        count = self._gate.push_message(checks, pass_on, sender)
-        # The leader cannot know that this member is too far behind to use its proposals.
-        if count and isinstance(message, PrePrepare | Append) and self._leads(sender):
-            count = 0
-        checking_s = time.thread_time() - began_s + count * CHECK_S
+        check_count = self._gate.push_message(checks, pass_on, sender)
+        # Do not charge the leader for the signatures in its proposals. It cannot know whether this
+        # member is too far behind to use them.
+        if check_count and isinstance(message, PrePrepare | Append) and self._leads(sender):
+            check_count = 0
+        checking_s = time.thread_time() - began_s + check_count * CHECK_S

@@ -1,5 +1,9 @@
 """Gives each change of leader a reason, for the log, the metrics and the status.
 
+The consensus engine first reports that it has given up a leader, and later that it has entered a
+new view (PBFT), term (Raft) or epoch. This module remembers the reason from the first event, and
+records the change at the second.
+
 A member reports what it has observed itself, so two members can name different reasons.
 docs/reference/switching.md explains each reason.
 """
@@ -63,7 +67,9 @@ class LeaderChanges:
             case EpochSealed():
                 self._reason = None
             case ViewEntered(view, _) if view != self._view or self._reason is not None:
-                self._change(self._record, view, self._reason or "joined")
+                # Without a reason of its own, this member has only followed the others.
+                reason_seen = "joined" if self._reason is None else self._reason
+                self._change(self._record, view, reason_seen)
             case EpochEntered(certified, _):
                 record = certified.record
                 if self._reason not in ("panic", "equivocation"):

@@ -1,11 +1,13 @@
-"""Keeps the log short, by starting a new log file and deleting the older ones.
+"""Keeps the write-ahead log short, by starting a new log file (segment) and deleting the old ones.
 
-    enough log --> a new segment starts, with records that summarize all earlier ones
-               --> the committed state is synced
-               --> the segments before are removed, their headers archived
+The engine (runner.py) asks `is_due` between its writes. A compaction then has three steps:
 
-When the new segment starts, the committed state is the newest stable one, and the segment's records
-reach back to it. A crash in between leaves the longer log.
+1. A new segment starts. Its first records summarize the earlier log, and include all entries that
+   the state file does not contain yet.
+2. The state file is synced.
+3. The old segments are deleted. The signed headers in them are archived, as evidence against liars.
+
+A crash between the steps is harmless, because the old segments are still there.
 """
 
 from __future__ import annotations
@@ -28,6 +30,7 @@ from dwcp_runtime.wire.volume import Shares
 SPREAD_MAX: Final = 1.25
 """All logs grow at the same rate. Up to 25% of jitter keeps members from compacting at once."""
 SOON_BYTES_MIN: Final = 1024 * 1024
+"""`compact_soon` leaves a log alone if it is smaller than this."""
 
 _log = logging.getLogger(__name__)
 
@@ -50,11 +53,14 @@ class LogCompactor:
         self._log_bytes = config.log_bytes
         self._enough_bytes = config.log_bytes or SOON_BYTES_MIN
         self._retention_bytes = config.log_retention_bytes
-        self._is_low = self._is_wanted = False
+        self._is_low = False
+        self._is_wanted = False
         self._kept_bytes = 0
+        """The size of the log after the last attempt to compact it."""
         self._tried_index: int | None = None
         self._spread = random.uniform(1.0, SPREAD_MAX)  # noqa: S311 no secret
         self._pending: tuple[int, int] | None = None
+        """During a compaction: the number of the new segment, and the index of the saved state."""
         self._asked = asyncio.Event()
 
     def clear_damage(self) -> None:
@@ -63,12 +69,13 @@ class LogCompactor:
             self._wal.clear_damage()
 
     def set_limits(self, shares: Shares, *, is_low: bool) -> None:
-        """Follow the volume's budget. While space is low, the log is cut more often."""
+        """Follow the volume's budget. While space is low, the log is compacted more often."""
         enough_bytes = self._log_bytes or shares.log_growth_bytes
-        sooner_bytes = max(
-            enough_bytes // 4, self._kept_bytes // 2
-        )  # each cut copies what it keeps
-        self._enough_bytes = min(enough_bytes, sooner_bytes) if is_low else enough_bytes
+        if is_low:
+            # A compaction rewrites the records that it keeps, so it must still be worth that work.
+            sooner_bytes = max(enough_bytes // 4, self._kept_bytes // 2)
+            enough_bytes = min(enough_bytes, sooner_bytes)
+        self._enough_bytes = enough_bytes
         self._is_low = is_low
         self.archive.limit_bytes = 2 * shares.evidence_bytes
 
@@ -90,16 +97,16 @@ class LogCompactor:
         """True if the state cannot be saved, and no more changes may wait in memory."""
         if self.state_failure is None:
             return False
-        # A deletion moves values into the history. Only the compaction after it makes the commit
-        # small, so execution must go on even if all keys were deleted.
+        # Users free space by deleting keys and then compacting their history. Between the two, the
+        # deleted values wait in memory. Allow for them, or the second step could never execute.
         deleted_bytes = 0 if store.is_fetching_state else store.record.settings.quota_bytes
         return self._state.records.unsaved_bytes > self.limits.unsaved_bytes_max + 2 * deleted_bytes
 
     @property
     def is_busy(self) -> bool:
-        """True until the old segments are removed.
+        """True from the start of a new segment until the old segments are removed.
 
-        The disk's thread then works on the log, so nothing else may write to it.
+        Meanwhile, a write may have to wait for the thread that removes them.
         """
         return self._pending is not None
 
@@ -156,10 +163,11 @@ class LogCompactor:
         except DiskFull as error:
             self._postpone(error)
             return
-        self.snapshot_index, self._kept_bytes = saved, wal.total_bytes
+        self.snapshot_index = saved
+        self._kept_bytes = wal.total_bytes
         _log.info("log-cut", extra={"index": saved, "removed_bytes": before - wal.total_bytes})
 
     def _postpone(self, error: DiskFull) -> None:
-        """Retry after the log has grown by the same amount."""
+        """Give up until the log has grown enough for another compaction."""
         self._kept_bytes = self.log_bytes
         _log.warning("log-cut-put-off", extra={"detail": str(error)})

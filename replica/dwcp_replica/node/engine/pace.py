@@ -12,7 +12,7 @@ from typing import Final
 from dwcp_replica.limits import NodeLimits
 
 STALL_SHOWN_S: Final = 5.0
-"""How long a slow write counts after its end, unless a quicker one follows."""
+"""After a slow write, the disk counts as stalled for this long, or until a quick write follows."""
 
 
 class DiskPace:
@@ -22,6 +22,7 @@ class DiskPace:
         self._limits = limits
         self._latest_s: deque[float] = deque(maxlen=limits.syncs_remembered)
         self.is_quick = False
+        """True if recent syncs were so fast that the event loop may wait for the next one."""
         self._began_s: float | None = None
         self._ended_s = 0.0
         self._waited_s = 0.0
@@ -38,11 +39,11 @@ class DiskPace:
         self._began_s = None
 
     def is_stalled(self, now_s: float, request_timeout_s: float) -> bool:
-        """True if the current write takes too long for a vote, or the last one just did."""
+        """True if the current write, or one that has just ended, delays votes for too long."""
         patience_s = max(self._limits.disk_stalled_s_min, request_timeout_s)
         if self._began_s is not None and now_s - self._began_s > patience_s:
             return True
-        # Otherwise a very slow disk would look healthy at the start of each write.
+        # The last write counts too, or a very slow disk would look healthy whenever a write starts.
         return self._waited_s > patience_s and now_s - self._ended_s <= STALL_SHOWN_S
 
     def note(self, took_s: float) -> None:
@@ -50,5 +51,9 @@ class DiskPace:
         self._latest_s.append(took_s)
         times_s = sorted(self._latest_s)
         limits = self._limits
-        is_known = len(times_s) == self._latest_s.maxlen and times_s[-1] <= limits.sync_stall_s_max
-        self.is_quick = is_known and times_s[len(times_s) // 2 - 1] <= limits.quick_sync_s_max
+        has_enough_samples = len(times_s) == self._latest_s.maxlen
+        has_stalled = times_s[-1] > limits.sync_stall_s_max
+        median_s = times_s[len(times_s) // 2 - 1]
+        self.is_quick = (
+            has_enough_samples and not has_stalled and median_s <= limits.quick_sync_s_max
+        )

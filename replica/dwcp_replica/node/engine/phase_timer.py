@@ -1,8 +1,13 @@
-"""Measures how long entries stay in each phase of consensus, from the core's effects.
+"""Measures how long log entries stay in each phase of consensus, for the metrics and the status.
 
-The core has no clock; its effects say when an entry was accepted (its record), when it was
-prepared (its first certificate) and when it was final (it is executed). Times are taken where
-the core is stepped, so they include waiting for votes, but not the disk writes that follow.
+The consensus core has no clock. So the runner shows this module the effects of each of the core's
+steps, and the effects reveal how far an entry has come:
+
+    accepted    the core writes the entry to its log     the phase "prepare" begins
+    prepared    it writes a quorum's prepare votes       the phase "commit" begins
+    final       it has the entry executed                the phase "commit" ends
+
+Each time is taken when the core asks for the effect, not when the effect is complete.
 """
 
 from __future__ import annotations
@@ -22,7 +27,7 @@ RECENT_MAX: Final = 32
 
 
 class PhaseTimer:
-    """Feeds `seconds`, a histogram with the label `phase`: prepare, commit."""
+    """Records durations in the histogram `seconds`, whose label is "prepare" or "commit"."""
 
     def __init__(self, seconds: Histogram, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._prepare = seconds.labels("prepare")
@@ -30,10 +35,11 @@ class PhaseTimer:
         self._clock_s = clock_s
         self._accepted: dict[int, float] = {}
         self._prepared: dict[int, tuple[float, float]] = {}
+        """When each prepared entry was accepted, and when it was prepared."""
         self._totals_s: deque[float] = deque(maxlen=RECENT_MAX)
         self.observer: Callable[[Ready], None] | None = None
         self.final_s: float | None = None
-        """When an entry became final last; None before the first."""
+        """When the latest entry became final; None if no entry has yet."""
 
     @property
     def commit_ms(self) -> float | None:
@@ -51,20 +57,22 @@ class PhaseTimer:
                     self._accepted[entry.header.index] = now_s
                 case CertificateRecord(certificate) if certificate.kind == "prepare":
                     self._note_prepared(certificate.header.index, now_s)
-        self.final_s = now_s if ready.apply else self.final_s
+        if ready.apply:
+            self.final_s = now_s
         for entry in ready.apply:
             self._note_final(entry.header.index, now_s)
 
     def _note_prepared(self, upto: int, now_s: float) -> None:
-        for index in [i for i in self._accepted if i <= upto]:
+        # A certificate also covers all earlier entries.
+        for index in [index for index in self._accepted if index <= upto]:
             accepted_s = self._accepted.pop(index)
             self._prepare.observe(now_s - accepted_s)
             self._prepared[index] = accepted_s, now_s
 
     def _note_final(self, index: int, now_s: float) -> None:
-        """Catch-up makes entries final that were never prepared here: they have no phases."""
         self._accepted.pop(index, None)
         times = self._prepared.pop(index, None)
+        # An entry that this member fetched to catch up was never prepared here, and is not timed.
         if times is not None:
             accepted_s, prepared_s = times
             self._commit.observe(now_s - prepared_s)

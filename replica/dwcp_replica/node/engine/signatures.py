@@ -1,8 +1,11 @@
-"""Checks signatures on other threads before the core asks for them.
+"""Verifies signatures on other threads, before the consensus core needs them.
 
 PyNaCl releases the interpreter lock while it verifies, so a batch's hundreds of client signatures
-need not stop the event loop. Valid signatures are cached in the verifier that the core uses. The
-core still verifies each one, so correctness never depends on this module.
+need not stop the event loop. `SignatureFinder` lists the signatures in a message, and
+`SignatureGate` holds the message back until they are verified.
+
+Valid signatures are cached in the verifier that the core uses. The core still asks that verifier
+about each signature, so a signature that this module misses only costs time.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ Check = tuple[bytes, bytes, bytes]
 
 CHECKS_PER_MESSAGE_MAX: Final = 4096
 CLIENTS: Final = -1
-"""All clients share this sender number, and so one turn."""
+"""The sender number of all clients. Together, they get as many turns as one member."""
 INLINE_CHECKS_MAX: Final = 8
 """Up to this many signatures are faster to check inline than on a thread."""
 CHECKS_AT_ONCE_MAX: Final = 2048
@@ -58,19 +61,19 @@ class SignatureFinder:
         self._record = record
         self.scope = scope_of(genesis, record)
         self._keys = [member.identity for member in record.members]
-        self._clients = frozenset([c.key for c in record.clients] + self._keys)
+        self._clients = frozenset([client.key for client in record.clients] + self._keys)
 
     def envelope(self, envelope: Envelope) -> Check:
-        """The check of a client's signature."""
+        """The client's signature on an envelope, which is a request for the log."""
         signed = envelope_signing_bytes(self._genesis, envelope.body)
         return (envelope.client, signed, envelope.sig)
 
     def query(self, query: Query) -> Check:
-        """The check of a client's signature."""
+        """The client's signature on a query, which is a read that bypasses the log."""
         return (query.client, query_signing_bytes(self._genesis, query.body), query.sig)
 
     def message(self, message: PeerMessage) -> list[Check]:
-        """The signatures in a peer's message that are worth checking in advance. A vote is not."""
+        """The signatures in a peer's message. Single votes are left to the core."""
         # One large frame must not keep the threads busy for long. The core checks what is left.
         return list(islice(self._message(message), CHECKS_PER_MESSAGE_MAX))
 
@@ -79,8 +82,11 @@ class SignatureFinder:
             case PrePrepare(entry):
                 yield from self._entry(entry)
             case Forward(envelopes):
-                # the core drops most of a member's flood without looking at the signatures
-                yield from self._envelopes(one for one in envelopes if one.client not in self._keys)
+                # Skip the members' own requests. If a member floods us with them, the core drops
+                # most without checking their signatures.
+                yield from self._envelopes(
+                    envelope for envelope in envelopes if envelope.client not in self._keys
+                )
             case Entries():
                 yield from self._headers(entry.header for entry in message.entries)
                 yield from self._headers(message.links)
@@ -173,7 +179,7 @@ def is_quick(message: PeerMessage, size_bytes: int) -> bool:
         return _signed_in(message.entry) <= INLINE_CHECKS_MAX
     if not isinstance(message, Append) or message.elections:
         return False
-    votes = sum(1 + len(one.votes) for one in message.certificates)
+    votes = sum(1 + len(certificate.votes) for certificate in message.certificates)
     if votes + len(message.entries) > INLINE_CHECKS_MAX or size_bytes > INLINE_BYTES_MAX:
         return False
     return votes + sum(map(_signed_in, message.entries)) <= INLINE_CHECKS_MAX
@@ -213,8 +219,9 @@ class SignatureGate:
     def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> int:
         """Call `then` after the signatures in a peer's message have been checked.
 
-        With few signatures, `then` is called immediately and the core checks them. The core skips
-        messages that arrive too late to matter. Returns the number of signatures that are new here.
+        With few signatures, `then` is called immediately, and checking is left to the core. That
+        saves work, because the core ignores messages that arrive too late to matter.
+        Returns the number of signatures that were not in the cache.
         """
         unknown = self._unknown(checks)
         if self._is_quick(sender, unknown):
@@ -264,6 +271,7 @@ class SignatureGate:
     async def _check(self, batch: list[_WaitingCheck]) -> None:
         loop = asyncio.get_running_loop()
         unknown = list(dict.fromkeys(check for waiting in batch for check in waiting.checks))
+        # The replica has two threads for this, and each gets half of the work.
         half = (len(unknown) + 1) // 2
         parts = [part for part in (unknown[:half], unknown[half:]) if part]
         halves = await asyncio.gather(

@@ -1,11 +1,15 @@
 """Shares a member's time equally between the sites whose clients are active.
 
-Turns in a queue are not enough: one request can cost a thousand times as much as another. So the
-member measures what each site's clients cost it, and stops reading their connections while the site
-is over its share. That happens before a request is timed, so no leader is blamed for the wait.
+A *site* is one of several parties that run a cluster together without trusting each other. Each has
+its own members and clients, and must not be able to slow down the clients of the other sites.
 
-A paused site loses time even if nobody else needs it. Without sites, clients therefore only take
-turns: one probe in each second would otherwise halve the speed of a busy gateway.
+Taking turns in a queue is not enough, because one request can cost a thousand times as much as
+another. So the member measures the time that it spends on each site's clients, and stops reading
+their connections while the site is over its share. Members time requests to detect a slow leader,
+but only after reading them, so the leader is not blamed for this pause.
+
+A site is paused even if the other active sites do not use their shares. So clusters without
+sites do not use this for their clients: one probe a second would halve the speed of a busy gateway.
 """
 
 from __future__ import annotations
@@ -26,12 +30,14 @@ ACTIVE_MS: Final = 1000
 BURST_S: Final = 0.2
 """How far a site may be ahead of its share."""
 PAUSE_MS_MAX: Final = 10_000
-"""Clients give up a connection that is silent for much longer."""
+"""The longest pause. Clients give up a connection that is silent for much longer."""
 COST_S_MAX: Final = 0.25
-"""If one piece of work takes longer, the process was probably stalled."""
-FRAME_S, BYTE_S = 0.0001, 2e-8
-"""About the work that is not measured: to decrypt, order, store and answer a request."""
+"""The highest charge for one piece of work. A longer time probably means a stalled process."""
+FRAME_S: Final = 0.0001
+BYTE_S: Final = 2e-8
+"""Estimates of the work that is not measured: decrypting, ordering, storing and answering."""
 FORWARD_PAUSE_MS: Final = 800
+"""A site that would have to pause this long is far over its share (see `filtered`)."""
 
 
 class SiteTime:
@@ -49,7 +55,8 @@ class SiteTime:
 
     def charge(self, client: bytes, cost_s: float) -> None:
         """Count time that was spent on this client."""
-        if (site := self._site(client)) is not None:
+        site = self._site(client)
+        if site is not None:
             self._time.charge(site, min(cost_s, COST_S_MAX), self._clock() * 1000)
 
     def pause_s(self, client: bytes) -> float:
@@ -59,8 +66,9 @@ class SiteTime:
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> Awaitable[None] | None:
-        """Call `take` with a client's frame: now, or in the awaitable that this returns."""
-        if (site := self._site(client)) is None:
+        """Call `take` with a client's frame. If the site must wait, return an awaitable for it."""
+        site = self._site(client)
+        if site is None:
             take(frame)
         elif self._lines[site].locked() or self.pause_s(client):
             return self._take_later(self._lines[site], client, take, frame)
@@ -69,17 +77,22 @@ class SiteTime:
         return None
 
     def filtered(self, member: bytes, message: Forward) -> Forward:
-        """Drop what a member forwards for its own site, while that is far over its share.
+        """Drop the requests that a member forwards for its own site, if it is far over its share.
 
-        What other members forward must stay, because enough of them can replace the leader.
+        Requests that it forwards for other sites are kept. If the leader ignored those, enough
+        members could complain to replace it.
         """
         site = shares_of(self._record()).members.get(member)
         if self._time.wait_ms(site, self._clock() * 1000) < FORWARD_PAUSE_MS:
             return message
-        kept = [
-            (at, one) for at, one in enumerate(message.envelopes) if self._site(one.client) != site
-        ]
-        return Forward(tuple(one for _, one in kept), sum(at < message.overdue for at, _ in kept))
+        kept = []
+        overdue = 0
+        for position, envelope in enumerate(message.envelopes):
+            if self._site(envelope.client) != site:
+                kept.append(envelope)
+                if position < message.overdue:  # the overdue requests come first
+                    overdue += 1
+        return Forward(tuple(kept), overdue)
 
     def _site(self, client: bytes) -> Owner | None:
         return shares_of(self._record()).owners.get(client)
@@ -87,7 +100,7 @@ class SiteTime:
     async def _take_later(
         self, line: asyncio.Lock, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> None:
-        # One after the other, or a site would gain a request for each of its connections.
+        # Without the lock, all connections of a site would pass at once when its pause ends.
         async with line:
             while pause_s := self.pause_s(client):  # noqa: ASYNC110 - it waits for a time
                 await asyncio.sleep(max(pause_s, 0.001))
