@@ -1,9 +1,11 @@
 """Keeps the signed headers and election certificates of deleted log files, as evidence.
 
-They must be kept below checkpoints until the epoch ends (epochs.md, Checkpoints), and are deleted
-once a quorum holds the start of a later one. A header needs about 140 bytes, however large its
-entry was. Each time old log files are deleted, one file is written for each epoch. Several files
-may contain the same header.
+If a leader signs two different entries for one position, their two headers prove that it has lied.
+So the log compactor (node/engine/log_compactor.py) saves the headers here before it deletes log
+files. A header needs about 140 bytes, however large its entry was.
+
+The evidence of an epoch is kept until a quorum has started a later epoch (epochs.md, Checkpoints).
+Each compaction writes one file for each epoch. Several files may contain the same header.
 """
 
 from __future__ import annotations
@@ -40,7 +42,7 @@ _log = logging.getLogger(__name__)
 
 
 class Archived(Struct, frozen=True, array_like=True):
-    """What was kept of the segments that were deleted together."""
+    """The content of one archive file."""
 
     headers: tuple[EntryHeader, ...]
     elections: tuple[AnyElection, ...]
@@ -66,7 +68,10 @@ class Archive:
         return sum(size for name, size in self._sizes.copy().items() if _epoch_of(name) == epoch)
 
     def add(self, segments: Sequence[Path], binding: bytes) -> None:
-        """Keep the evidence in these segments. Raises DiskFailure and ForeignDirectory."""
+        """Archive the evidence in these log files. `binding` identifies the member (wal.py).
+
+        Raises DiskFailure and ForeignDirectory.
+        """
         try:
             for epoch, kept in _evidence(segments, self.first_epoch).items():
                 number = int(segments[-1].stem)
@@ -77,7 +82,8 @@ class Archive:
                 replace_file(self.path / name, data)
                 self._sizes[name] = len(data)
         except OSError as error:
-            # Keeping the segments instead would leave the disk full, and the member unable to vote.
+            # On a full disk, drop the evidence. Keeping the log files instead would leave the disk
+            # full, and the member unable to vote.
             if error.errno not in NO_SPACE:
                 raise DiskFailure(f"cannot write to {self.path}: {error}") from error
             _log.warning("evidence-dropped", extra={"detail": str(error)})
@@ -103,6 +109,7 @@ def _epoch_of(name: str) -> int:
 
 def _evidence(segments: Sequence[Path], first_epoch: int) -> dict[int, Archived]:
     """The evidence in these segments, by epoch."""
+    # The inner dicts drop duplicates and keep the order.
     headers: defaultdict[int, dict[EntryHeader, None]] = defaultdict(dict)
     elections: defaultdict[int, dict[bytes, AnyElection]] = defaultdict(dict)
     for path in segments:

@@ -1,19 +1,19 @@
 """A member's data directory: its keys, its genesis and its log.
 
 A member is identified by the key on its volume. The key is created at the first start and never
-leaves the volume. The volume also contains everything that the member has signed. Without this
-record, the key is dangerous, because the member could contradict its own votes. If a part of the
-directory is missing, it is therefore refused and not repaired. The member has to be replaced under
-a new name.
+leaves the volume. The log on the volume records the member's votes. With its key but without its
+log, a member could contradict its own votes. So a directory with missing parts is refused, never
+repaired, and the member has to be replaced under a new name.
 
 - `LOCK`: locked while a process runs. It contains the process id.
-- `refusals`: one line for each process that was refused in the meantime
+- `refusals`: one line for each other process that has found the directory locked
 - `identity.key`, `tls.key`, `tls.crt`, and files of a key change (rekey.py)
 - `member.json`: written last, so it shows that the first start was completed
-- `wal/`, `genesis.msgpack`
+- `wal/`: the write-ahead log
+- `genesis.msgpack`: the cluster's first record, which lists its founding members
 - `log-opened`: shows that `wal/` must not be empty any more
-- `cluster-version-N`: keeps older code from reading files that it would take for damaged
-- `results`: only with a user's machine, see node/results_file.py
+- `cluster-version-N`: stops older versions of DWCP, which would consider newer files damaged
+- `results`: only with a custom state machine (node/results_file.py)
 - `invitation.msgpack`: only if the member joined later
 - `removed.json`: only if the member was removed. It names the first epoch without the member.
 """
@@ -86,7 +86,7 @@ class DataDirectory:
         self._signer, self._fingerprint = _read_keys(path, self._member)
         self._next = rekey.next_key(path)
         self._genesis = _load_genesis(path / _GENESIS)
-        # Such a member would accept a new genesis, although its key has already voted.
+        # Without its genesis, the member would accept a new one, although its key has voted.
         if self._genesis is None and any(self.wal_path.iterdir()):
             raise LostIdentity(f"{path} has a log but has lost {_GENESIS}: {_REPLACE}")
         for draft in list(path.rglob(DRAFTS)):  # left by a crash; the lock keeps other writers out
@@ -125,7 +125,7 @@ class DataDirectory:
 
     @property
     def next_signer(self) -> Ed25519Signer | None:
-        """The next key, until an epoch record contains it. None if there is no key change."""
+        """The member's next key during a change of keys, and otherwise None."""
         return self._next
 
     @property
@@ -136,7 +136,8 @@ class DataDirectory:
     @property
     def first_key(self) -> bytes:
         """The member's first public key. Its log is bound to this key."""
-        return next(iter(self.former_keys), self._signer.public_key)
+        former_keys = self.former_keys
+        return former_keys[0] if former_keys else self._signer.public_key
 
     def make_next_key(self) -> Ed25519Signer:
         """Create the member's next key, or return it if it exists. Raises DiskFailure."""
@@ -149,7 +150,8 @@ class DataDirectory:
         assert self._next is not None, "a key is made before it is adopted"
         with disk_errors(f"change the key in {self.path}"):
             self._member = rekey.adopt(self.path, self._member)
-        self._signer, self._next = self._next, None
+        self._signer = self._next
+        self._next = None
 
     @property
     def certificate_fingerprint(self) -> bytes:
@@ -181,7 +183,7 @@ class DataDirectory:
         self._mark(_LOG_OPENED)
 
     def note_version(self, version: int) -> None:
-        """Remember the cluster version. Raises ForeignDirectory if it is too new, DiskFailure."""
+        """Save the cluster version. Raises DiskFailure, or ForeignDirectory if it is too new."""
         if problem := version_problem(version):
             raise ForeignDirectory(f"{self.path}: {problem}")
         self._mark(f"{_VERSION}{version}")
@@ -244,9 +246,9 @@ class DataDirectory:
         Raises DiskFailure.
         """
         with disk_errors(f"erase the key in {self.path}"):
-            # Stolen keys of removed members could sign another successor for their epoch
-            # (epochs.md, Changing members). The marker comes first, so that a start after a crash
-            # finishes the erasing.
+            # A thief with the keys of removed members could sign a false history (epochs.md,
+            # Changing members). Write the marker first, so that the next start finishes the
+            # erasing after a crash.
             replace_file(self.path / _REMOVED, msgspec.json.encode(RemovedFile(epoch)) + b"\n")
             rekey.erase_all(self.path)
 
@@ -284,12 +286,11 @@ def _check_ours(path: Path) -> None:
 def _lock(path: Path) -> int:
     """Lock the directory and write our process id into the lock file.
 
-    If another process has the lock, the refusal is recorded for that process.
+    If another process has the lock, add a line to `refusals`, which that process shows as a metric.
     """
     fd = os.open(path / _LOCK, os.O_RDWR | os.O_CREAT, 0o644)
     try:
-        # Two processes with one key would each miss the other's votes, and could sign contradicting
-        # ones.
+        # Two processes with one key would not know each other's votes, and could contradict them.
         system.lock(fd)
     except BlockingIOError:
         text = os.pread(fd, 32, 0).strip()
@@ -298,9 +299,9 @@ def _lock(path: Path) -> int:
             refusals.write(b"%d\n" % os.getpid())
         raise DirectoryLocked(str(path), int(text) if text.isdigit() else None) from None
     line = b"%d\n" % os.getpid()
-    write_all(fd, line)  # over the old line, which works on a full disk too
+    write_all(fd, line)  # overwrite before truncating, because that works on a full disk too
     os.ftruncate(fd, len(line))
-    (path / SPARE).unlink(missing_ok=True)  # a start needs room, and the disk may be full
+    (path / SPARE).unlink(missing_ok=True)  # free the reserved space, because a start needs room
     (path / _REFUSALS).unlink(missing_ok=True)
     return fd
 
@@ -345,8 +346,8 @@ def _check_not_removed(path: Path) -> None:
 def _make_member(path: Path, name: str, cluster: str) -> MemberFile:
     """Create everything that a member needs, or complete an interrupted first start.
 
-    member.json is written last. Existing keys are used and never overwritten. Nobody has seen them
-    yet.
+    member.json is written last. Keys from an interrupted start are safe to reuse, because they have
+    not signed any votes.
     """
     ignore_data_directory(path)
     if not (path / rekey.KEY).exists():

@@ -32,7 +32,7 @@ class LogDamaged(LocalFault):
     """The log is damaged before its end. It must stay as it is, and nothing can be appended."""
 
 
-class DiskFull(Exception):  # noqa: N818 - a state that passes, not a fault
+class DiskFull(Exception):  # noqa: N818 - a temporary condition, not a fault
     """There is no space for these records.
 
     None of them was written, and earlier ones are not affected.
@@ -64,7 +64,7 @@ class ForeignDirectory(DataFault):
 
 
 class LostIdentity(ForeignDirectory):
-    """A key file is missing. Without its records, a member could contradict its own votes."""
+    """A key file or the log is missing or damaged, so the member must be replaced."""
 
 
 class RemovedMember(ForeignDirectory):
@@ -72,4 +72,4 @@ class RemovedMember(ForeignDirectory):
 
 
 class GenesisConflict(DataFault):
-    """The directory already contains another genesis, which is never replaced."""
+    """The directory already has another genesis, which is the first record of a cluster."""

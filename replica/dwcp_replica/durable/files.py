@@ -1,4 +1,8 @@
-"""Reporting errors of the disk, writing all bytes to a file descriptor, and erasing a file."""
+"""File operations that the log, the state and the data directory share.
+
+Callers must tell two kinds of error apart. After DiskFull, the replica waits and tries again. After
+DiskFailure, it must stop. `disk_errors` turns an OSError into one of them.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 @contextmanager
 def disk_errors(action: str, *, can_wait: bool = False) -> Iterator[None]:
-    """Raise DiskFailure for an OSError, or DiskFull if the action can wait for space."""
+    """Turn an OSError into DiskFailure. With `can_wait`, a lack of space becomes DiskFull."""
     try:
         yield
     except OSError as error:
@@ -32,7 +36,8 @@ def write_all(fd: int, data: bytes) -> None:
     """Write all of `data`. A single call of `os.write` may write only a part. Raises OSError."""
     view = memoryview(data)
     while view:
-        view = view[os.write(fd, view) :]
+        written_bytes = os.write(fd, view)
+        view = view[written_bytes:]
 
 
 def erase_file(path: Path) -> None:

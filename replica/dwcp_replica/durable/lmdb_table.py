@@ -1,9 +1,12 @@
 """An ordered table in LMDB whose keys can have any length. LMDB itself allows 511 bytes.
 
-A key of up to 510 bytes is stored as it is. A longer one is cut into segments, and each segment is
-stored in a *level*: the first among the short keys, and the others in a second database, after the
-SHA-256 of everything before the segment. The last segment has the value. Each of the others has a
-*marker*, which is the segment and one more byte:
+The replicated state (lmdb_file.py) is stored in such tables.
+
+A key of up to 510 bytes is stored as it is. A longer key is cut into segments, like a path in a
+directory tree. The first segment is stored among the short keys. Each later segment is stored in a
+second database, prefixed with the SHA-256 of all earlier segments. Entries with the same prefix
+form a *level*. The last segment has the value. The other segments are stored as *markers*, which
+end with an extra zero byte:
 
     main database    first segment, 00                            (nothing)
     second database  hash(first), second segment, 00              (nothing)
@@ -29,7 +32,7 @@ SEGMENT_BYTES: Final = SHORT_BYTES_MAX - _LEVEL_BYTES
 """The size of the segments after the first."""
 
 _Transaction: TypeAlias = "lmdb.Transaction[Any]"
-"""It returns bytes, because it is opened without buffers."""
+"""A transaction. Ours are opened without buffers, so they return bytes."""
 Walk = Iterator[tuple[bytes, Callable[[], bytes]]]
 """Keys, each with a function that reads its value. Call it before you take the next key."""
 
@@ -47,8 +50,9 @@ class LmdbTable:
         if len(key) <= SHORT_BYTES_MAX:
             value = read.get(key, None, self._main)
         else:
-            start = len(key) - 1 - (len(key) - 1 - SHORT_BYTES_MAX) % SEGMENT_BYTES
-            value = read.get(sha256(key[:start]).digest() + key[start:], None, self._levels)
+            last_bytes = (len(key) - SHORT_BYTES_MAX - 1) % SEGMENT_BYTES + 1
+            level = sha256(key[:-last_bytes]).digest()
+            value = read.get(level + key[-last_bytes:], None, self._levels)
         return value
 
     def walk(
@@ -66,7 +70,10 @@ class LmdbTable:
         *,
         reverse: bool,
     ) -> Walk:
-        """Walk the level below `prefix`, which `hashed` has absorbed. `bounds` lack the prefix."""
+        """Walk the keys that start with `prefix`.
+
+        `hashed` is the SHA-256 object of the prefix, and `bounds` are relative to the prefix.
+        """
         low, high = bounds
         level = hashed.digest() if prefix else b""
         skip = len(level)
@@ -83,7 +90,8 @@ class LmdbTable:
                 if not start <= stored < end:
                     return
                 if len(stored) <= SHORT_BYTES_MAX:
-                    yield prefix + stored[skip:] if prefix else stored, value
+                    key = prefix + stored[skip:] if prefix else stored
+                    yield key, value
                     continue
                 segment = stored[skip:-1]
                 deeper = hashed.copy()
@@ -123,7 +131,9 @@ class LmdbTable:
     def pages(self, read: _Transaction) -> int:
         """The number of pages that the table occupies."""
         stats = map(read.stat, (self._main, self._levels))
-        return sum(s["branch_pages"] + s["leaf_pages"] + s["overflow_pages"] for s in stats)
+        return sum(
+            stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats
+        )
 
     def _path(self, key: bytes) -> list[tuple[Any, bytes]]:
         """The markers of a long key and then its last segment, each as (database, stored key)."""
@@ -138,11 +148,15 @@ class LmdbTable:
 
 
 def _keys_from(cursor: Any, bound: bytes, *, reverse: bool) -> Iterator[bytes]:
-    """The stored keys from `bound` on, or backwards those before it."""
+    """The stored keys from `bound` on. With `reverse`, the keys below `bound`, largest first."""
     keys: Iterator[bytes] = iter(())
-    if reverse:
-        if bound and (cursor.prev() if cursor.set_range(bound) else cursor.last()):
+    if not reverse:
+        is_found = cursor.set_range(bound) if bound else cursor.first()
+        if is_found:
+            keys = cursor.iternext(values=False)
+    elif bound:
+        has_later_key = cursor.set_range(bound)
+        is_found = cursor.prev() if has_later_key else cursor.last()
+        if is_found:
             keys = cursor.iterprev(values=False)
-    elif cursor.set_range(bound) if bound else cursor.first():
-        keys = cursor.iternext(values=False)
     return keys

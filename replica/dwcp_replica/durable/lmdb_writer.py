@@ -4,8 +4,7 @@ The event loop can do other work between the steps. LMDB keeps a copy of each pa
 transaction changes, and never frees this memory. Scattered changes need a page each, so a single
 transaction would take hundreds of MiB.
 
-The caller makes the write atomic. It keeps a read transaction of the earlier state open, so that no
-page of this state is reused. To put the earlier header pages back then undoes all transactions.
+This module does not make the write atomic. If a step fails, lmdb_file.py undoes all of them.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ import lmdb
 from dwcp_replica.durable.lmdb_table import LmdbTable
 
 STEPS_MAX: Final = 32
-"""A large write takes larger steps. Otherwise changes would pile up faster than it ends."""
+"""A write takes about this many steps at most. With more, new changes would pile up behind it."""
 KEY_BYTES_PER_RECORD: Final = 128
 """This many bytes of a long key take as long to write as a record."""
 TRANSACTION_RECORDS_MAX: Final = 1000
@@ -49,7 +48,7 @@ class LmdbWriter:
         self._step_min = sum(map(_weight, changes.values())) // STEPS_MAX + 1
 
     def write_some(self, count_max: int) -> bool:
-        """Write this many short records, or more if the write is large. True once complete."""
+        """Write about `count_max` records, or more in a large write. True if none are left."""
         count_max = max(count_max, self._step_min)
         while self._remaining and count_max > 0:
             with self._env.begin(write=True) as write:
@@ -57,13 +56,16 @@ class LmdbWriter:
         return not self._remaining
 
     def _fill(self, write: lmdb.Transaction, count_max: int) -> int:
-        """Write about this many short records in one transaction. Returns their weight."""
+        """Write records with a weight of about `count_max`. Returns their actual weight."""
         left = count_max
         while self._remaining and left > 0:
             table, keys, values = self._remaining[-1]
-            part = keys[: -left - 1 : -1]
-            while (weight := _weight(part)) > 2 * left and len(part) > 1:
+            part = keys[: -left - 1 : -1]  # the last `left` keys, in ascending order
+            weight = _weight(part)
+            while weight > 2 * left and len(part) > 1:
                 del part[len(part) // 2 :]
+                weight = _weight(part)
+            # A list holds either only removals or only new values.
             if values[part[0]] is None:
                 for key in part:
                     table.delete(write, key)
@@ -77,4 +79,5 @@ class LmdbWriter:
 
 
 def _weight(keys: Collection[bytes]) -> int:
+    """The cost of writing these keys, where a record with a short key costs 1."""
     return len(keys) + sum(map(len, keys)) // KEY_BYTES_PER_RECORD

@@ -1,7 +1,8 @@
 """A dict that sorts its keys only when they are read in order.
 
-Most changes of the state are written and committed without ever being read in order. A container
-that is always sorted would have to find each key's position twice.
+lmdb_records.py uses it for the changes to the state that are not on disk yet. Most of them are
+committed without ever being read in order. A container that is always sorted would search for each
+key's position twice: to insert the key, and to remove it after the commit.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ class Overlay:
     def __init__(self) -> None:
         self.values: dict[bytes, bytes | None] = {}
         self._order: Any = None
+        """A SortedList of the keys that have a value; None until somebody needs the order."""
         self._fresh: set[bytes] = set()
         """Keys that were added or removed since the last sorting."""
 

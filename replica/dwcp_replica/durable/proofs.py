@@ -1,4 +1,8 @@
-"""Keeps proofs against members. The engine forgets a proof when its member is replaced."""
+"""Saves the proofs that members have lied, such as two conflicting messages with one signer.
+
+The consensus engine forgets a proof when the liar is replaced. An administrator may want to see it
+later, so the replica keeps each proof in a file, and serves it through its API.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from dwcp_replica.durable.faults import DiskFailure
 from dwcp_runtime.files import DirectorySyncError, make_directory, replace_file
 
 PROOFS_MAX: Final = 256
-"""Proofs against this many members are kept. The oldest are against members that left long ago."""
+"""Beyond this number, the oldest proofs are deleted. Their members have left long ago."""
 
 
 class ProofArchive:

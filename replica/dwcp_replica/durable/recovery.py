@@ -1,4 +1,12 @@
-"""Reads the log after a start, and finds out whether it is damaged. wal.py explains the cases."""
+"""Reads the write-ahead log when a replica starts, and finds out whether it is damaged.
+
+The log consists of numbered files, called segments (segment.py). It holds the replica's votes, so a
+replica that has lost records must not vote again. There are three kinds of damage (see wal.py):
+
+    unfinished    a crash interrupted the last write      cut it off, and continue as usual
+    tail          synced records at the end may be lost   cut it off, and remember the damage
+    middle        records before the end are lost         leave the log as it is, and never write
+"""
 
 from __future__ import annotations
 
@@ -34,7 +42,7 @@ class Damage(Struct, frozen=True):
 
 
 class LogState(Struct, frozen=True):
-    """state.json: what the log's directory contains besides the segments.
+    """The content of state.json, which shows whether a whole segment is missing.
 
     - `segment`: the number of the last segment, or 0 before the first one
     - `damage`: the end of the log was lost at some time
@@ -82,7 +90,10 @@ def store_state(directory: Path, state: LogState) -> None:
 
 
 def recover(directory: Path, binding: bytes) -> RecoveredLog:
-    """Read all segments, and cut off a damaged end. Raises OSError and ForeignDirectory."""
+    """Read all segments, and cut off a damaged end. Raises OSError and ForeignDirectory.
+
+    `binding` identifies this member, and must match the header of each segment.
+    """
     log = RecoveredLog(LogState())
     numbers = [int(path.stem) for path in directory.glob("[0-9]" * 16 + ".seg")]
     path = directory / STATE
@@ -108,7 +119,7 @@ def _read_segment(log: RecoveredLog, path: Path, number: int, binding: bytes) ->
     """Add the records of a segment. Raises SegmentError if the log must not be read further."""
     data = path.read_bytes()
     header = SegmentHeader.decode(data)
-    # With another member's log, this one would not know its own votes.
+    # With another member's log, this member would not know its own votes.
     if header.binding != binding:
         raise SegmentError("it belongs to another member or cluster")
     if number == log.state.first:
@@ -120,14 +131,17 @@ def _read_segment(log: RecoveredLog, path: Path, number: int, binding: bytes) ->
     log.payloads += scan.payloads
     log.total_bytes += scan.end
     log.next_ordinal += len(scan.payloads)
-    log.header, log.end = header, scan.end
-    # A segment is synced before the next one begins.
+    log.header = header
+    log.end = scan.end
+    # A segment is synced before the next one begins, so a crash can damage only the last segment.
     if scan.damage is DamageKind.MIDDLE or (scan.damage and not is_last):
         raise SegmentError(f"it is damaged at byte {scan.end}, and more records follow")
     if scan.damage:
         _cut_tail(log, path, data[scan.end :], scan.damage)
-    if is_last and (note := path.with_name(SYNC_FAILED)).exists():
-        replace_file(path, data[: scan.end])  # its cached pages may not be on disk
+    note = path.with_name(SYNC_FAILED)
+    if is_last and note.exists():
+        # After a failed sync, the data may exist only in the kernel's cache. Write it again.
+        replace_file(path, data[: scan.end])
         note.unlink()
 
 
@@ -135,7 +149,8 @@ def _cut_tail(log: RecoveredLog, path: Path, tail: bytes, kind: DamageKind) -> N
     """Cut off everything after the last valid record. Unless this is harmless, keep a copy."""
     where = f"from byte {log.end} of {path.name} on"
     if kind is DamageKind.UNFINISHED:
-        log.damage = log.damage or Damage(kind, f"{where}, a crash has interrupted a write")
+        if log.damage is None:  # earlier damage is more serious, and must still be reported
+            log.damage = Damage(kind, f"{where}, a crash has interrupted a write")
     else:
         aside = path.with_name(f"{path.stem}-{log.end}.dropped")
         if tail:

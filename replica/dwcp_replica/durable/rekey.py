@@ -1,13 +1,15 @@
 """Replaces a member's identity key. The steps survive a crash at any point.
 
-    identity.key                      the current key, which member.json names
-    identity.next                     created; an epoch record can now include it
-    identity.old + identity.next      the change has begun: `adopt`
-    member.json names the next key    decided; if interrupted, the next start does the rest
-    identity.key                      the new key; the old one is overwritten and deleted
+1. `make_next_key` creates `identity.next`. The cluster can now agree to use that key.
+2. `adopt` gives the current key, `identity.key`, the second name `identity.old`.
+3. It writes the new public key to member.json. This step decides the change.
+4. `finish` renames `identity.next` to `identity.key`, and erases `identity.old`.
 
-The public keys of erased keys stay in member.json, oldest first. The log is bound to the first of
-them, and the member must recognise what it signed with each of them.
+Every start calls `finish` too (datadir.py). That undoes step 2 after a crash before step 3, and
+completes the change after a later crash.
+
+The earlier public keys stay in member.json, oldest first. The log's files are marked with the first
+of them, and the member must recognise its own old signatures.
 """
 
 from __future__ import annotations
@@ -100,7 +102,7 @@ def finish(path: Path, member: MemberFile) -> None:
     if not (path / OLD).exists():
         return
     if _is_key(path / OLD, member.identity):
-        # the change was not decided, so this is a second name of the current key
+        # The change was not decided, so this is still the current key. Do not overwrite it.
         (path / OLD).unlink()
         sync_directory(path)
     else:

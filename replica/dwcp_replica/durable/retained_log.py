@@ -1,8 +1,12 @@
-"""Keeps log segments after the log was cut, and reads entries for incremental backups.
+"""Keeps old log files (segments) after a compaction, and reads them for incremental backups.
 
-Segments also contain entries that a later view replaced, and copies of entries. The final ones are
-found by following the hashes back from a stable checkpoint. Readers take no lock: if a segment
-disappears meanwhile, entries are missing, and the backup is taken from another member.
+A backup needs the final entries in order. But segments also contain duplicates, and entries that a
+later leader has replaced. So they are read twice. The first pass starts at an entry that is known
+to be final, and follows each entry's hash of its predecessor backwards. The second pass goes
+forwards, and yields the entries with those hashes.
+
+Readers take no lock. If a segment disappears meanwhile, entries are missing, and the backup is
+taken from another member.
 """
 
 from __future__ import annotations
@@ -49,16 +53,21 @@ class RetainedLog:
     ) -> Iterator[Entry] | None:
         """The entries above index `after` that lead to `last`, or None if one is missing.
 
-        The epoch records that verify them are added to `records`, by epoch. The engine may have
-        dropped them. This call and the iterator both block.
+        The epoch records that verify the entries are added to `records`, because the engine may no
+        longer have them. This call and the iterator both block.
         """
         names = {path.name for place in (self.wal, self.archive) for path in place.glob("*.seg")}
         wanted = last.hash()
         missing = last.index - after
         plan: list[tuple[str, list[bytes]]] = []
         epochs = set[int]()
+
+        def is_complete() -> bool:
+            # Epoch 0 needs no record here, because its record is the genesis.
+            return missing <= 0 and epochs <= {0, *records}
+
         for name in sorted(names, reverse=True):
-            if missing <= 0 and epochs <= {0, *records}:
+            if is_complete():
                 break
             headers = {}
             for record in self._read(name):
@@ -71,11 +80,12 @@ class RetainedLog:
                 hashes.append(wanted)
                 epochs.add(headers[wanted].epoch)
                 wanted = headers[wanted].prev
-                missing = missing - 1
+                missing -= 1
             plan.append((name, hashes))
-        return self._follow(plan) if missing <= 0 and epochs <= {0, *records} else None
+        return self._follow(plan) if is_complete() else None
 
     def _follow(self, plan: list[tuple[str, list[bytes]]]) -> Iterator[Entry]:
+        """Yield the entries, oldest first. `plan` lists segments and their hashes, newest first."""
         for name, hashes in reversed(plan):
             for record in self._read(name):
                 if not hashes:

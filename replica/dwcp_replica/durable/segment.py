@@ -9,8 +9,8 @@ Each record starts with a marker, and all CRCs start from a random salt in the h
 the file is searched for further records. A client cannot know the salt, so bytes that it wrote
 inside a record are never mistaken for a record.
 
-A record also says how many records before it were not synced yet when it was written. So it proves
-that all others were, and that damage to them is not the work of a crash (wal.py).
+Each record also stores how many of the records before it were not synced when it was written. All
+earlier records were synced, so a crash cannot explain any damage to them (wal.py).
 
 All numbers are big-endian.
 
@@ -71,7 +71,8 @@ class SegmentHeader:
         """Decode the header at the start of a segment. Raises SegmentError, ForeignDirectory."""
         if len(data) < HEADER_BYTES:
             raise SegmentError("its header is short")
-        if _CRC.unpack_from(data, _HEADER.size)[0] != zlib.crc32(data[: _HEADER.size]):
+        (crc,) = _CRC.unpack_from(data, _HEADER.size)
+        if crc != zlib.crc32(data[: _HEADER.size]):
             raise SegmentError("its header's CRC does not match")
         magic, segment, first, binding, salt = _HEADER.unpack_from(data)
         if magic != MAGIC:
@@ -90,11 +91,11 @@ class SegmentHeader:
 
 
 class DamageKind(StrEnum):
-    """The kind of damage, see wal.py. Also used as a metric label."""
+    """The kind of damage (wal.py has the details). It is also used as a metric label."""
 
-    UNFINISHED = "unfinished"
-    TAIL = "tail"
-    MIDDLE = "middle"
+    UNFINISHED = "unfinished"  # a crash interrupted a write, which is harmless
+    TAIL = "tail"  # records at the end are lost, and may have been synced
+    MIDDLE = "middle"  # such records are lost, and valid records follow them
 
 
 class SegmentScan(NamedTuple):
@@ -134,7 +135,7 @@ def read_payloads(file: BinaryIO) -> Iterator[bytes]:
 
 
 def scan_segment(header: SegmentHeader, data: bytes, synced: int = 0) -> SegmentScan:
-    """Read a segment up to its first invalid record, and judge the rest.
+    """Read a segment up to its first invalid record, and classify the damage after that.
 
     The records up to number `synced` are known to have been synced.
     """
@@ -145,8 +146,10 @@ def scan_segment(header: SegmentHeader, data: bytes, synced: int = 0) -> Segment
             payloads.append(payload)
             end += FRAME_BYTES + len(payload)
     later = list(_frames_after(header, data, end))
-    synced = max([synced, *(frame.ordinal - frame.unsynced - 1 for frame in later)])
-    if synced < header.first + len(payloads) and _looks_torn(header, data, end):
+    for frame in later:
+        synced = max(synced, frame.ordinal - frame.unsynced - 1)
+    first_missing = header.first + len(payloads)
+    if synced < first_missing and _looks_torn(header, data, end):
         return SegmentScan(payloads, end, DamageKind.UNFINISHED if end < len(data) else None)
     return SegmentScan(payloads, end, DamageKind.MIDDLE if later else DamageKind.TAIL)
 
@@ -161,7 +164,8 @@ def _looks_torn(header: SegmentHeader, data: bytes, offset: int) -> bool:
     end = offset + FRAME_BYTES + (frame.length if frame else 0)
     starts = range(offset - offset % SECTOR_BYTES, end, SECTOR_BYTES)
     sectors = (data[max(start, offset) : start + SECTOR_BYTES] for start in starts)
-    return end > len(data) or not all(map(any, sectors))
+    is_cut_short = end > len(data)
+    return is_cut_short or any(not any(sector) for sector in sectors)
 
 
 def _frames_after(header: SegmentHeader, data: bytes, offset: int) -> Iterator[_Frame]:
@@ -175,4 +179,5 @@ def _frame_at(header: SegmentHeader, data: bytes, offset: int) -> _Frame | None:
     crc = data[offset + _FRAME.size : offset + FRAME_BYTES]
     if not frame.startswith(header.marker) or crc != _CRC.pack(zlib.crc32(frame, header.seed)):
         return None
-    return _Frame(*_FRAME.unpack(frame)[1:])
+    _marker, *fields = _FRAME.unpack(frame)
+    return _Frame(*fields)

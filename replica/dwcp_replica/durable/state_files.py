@@ -1,6 +1,7 @@
 """The replicated state on disk: one LMDB file, which a thread syncs after each commit.
 
-Changes stay in memory until the next checkpoint is stable. This has several advantages:
+Changes stay in memory until the next checkpoint is *stable*, which means that a quorum has signed
+its digest. This has several advantages:
 
 - Several changes of one record cost only one write, and writing many records in order is much
   faster.
@@ -8,15 +9,15 @@ Changes stay in memory until the next checkpoint is stable. This has several adv
   after a restart.
 - If the disk is full, nothing has changed on it, and the commit is tried again later.
 
-*Crashes.* A commit consists of LMDB transactions (lmdb_writer.py). Each writes new pages, and then
-one of the two header pages, which name the roots. None overwrites a page of the commit before. LMDB
-itself would sync between the two steps, on the thread that commits, and so stop the event loop.
-Here a commit is not synced. Instead:
+*Crashes.* A commit consists of LMDB transactions (lmdb_writer.py). A transaction first writes new
+data pages, and then one of the file's two header pages, which point to them. It never overwrites
+data of the previous commit. LMDB would normally sync between the two steps, but that would block
+the event loop. So LMDB's own syncing is off, and this happens instead:
 
 1. Another thread syncs the file, and then saves the header pages in a second file.
 2. The next commit waits for this. Its changes stay in memory meanwhile.
-3. Every start puts the saved header pages back. This undoes a commit that was not synced, of which
-   a crash of the machine may have left any part. The log still has its entries.
+3. Every start puts the saved header pages back. This undoes a commit that was not synced, and that
+   a power failure may have left incomplete. The entries of that commit are still in the log.
 
 If the saved header is torn, the crash happened in step 1, and the synced file is right as it is.
 
@@ -26,9 +27,10 @@ map on a full disk kills the process.
 *Free pages.* LMDB reuses free pages, but never returns them to the file system. Defragmenting
 copies the used pages to a new file, which then replaces the old one. Commits wait meanwhile.
 
-There are two databases: `records`, and `nodes` for the ranges of the digest (store/digest.py), so
-that neither must be computed at a start. Other replicas read the state through a view, which is a
-read transaction. The file grows while a view is open, because its pages cannot be reused.
+The file has the table `records`, and the table `nodes` with the parts of the digest
+(store/digest.py), so that a start need not compute them. Other replicas read the state through a
+*view*, which is a read transaction. The file grows while a view is open, because LMDB cannot reuse
+the view's pages.
 
 Files: `live/` (LMDB), `header` (see above), `copy.tmp/` while defragmenting, and `damaged` if the
 next start must check all records (`Scrubber`).
@@ -81,13 +83,14 @@ _DAMAGE: Final = (
     lmdb.BadTxnError,
     lmdb.BadValsizeError,
 )
-"""Other errors, such as a lack of memory, can hit all members at once, and must delete nothing."""
+"""The errors for which the state is deleted and fetched again. Other errors, such as a lack of
+memory, can hit all members at once, so they must never cause that."""
 
 _log = logging.getLogger(__name__)
 
 
 class Scrubber:
-    """One pass over the committed records, in slices. The state may change between them.
+    """Checks all committed records for damage, a few at a time. Commits may happen in between.
 
     It compares each range with its hash in the digest. LMDB has no checksums, and the digest is
     computed only from what is written. Without this check, a member would serve a changed value
@@ -106,12 +109,13 @@ class Scrubber:
         return self._next is None
 
     def check(self, seconds: float) -> None:
-        """Go on for about this long. Raises lmdb.Error if the file's structure is damaged."""
+        """Check records for about this long. Raises lmdb.Error if the file is corrupt."""
         until_s = time.monotonic() + seconds
         with closing(self._records.view()) as view:
             ranges = view.table().ranges
             while self._next is not None and time.monotonic() < until_s:
-                range_ = ranges[bisect_right(ranges, self._next, key=lambda one: one.low) - 1]
+                position = bisect_right(ranges, self._next, key=lambda range_: range_.low) - 1
+                range_ = ranges[position]
                 actual = listing_of(view.records_in(range_))
                 if actual != view.listing(range_) or listing_hash(actual) != range_.listing:
                     self.damaged.append(range_)
@@ -125,11 +129,14 @@ class StateDirectory:
         self.path = path
         self.records = records
         self.on_commit: Callable[[], None] | None = None
-        """Makes another thread call `sync`. Without it, each commit syncs the one before."""
+        """A callback that has another thread call `sync`. If None, the next commit calls `sync`."""
         self.is_copying = False
         """True from `begin_copy` until `end_copy`. Set it to False to give up the copy."""
-        self._is_synced = self._is_copied = False
+        self._is_synced = False
+        self._is_copied = False
+        """True while a complete copy waits to replace the file. No header may be saved then."""
         self._is_renamed = True
+        """True if the next sync must also sync the directory."""
         self._syncing = threading.Lock()
         self._failure: DiskFailure | None = None
         self._scrubber = Scrubber(records)
@@ -182,6 +189,7 @@ class StateDirectory:
             _log.error("state-damaged", extra={"detail": detail})
             for range_ in scrubber.damaged:
                 self.records.ranges().repair(range_)
+            # A state with a transfer target counts as incomplete, so any target will do.
             self.records.set_target(self.records.target or (0, bytes(_HASH_BYTES)))
             self.sync()
             scrubber.damaged.clear()
@@ -192,7 +200,8 @@ class StateDirectory:
         if self._scrubber.is_done and not self._scrubber.damaged:
             if time.monotonic() - self._checked_s < CHECK_EVERY_S:
                 return
-            self._scrubber, self._checked_s = Scrubber(self.records), time.monotonic()
+            self._scrubber = Scrubber(self.records)
+            self._checked_s = time.monotonic()
         with suppress(*_DAMAGE):
             with suppress(lmdb.ReadersFullError):  # the next call goes on
                 self._scrubber.check(seconds)
@@ -267,7 +276,7 @@ class StateDirectory:
     # --- defragmenting ---------------------------------------------------------------------------
 
     def begin_copy(self) -> None:
-        """Let commits wait. Call `copy` and `end_copy` next."""
+        """Postpone commits. Call `copy` and `end_copy` next."""
         assert not self.records.is_writing, "a copy begins between two commits"
         self.is_copying = True
 
@@ -284,7 +293,8 @@ class StateDirectory:
                 system.sync_file(file.fileno())
             with self._syncing:
                 if self.is_copying:
-                    # Both files are synced. Neither may get the other's header after a crash.
+                    # Invalidate the saved header, so that a start after a crash cannot put it into
+                    # the wrong file. Both files are synced, so neither needs it.
                     self._is_synced = False
                     self._is_copied = True
                     self._write_header(bytes(_HASH_BYTES))
@@ -309,7 +319,8 @@ class StateDirectory:
             self.after_commit()
         elif not self._is_synced and self.on_commit is not None:
             self.on_commit()
-        self.is_copying = self._is_copied = False
+        self.is_copying = False
+        self._is_copied = False
         return is_used
 
     def remove_copy(self) -> None:
@@ -322,7 +333,7 @@ class StateDirectory:
             if self._failure is None:
                 self.sync()
         except DiskFull:
-            pass  # the log still reaches back to the commit before
+            pass  # the next start replays the log from the previous commit
         finally:
             self.records.close()
             self.remove_copy()
@@ -351,20 +362,20 @@ def _open_live(path: Path, map_bytes: int) -> LmdbRecords:
 
 
 def _restore_header(path: Path) -> bool:
-    """Put the saved header pages back. False if the file is not the one that they belong to."""
+    """Put the saved header pages back. Returns False if they do not fit the file."""
     data = (path / _HEADER).read_bytes()
     saved = data[_HASH_BYTES:]
     with (path / _LIVE / DATA).open("r+b") as file:
         if hashlib.sha256(saved).digest() != data[:_HASH_BYTES]:
-            return True
+            return True  # no valid header is saved, so the file was synced as it is
         size_bytes = int.from_bytes(saved[:_SIZE_BYTES], "big")
         pages = saved[_SIZE_BYTES:]
         actual = file.read(len(pages))
         half = len(pages) // 2
-        # Reading beyond the end of a file that was cut would kill the process.
-        if file.seek(0, os.SEEK_END) < size_bytes or not (
-            _follows(actual[:half], pages[:half]) or _follows(actual[half:], pages[half:])
-        ):
+        # LMDB maps the file, so reading beyond the end of a truncated file would kill the process.
+        if file.seek(0, os.SEEK_END) < size_bytes:
+            return False
+        if not (_follows(actual[:half], pages[:half]) or _follows(actual[half:], pages[half:])):
             return False
         if actual != pages:
             file.seek(0)

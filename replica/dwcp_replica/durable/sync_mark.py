@@ -1,7 +1,10 @@
 """The sync mark: a file beside the log that says how many of its records have been synced.
 
-A log that was cut short looks like one whose last write never ended, or like a whole one. The mark
-tells them apart. It is written after each sync, and is synced itself only when the log is opened or
+If the write-ahead log (wal.py) loses its end, the member may have forgotten votes. The log alone
+cannot show that: it looks complete, or as if a crash had interrupted its last write. At a start,
+the mark reveals the loss, because the log then has fewer records than the mark says.
+
+The mark is written after each sync of the log, but is itself synced only when the log is opened or
 closed. So it can be too low after a power failure, but it is never too high.
 """
 

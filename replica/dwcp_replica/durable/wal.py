@@ -7,21 +7,21 @@ after `sync` has returned. Only records that were never synced may be lost.
 *Damage.* When the log is opened, its bytes must show whether a write was unfinished or a promise
 was lost:
 
-- `unfinished`: nothing shows that the first invalid record was synced, and it looks as a crash
-  leaves it: cut short, or with a sector of zeros. Nobody relies on it or on any record after it, so
-  they are cut off. This is harmless. Two things can show that a record was synced: the sync mark
-  (sync_mark.py), and any record that was written after that sync (segment.py).
+- `unfinished`: a crash interrupted a write. The first bad record is cut short or has a sector of
+  zeros, and neither the sync mark (sync_mark.py) nor a later record (segment.py) shows that it was
+  synced. Nobody relies on it or on the records after it, so they are cut off. This is harmless.
 - `tail`: the log ends before a record that was synced, or its last record has wrong bytes that no
-  crash explains. The end of the log is saved in a separate file and cut off.
-  The damage is *remembered* in this directory and reported at every start, so that a mute replica
-  does not sign again just because it was restarted (epochs.md, Damaged tail). It is forgotten when
-  the replica enters an epoch in which it cannot have voted.
+  crash explains. The end of the log is saved in a separate file and cut off. The replica becomes
+  *mute*: it signs nothing. The damage is recorded in this directory, so that the replica stays mute
+  after a restart (epochs.md, Damaged tail). That ends when the replica enters an epoch in which it
+  cannot have voted.
 - `middle`: there are more records after such damage, or a segment is missing or belongs to another
   member. Promises are lost, and cutting the log would lose more. Nothing is written any more. The
   records before the damage can be read, and `append` raises LogDamaged. The caller refuses to
   start, or runs mute without a log.
 
-Some damage looks like a crash. docs/design/storage.md lists the cases, which count among the f.
+Some damage cannot be told from a crash (docs/design/storage.md lists the cases). A member with such
+damage counts as one of the faulty members that the cluster tolerates.
 
 *Errors.* After a failed sync, the replica must stop. The kernel may mark the lost pages as clean,
 so that the next sync succeeds without the data (PostgreSQL's "fsyncgate", 2018). The next process
@@ -78,7 +78,7 @@ _decoder = msgspec.msgpack.Decoder(Record)
 
 
 def wal_binding(cluster_id: bytes, identity: bytes) -> bytes:
-    """Binds segments to a member: 32 bytes, from the cluster id and the member's public key."""
+    """The hash in each segment's header that identifies the cluster and the member."""
     return digest("wal-binding", cluster_id, identity)
 
 
@@ -181,7 +181,7 @@ class Wal:
         self._mark.write(self._next - 1)
 
     def _check_in_place(self, tail: _Tail) -> None:
-        """A sync also succeeds on a file that was deleted, or replaced by an older copy."""
+        """Raise DiskFailure if the file was deleted or replaced. A sync does not notice that."""
         with suppress(OSError):
             found = tail.path.stat()
             if os.path.samestat(found, tail.opened) and found.st_size == tail.end:
@@ -210,7 +210,8 @@ class Wal:
             if self._tail is not None:
                 os.close(self._tail.fd)
                 self._tail = None
-            self._broken = self._broken or DiskFailure("the log is closed")
+            if self._broken is None:
+                self._broken = DiskFailure("the log is closed")
 
     @property
     def size_bytes(self) -> int:
@@ -250,7 +251,7 @@ class Wal:
         paths = self.segments_before(segment)
         state = msgspec.structs.replace(self._state, first=segment)
         try:
-            # The new start first, then the files, so that no segment is missing after a crash.
+            # Save the new start before deleting, so that no segment seems missing after a crash.
             store_state(self._directory, state)
         except OSError as error:
             if error.errno in NO_SPACE:
@@ -275,11 +276,13 @@ class Wal:
         # A killed process may have left records that were never synced. The engine will send
         # messages that depend on them, so they must become durable first.
         self._sync()
-        self._mark.flush()  # after damage it is lower now, and the old value must not come back
+        # After damage, the mark has just been lowered. A crash must not bring the old value back.
+        self._mark.flush()
         sync_directory(self._directory)
 
     def _begin_segment(self, number: int) -> _Tail:
-        if self._tail is not None:  # or the log would continue in a copy of its directory
+        # If the directory was replaced by an older copy, the log must not continue in that copy.
+        if self._tail is not None:
             self._check_in_place(self._tail)
         header = SegmentHeader(number, self._next, self.binding, secrets.token_bytes(SALT_BYTES))
         path = segment_path(self._directory, number)
@@ -322,16 +325,18 @@ class Wal:
             os.ftruncate(tail.fd, tail.end)
         except OSError as error:
             raise self._fail(f"cannot cut off an unfinished write: {error}") from error
-        self._sync()  # or a power failure could mix its sectors with those of the next write
+        # Without this sync, a power failure could mix the removed bytes with the next write.
+        self._sync()
 
     def _check_usable(self) -> None:
         if self._broken is not None:
             raise self._broken
 
-    def _fail(self, what: str) -> DiskFailure:
+    def _fail(self, problem: str) -> DiskFailure:
+        """Make all further use of the log fail. Returns the error for the caller to raise."""
         self._broken = DiskFailure(
-            f"{what}, in {self._directory}: the replica must stop; replace the disk if it happens "
-            "again"
+            f"{problem}, in {self._directory}: the replica must stop; replace the disk if it "
+            "happens again"
         )
         return self._broken
 
@@ -344,7 +349,7 @@ def _encode_checked(record: Record) -> bytes:
 
 
 def _decode(recovered: RecoveredLog) -> list[Record]:
-    """Decode the records. One with a valid CRC that cannot be decoded is from another program."""
+    """Decode the records. Their CRCs are valid, so an error means another format, not damage."""
     try:
         return [_decoder.decode(payload) for payload in recovered.payloads]
     except msgspec.DecodeError as error:
