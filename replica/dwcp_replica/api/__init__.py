@@ -1,6 +1,8 @@
 """The HTTP API on a replica's client port. All answers that clients rely on are signed.
 
-GET  /healthz                  the event loop progresses
+The *genesis* is the cluster's first record. An *envelope* is a client's signed request.
+
+GET  /healthz                  200 as long as the event loop runs
 GET  /readyz                   this replica votes, or 503 with the reason
 GET  /metrics                  Prometheus text
 GET  /dwcp/v1/identity         key, certificate, proof of possession, MAC

@@ -1,13 +1,16 @@
-"""GET /dwcp/v1/backup: the state of this replica. Requires a permit from the admin.
+"""The HTTP endpoints from which backups are taken.
+
+    GET  /dwcp/v1/backup                the replica's state, with the signatures that prove it
+    GET  /dwcp/v1/backup?after=INDEX    an incremental backup: the log entries above that index
+    GET  /dwcp/v1/backup/documents      its shared documents, which can differ between members
+    POST /dwcp/v1/backup/documents      the same, without the versions that the caller lists
+    GET  /dwcp/v1/backup/witness        only a signed list of the documents' names and versions
+
+Each request needs a *permit*, a short-lived token signed with the admin key. If independent *sites*
+run the cluster, this member's own site signs instead. Only the witness is available to all sites.
 
 The state is read from a snapshot, so writes continue. Only one backup runs at a time, because an
 open snapshot makes the state's file grow.
-
-With `?after=INDEX` the answer is an incremental backup: only the log entries above that index.
-
-GET /dwcp/v1/backup/documents sends this replica's documents. A backup joins those of all members.
-With POST, it leaves out the content of the versions in the body, which the caller already has.
-GET /dwcp/v1/backup/witness sends only their names and versions, to any site of the policy.
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ from dwcp_runtime.wire.log import Entry
 PERMIT_HEADER: Final = "DWCP-Permit"
 OCTETS: Final = "application/octet-stream"
 _LIST_DOCUMENT_S: Final = 0.00001
-"""About what the documents' thread takes to list one document."""
+"""The estimated time to list one document."""
 _VERSIONS_BYTES_MAX: Final = 16 * 1024**2
 _PERMIT_CHARACTERS_MAX: Final = 1024
 
@@ -94,9 +97,8 @@ class BackupHandler:
         try:
             if after is not None:
                 return await self._send_log(request, int(after), records, outline)
-            results = self._host.results(
-                outline.checkpoint.header.index if outline.checkpoint else 0
-            )
+            saved_index = outline.checkpoint.header.index if outline.checkpoint else 0
+            results = self._host.results(saved_index)
             packed = PackedRecords.of(records)
             head = BackupHead(FORMAT, genesis, packed, outline.checkpoint, outline.body, results)
             return await _send(request, full_parts(head, outline, view))
@@ -106,7 +108,7 @@ class BackupHandler:
                 view.close()
 
     async def documents(self, request: web.Request) -> web.StreamResponse:
-        """Stream all documents, or what is new in them."""
+        """Stream all documents, except for the versions that a POST lists as known."""
         genesis = self._host.genesis()
         records = self._host.certified()
         documents = self._host.documents()
@@ -126,23 +128,27 @@ class BackupHandler:
         return await _send(request, itertools.chain(parts, (BackupEnd(None),)))
 
     async def witness(self, request: web.Request) -> web.StreamResponse:
-        """Stream the signed list of documents. The caller may be hostile, so its limits stay."""
+        """Stream the signed list of documents. Another site may be hostile, so it is throttled."""
         genesis = self._host.genesis()
         records = self._host.certified()
         documents = self._host.documents()
         if genesis is None or records is None or documents is None:
             raise not_running(self._host.readiness())
-        if (site := _permitting_site(request, genesis, records)) is None:
+        site = _permitting_site(request, genesis, records)
+        if site is None:
             raise RequestError(403, "permit", "send a current permit of one of the sites")
         if site in self._asking_sites:
             raise RequestError(503, "busy", "another backup of this site is in progress")
         self._asking_sites.add(site)
         try:
-            # A caller that replays a permit and never reads would keep that site out forever.
+            # Without a timeout, an attacker could replay a site's permit and never read the answer.
+            # That site would then be refused as busy forever.
             async with asyncio.timeout(self._host.limits.witness_s_max) as limit:
                 await take_turn(request, 0, documents.count() * _LIST_DOCUMENT_S)
                 holdings, witness = await documents.holdings(self._saved_state(), site)
-                versions = (Holding(one.name, one.versions, None, ()) for one in holdings)
+                versions = (
+                    Holding(holding.name, holding.versions, None, ()) for holding in holdings
+                )
                 parts = itertools.chain(document_parts((witness,), versions), (BackupEnd(None),))
                 return await _send(request, parts, limit)
         except TimeoutError:
@@ -155,8 +161,9 @@ class BackupHandler:
             self._asking_sites.remove(site)
 
     def _saved_state(self) -> bytes:
-        """The digest of the checkpoint with which a backup would begin, or no bytes."""
-        if (snapshot := self._host.backup()) is None:
+        """The digest of the checkpoint with which a backup would begin; empty if there is none."""
+        snapshot = self._host.backup()
+        if snapshot is None:
             return b""
         outline, view = snapshot
         if view is not None:
@@ -171,8 +178,10 @@ class BackupHandler:
         outline: Outline,
     ) -> web.StreamResponse:
         """Send the entries up to the checkpoint from disk, and the later ones from memory."""
-        entries: Iterator[Entry] = (e for e in outline.entries if e.header.index > after)
-        by_epoch = {one.record.epoch: one for one in records}
+        entries: Iterator[Entry] = (
+            entry for entry in outline.entries if entry.header.index > after
+        )
+        by_epoch = {certified.record.epoch: certified for certified in records}
         if outline.checkpoint is not None:
             retained = await asyncio.to_thread(
                 self._host.retained_entries, after, outline.checkpoint.header, by_epoch
@@ -210,13 +219,17 @@ def _is_current(permit: Permit) -> bool:
 def _permitting_site(
     request: web.Request, genesis: SignedGenesis, records: Sequence[CertifiedRecord]
 ) -> str | None:
-    """The site of the current policy that has signed the request's permit for witnesses."""
-    sites = sites_of((records[-1] if records else genesis).record)
+    """The name of the site that has signed the request's permit for a witness, or None."""
+    newest = records[-1] if records else genesis
+    sites = sites_of(newest.record)
     permit = _permit_in(request)
     if sites is None or permit is None or not _is_current(permit):
         return None
-    signed = permit.witness_bytes(genesis.record.hash(), sites.policy.version), permit.witness_sig
-    return next((s.name for s in sites.policy.sites if Ed25519Verifier.check(s.key, *signed)), None)
+    signed = permit.witness_bytes(genesis.record.hash(), sites.policy.version)
+    for site in sites.policy.sites:
+        if Ed25519Verifier.check(site.key, signed, permit.witness_sig):
+            return site.name
+    return None
 
 
 def _permit_problem(
@@ -226,9 +239,11 @@ def _permit_problem(
     me: Identity | None,
 ) -> str | None:
     """Why a request's permit is invalid; None if the admin or this member's site signed it."""
-    admin = owner_key((records[-1] if records else genesis).record, me.identity if me else b"")
+    newest = records[-1] if records else genesis
+    admin = owner_key(newest.record, me.identity if me else b"")
     how = f"send the admin's permit in the header {PERMIT_HEADER}: `dwcp backup` makes one"
-    if (permit := _permit_in(request)) is None:
+    permit = _permit_in(request)
+    if permit is None:
         return f"there is no permit that can be read: {how}"
     # A backup contains every key, whatever the clients' roles allow, so only the admin may
     # grant it. The genesis hash keeps a permit for another cluster from working here.
@@ -243,7 +258,7 @@ def _permit_problem(
 async def _send(
     request: web.Request, parts: Iterator[BackupPart], limit: asyncio.Timeout | None = None
 ) -> web.StreamResponse:
-    """Stream the parts. An untrusted caller has a `limit`, which grows with each of them."""
+    """Stream the parts. `limit` is an untrusted caller's timeout, and is extended for each part."""
     response = web.StreamResponse(headers={"Content-Type": OCTETS})
     await response.prepare(request)
     began_s = time.monotonic()

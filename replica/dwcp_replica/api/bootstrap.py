@@ -1,4 +1,12 @@
-"""Identity and genesis: how a waiting replica becomes a member."""
+"""The HTTP endpoints through which the operator makes a new replica a member.
+
+The operator first reads the replica's *identity*: its public key and its certificate. To found a
+cluster, it then offers the *genesis*, the cluster's first record, which the replica signs. To add
+the replica to a running cluster, it sends an invitation instead.
+
+A new replica knows no admin key yet. So offers and invitations carry a MAC, made with a token that
+the replica got at its start. node/genesis.py checks them.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +36,7 @@ class BootstrapHandler:
         self._host = host
 
     async def identity(self, _request: web.Request) -> web.Response:
-        """The JSON of records.Identity."""
+        """Return this replica's identity as JSON."""
         identity = self._host.identity()
         if identity is None:
             reason = self._host.readiness() or "starting"
@@ -37,19 +45,19 @@ class BootstrapHandler:
         return web.Response(body=body, content_type="application/json")
 
     async def get(self, _request: web.Request) -> web.Response:
-        """The complete genesis."""
+        """Return the genesis, or 404 until all founding members have signed it."""
         genesis = self._host.genesis()
         if genesis is None:
             raise RequestError(404, "waiting", "this replica waits for its genesis")
         return _respond(genesis)
 
     async def put(self, request: web.Request) -> web.Response:
-        """Offer a genesis; answer it with this replica's signature added."""
+        """Accept an offered genesis, and return it with this replica's signature added."""
         offer = await read_message(request, GENESIS_BYTES_MAX, _decode)
         return _respond(self._host.offer_genesis(offer, _mac(request)))
 
     async def join(self, request: web.Request) -> web.Response:
-        """Invite this replica into a running cluster."""
+        """Accept an invitation into a running cluster."""
         encoded = await read_body(request, INVITATION_BYTES_MAX)
         self._host.invite(encoded, _mac(request))
         return web.json_response({"status": "taken"})

@@ -1,10 +1,17 @@
-"""GET /dwcp/v1/connect: a client's WebSocket. Envelopes in; replies, Busy and Rejected out.
+"""GET /dwcp/v1/connect: the WebSocket over which a client sends requests and gets answers.
 
 The server first sends a nonce and its public key. The client answers with its own key and a
-signature over both. The handshake uses keys because member numbers change between epochs. After
-that, this connection carries the replies of the session that it claims (reply_routes.py).
-Large answers leave in parts, which the client confirms with empty frames (limits/channel.py).
-A client that gets large results from another member asks this one only for their hashes.
+signature over both. It can then send *envelopes* (operations for the log), *queries* (reads), and
+*pulls* (requests for a watch's next *page* of events). It also names its session, so that this
+connection gets that session's replies (reply_routes.py).
+
+A client is connected to several members, but needs large results only once. It asks the other
+members only for hashes. Large answers are sent in parts, which the client confirms with empty
+frames (dwcp/limits/channel.py).
+
+Limits apply to each *owner*. That is the client's key, or the client's site if several independent
+sites run the cluster. Gateways connect here too, and get regular notices that list the gateways of
+their group.
 """
 
 from __future__ import annotations
@@ -59,7 +66,7 @@ HEARTBEAT_S: Final = 10.0
 BACKLOG_BYTES: Final = 1024 * 1024
 """While a connection has this much unsent data, its watches get no further pages."""
 _SMALL_PAGE_BYTES: Final = BACKLOG_BYTES // QUEUE_FRAMES_MAX
-"""Larger pages wait for the link, because thousands of watches can have one at the same time."""
+"""Only smaller pages may skip the queue. Thousands of watches can get a page at the same time."""
 TOO_MANY: Final = "too-many-connections"
 
 Serve = Callable[[FrameSocket, bytes], Awaitable[None]]
@@ -125,7 +132,8 @@ class ClientSockets:
         return await serve_websocket(request, self._size_max, HEARTBEAT_S, converse)
 
     async def _converse(self, serve: Serve, socket: FrameSocket, *, traces: bool) -> None:
-        if (service := self._host.service()) is None:
+        service = self._host.service()
+        if service is None:
             return
         self._sockets.add(socket)
         client = None
@@ -151,13 +159,13 @@ class ClientSockets:
 async def serve_frames(
     service: ClientService, socket: FrameSocket, client: bytes, take: Callable[[bytes], None]
 ) -> None:
-    """Pass on a client's frames, within the time of its site. Raises FrameError."""
+    """Pass a client's frames to `take`. Pause while its site is throttled. Raises FrameError."""
 
     def on_frame(frame: bytes) -> Awaitable[None] | None:
         if not service.shares.sites:
             take(frame)
             return None
-        if not service.is_client(client):  # no site would pay for it
+        if not service.is_client(client):  # a revoked key has no site that could be throttled
             raise FrameError(REVOKED)
         return service.in_turn(client, take, frame)
 
@@ -165,10 +173,10 @@ async def serve_frames(
 
 
 class _AnswerWriter:
-    """Sends answers to a client, after the work that is running now.
+    """Collects the answers for one connection, and sends them in the event loop's next turn.
 
-    A slow client must not delay others. If too much is queued, this calls `on_overflow`.
-    `backlog` has the last known held bytes of its owner's writers, at most `bytes_max` in all.
+    All writers of an owner share `backlog`, which has each writer's last known `held_bytes`. If the
+    sum exceeds `bytes_max`, the writer with the most calls `on_overflow` to drop its connection.
     """
 
     def __init__(
@@ -192,12 +200,15 @@ class _AnswerWriter:
 
     @property
     def unsent_bytes(self) -> int:
-        """What waits for receipts or in the socket. A client can confirm without reading."""
-        return self.channel.held_bytes + self._socket.unsent_bytes if self._socket.is_open else 0
+        """The bytes that wait in the channel or in the socket."""
+        if not self._socket.is_open:
+            return 0
+        # The socket counts too, because a hostile client can confirm parts without reading them.
+        return self.channel.held_bytes + self._socket.unsent_bytes
 
     @property
     def held_bytes(self) -> int:
-        """All that is kept for the client, including withheld results."""
+        """The unsent bytes, plus the results of which the client has only the hash so far."""
         return self.unsent_bytes + self._withheld.size_bytes if self._socket.is_open else 0
 
     def has_room(self) -> bool:
@@ -205,14 +216,14 @@ class _AnswerWriter:
         return self._queued_bytes + self.unsent_bytes < BACKLOG_BYTES
 
     def put(self, frame: bytes, answer: Answer | None = None) -> None:
-        """See Receiver."""
+        """Queue a frame. `answer` is its content, if the frame answers a request."""
         if not self._frames:
             asyncio.get_running_loop().call_soon(self._flush)
         self._frames.append((frame, answer))
         self._queued_bytes += len(frame)
 
     def answer(self, answer: Answer) -> None:
-        """Send an answer, unless a large one to the same request is still on its way."""
+        """Send an answer. If a reply to the same request is withheld, send its hash instead."""
         if hashed := self._withheld.hash_for(answer.request):
             self.put(encode_answer(hashed))
         else:
@@ -221,7 +232,7 @@ class _AnswerWriter:
     def answer_query(self, query: Query, answer: Answer) -> None:
         """Send the answer to a query, without large results if the client wants only a hash."""
         if type(answer) is QueryReply and len(answer.results) > SMALL_RESULTS_BYTES:
-            # On a slow link, our vote must not wait for the results, or we would seem silent.
+            # Send the hash ahead of large results. On a slow link, we would otherwise seem silent.
             if query.hash_only or len(answer.results) > PART_BYTES:
                 self.put(encode_answer(answer.without_results()))
             if query.hash_only:
@@ -229,7 +240,7 @@ class _AnswerWriter:
         self.answer(answer)
 
     def withhold(self, reply: Reply) -> bool:
-        """See Receiver."""
+        """Send only the hash of a large reply. Returns False if the whole reply must be sent."""
         if self.hash_only:
             self._withheld.keep(reply)
         if self._withheld.hash_for(reply.request) is None:
@@ -243,27 +254,32 @@ class _AnswerWriter:
             self.answer(reply)
 
     def end(self) -> None:
-        """See Receiver."""
+        """Send the queued frames, and close the connection because its client was revoked."""
         self._flush()
         close = self._socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)
         self._closing = asyncio.create_task(close)
 
     def _flush(self) -> None:
-        frames, self._frames, self._queued_bytes = self._frames, [], 0
+        frames = self._frames
+        self._frames = []
+        self._queued_bytes = 0
         for frame, answer in frames:
             is_page = type(answer) is Page
-            # The store does not keep a large result. If the client repeats its request, the reply
-            # that says so must not overtake the result.
+            # Drop an answer while another answer to its request is being sent. A repeated request
+            # may get "the result was too large to keep", which must not overtake the result.
             if is_page or answer is None or not self.channel.carries(answer.request):
                 is_ordered = is_page and len(frame) > _SMALL_PAGE_BYTES
                 self.channel.put(frame, time.monotonic() * 1000, is_ordered=is_ordered)
-        if self.held_bytes and self in (backlog := self._backlog):
+        backlog = self._backlog
+        if self.held_bytes and self in backlog:
             backlog[self] = self.held_bytes
-            # Asking all writers each time would stall a member that sends notices to thousands.
+            # Refresh the other writers' figures only if the limit seems exceeded. With thousands of
+            # connections, doing it each time would stall the member.
             if sum(backlog.values()) > self._bytes_max:
                 backlog.update({writer: writer.held_bytes for writer in backlog})
                 if sum(backlog.values()) > self._bytes_max:
-                    max(backlog, key=backlog.__getitem__).on_overflow()
+                    largest = max(backlog, key=backlog.__getitem__)
+                    largest.on_overflow()
 
 
 class ConnectHandler:
@@ -277,9 +293,9 @@ class ConnectHandler:
         self._metrics = metrics
         self._backlogs: dict[Owner, dict[_AnswerWriter, int]] = {}
         self._gateways: dict[_AnswerWriter, tuple[bytes, str]] = {}
-        """For each gateway's connection: its client key and group, and its URL."""
+        """The (group, URL) of each gateway's connection. A group starts with the client's key."""
         self._listed: Any = SortedDict()
-        """How many connections have each of these values. A notice must not visit them all."""
+        """The number of connections for each (group, URL). It is sorted to find a group quickly."""
         self.sockets = ClientSockets(host, metrics, host.limits.connections_max, MAX_ENVELOPE_BYTES)
 
     async def get(self, request: web.Request) -> web.StreamResponse:
@@ -306,7 +322,8 @@ class ConnectHandler:
         answers = _AnswerWriter(
             socket, partial(self._drop, request, socket, client), backlog, bytes_max
         )
-        if (notice := _notice(service)) != greeted:  # it was announced during the handshake
+        notice = _notice(service)
+        if notice != greeted:  # the client has missed an announcement during the handshake
             answers.put(encode_answer(notice))
         with service.replies.connected(client, answers):
             backlog[answers] = 0
@@ -317,7 +334,8 @@ class ConnectHandler:
             finally:
                 self._unlist(answers)
                 service.unwatch(answers.answer)
-                if socket.unsent_bytes:  # or it would stay, uncounted
+                # A normal close would keep the unsent data in memory, where no limit counts it.
+                if socket.unsent_bytes:
                     self._drop(request, socket, client)
                 del backlog[answers]
 
@@ -329,14 +347,19 @@ class ConnectHandler:
             socket.abort()
 
     def _unlist(self, gateway: _AnswerWriter) -> None:
-        if (own := self._gateways.pop(gateway, None)) and (count := self._listed.pop(own) - 1):
-            self._listed[own] = count
+        listing = self._gateways.pop(gateway, None)
+        if listing is not None:
+            self._listed[listing] -= 1
+            if not self._listed[listing]:
+                del self._listed[listing]
 
     def _notify(self, gateway: _AnswerWriter, repeats: bool) -> None:
-        if (own := self._gateways.get(gateway)) is None:
+        """Tell a gateway whether there is a leader, and the URLs of the gateways in its group."""
+        if gateway not in self._gateways:
             return
-        nearest = islice(self._listed.irange(own[:1]), GATEWAYS_LISTED_MAX)
-        urls = frozenset(url for group, url in nearest if group == own[0])
+        own_group, _ = self._gateways[gateway]
+        nearest = islice(self._listed.irange((own_group,)), GATEWAYS_LISTED_MAX)
+        urls = frozenset(url for group, url in nearest if group == own_group)
         gateway.put(msgspec.msgpack.encode(GatewayNotice(self._host.has_leader(), urls)))
         if repeats:
             asyncio.get_running_loop().call_later(
@@ -369,8 +392,9 @@ class ConnectHandler:
             case GatewayNote(group, url):
                 is_new = answers not in self._gateways
                 self._unlist(answers)
-                own = self._gateways[answers] = client + group, url
-                self._listed[own] = self._listed.get(own, 0) + 1
+                listing = (client + group, url)
+                self._gateways[answers] = listing
+                self._listed[listing] = self._listed.get(listing, 0) + 1
                 self._notify(answers, repeats=is_new)
             case (reason, message):
                 answers.answer(service.unreadable(reason, message))

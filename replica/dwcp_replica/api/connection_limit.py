@@ -1,4 +1,8 @@
-"""Shares a limited number of connections between clients."""
+"""Keeps one client from using up a replica's connections, or its memory for incoming frames.
+
+Usage is counted for each *owner*. Normally that is the client's key. If several independent sites
+run the cluster, it is the client's site, and each site gets an equal share of the connections.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ SITE_CONNECTIONS_MAX: Final = 256
 
 
 class ConnectionLimit:
-    """Counts connections. The last eighth of `count_max` is reserved for clients with few."""
+    """Allows `count_max` connections. Without sites, an eighth is reserved for small users."""
 
     def __init__(self, count_max: int, limits: NodeLimits) -> None:
         self._count_max = count_max
@@ -54,7 +58,10 @@ class ConnectionLimit:
 
     @contextmanager
     def buffering(self, socket: FrameSocket, client: bytes, shares: KeyOwners) -> Iterator[None]:
-        """Count a socket's buffer while the block runs. End it if it exceeds its owner's limit."""
+        """Count a socket's unread bytes while the block runs.
+
+        If they take the owner over its limit, a FrameError ends the connection.
+        """
         limits = self._limits
         bytes_max = limits.site_unread_bytes_max if shares.sites else limits.client_unread_bytes_max
         owner = shares.owner(client)
@@ -69,7 +76,7 @@ class ConnectionLimit:
             if not fits:
                 raise FrameError("too-much-memory")
 
-        count(socket.held_bytes)  # these came with the hello
+        count(socket.held_bytes)  # data may have arrived right behind the handshake
         socket.on_held = count
         try:
             yield

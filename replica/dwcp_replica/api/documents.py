@@ -1,7 +1,11 @@
-"""Documents over HTTP: /dwcp/v1/docs/...
+"""The HTTP endpoints for shared documents, under /dwcp/v1/docs/.
 
-    GET  connect         a client's WebSocket: the same handshake as connect.py, then it syncs
-                         the documents that it opens, and claims receipts
+A document is a CRDT: its authors sign their edits (*operations*), which merge without consensus.
+A *receipt* is a member's signed confirmation that it has stored edits. This module checks
+permissions and quotas, and passes the work to the documents' own thread.
+
+    GET  connect         a client's WebSocket, with the same handshake as in connect.py; the client
+                         then syncs the documents that it opens, and asks for receipts
     POST operations      signed operations in (MessagePack of a SyncMessage); receipts out
     GET  view/NAME       the document as JSON, as this replica shows it
     GET  events/NAME     server-sent events: the same, whenever it changes
@@ -64,7 +68,7 @@ from dwcp_runtime.http_server import exempt, take_turn, trust
 FRAME_BYTES_MAX: Final = MAX_OPERATION_BYTES + 524_288
 OPERATIONS_MAX: Final = 256
 _CHECK_S: Final = 0.0001
-"""About what the documents' thread takes to check a signature, which anybody can ask for."""
+"""The estimated time to check a signature. Callers are throttled by it, as they need no login."""
 TOKEN_MS_MAX: Final = 3_600_000
 KEEP_ALIVE_S: Final = 15.0
 BUSY: Final = "too many requests wait for this replica's documents: try later, or another replica"
@@ -92,7 +96,8 @@ class _FrameSource:
 
     def __call__(self) -> bytes | None:
         """The next frame, if any. Raises _PermissionsChangedError."""
-        # They are unknown during a state transfer, and may have ended in the skipped entries.
+        # During a state transfer, the permissions are unknown. That counts as a change, because the
+        # transfer may skip an entry that revokes them.
         if self._documents.rights(self._client) != self._rights:
             raise _PermissionsChangedError
         return self._documents.next_frame(self._link)
@@ -117,7 +122,7 @@ class DocumentsHandler:
         app.router.add_get("/dwcp/v1/docs/view/{name:.+}", self.view)
         app.router.add_get("/dwcp/v1/docs/events/{name:.+}", self.events)
 
-    # --- anti-entropy ----------------------------------------------------------------------------
+    # --- WebSockets ------------------------------------------------------------------------------
 
     async def connect(self, request: web.Request) -> web.StreamResponse:
         """Serve one client until it disconnects."""
@@ -201,9 +206,12 @@ class DocumentsHandler:
                 if name not in opened:
                     return self._deny(socket, name, "not-open", "open the document first")
                 # The author's role counts, not the sender's: clients may forward the edits of
-                # others. Edits with a rotated key are accepted only from the holder of the new one,
-                # because the old key may have been stolen.
-                authors = (client if o.author in own_keys else o.author for o in message.operations)
+                # others. A client's earlier keys count as its current key, but only on its own
+                # connection, because an old key may have been stolen.
+                authors = (
+                    client if operation.author in own_keys else operation.author
+                    for operation in message.operations
+                )
                 may_write = (documents.allows(author, name, write=True) for author in authors)
                 permitted = tuple(compress(message.operations, may_write))
                 if len(permitted) < len(message.operations):
@@ -224,7 +232,8 @@ class DocumentsHandler:
     ) -> ClientGossip | None:
         """Refuse a message: count the reason and send it to the client."""
         self._metrics.refused(reason, client)
-        socket.counts_unsent = True  # or each of an owner's connections could hold the maximum
+        # Count the refusals towards the memory limit that all of the client's connections share.
+        socket.counts_unsent = True
         unsent_bytes = socket.send(encode_gossip(Denied(document, reason, message[:1000])))
         if unsent_bytes > self._host.limits.doc_unsent_bytes_max:
             socket.abort(FrameError("slow-reader"))
@@ -237,7 +246,7 @@ class DocumentsHandler:
         if self._host.documents() is None:
             raise not_running(self._host.readiness())
         message = await read_message(request, FRAME_BYTES_MAX, decode_sync_message)
-        documents = self._documents()  # it may have stopped during the upload
+        documents = self._documents()  # the replica may have stopped during the upload
         if len(message.operations) > OPERATIONS_MAX:
             text = f"at most {OPERATIONS_MAX} operations at once: send several requests"
             raise RequestError(413, "too-large", text)
@@ -272,12 +281,13 @@ class DocumentsHandler:
         """Stream each version of the document as a server-sent event."""
         name = request.match_info["name"]
         documents, client = self._reader(request, name)
-        if (service := self._host.service()) is None:
+        service = self._host.service()
+        if service is None:
             raise not_running(self._host.readiness())
         if not self._streams.has_room(client, service.shares):
             raise RequestError(503, "too-many-connections", "too many streams: try another")
         stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
-        # after an error, the client has gone or will connect again
+        # These errors only end the stream. The client has either left, or will reconnect.
         with (
             self._streams.holding(client, service.shares),
             suppress(ConnectionError, DocumentsBusyError),
@@ -308,12 +318,16 @@ class DocumentsHandler:
         return web.Response(body=body, content_type="application/json")
 
     def _documents(self) -> DocumentService:
-        if (documents := self._host.documents()) is None:
+        documents = self._host.documents()
+        if documents is None:
             raise not_running(self._host.readiness())
         return documents
 
     def _reader(self, request: web.Request, name: str) -> tuple[DocumentService, bytes]:
-        """The documents and the client that may read this one. Raises RequestError."""
+        """Check that the caller may read this document. Raises RequestError.
+
+        Returns the document service and the caller's key.
+        """
         if len(name) > NAME_MAX:
             raise RequestError(400, "name", f"a name has at most {NAME_MAX} characters")
         client = self._client(request, name)
@@ -352,7 +366,7 @@ async def _write(socket: FrameSocket, has_more: asyncio.Event, frames: _FrameSou
                 has_more.clear()
                 await has_more.wait()
             socket.send(frame)
-            del frame  # or a connection that waits would keep it
+            del frame  # free its memory before waiting for a slow client
             await socket.drain()
     except _PermissionsChangedError:
         await socket.close(WSCloseCode.POLICY_VIOLATION, REVOKED)

@@ -1,4 +1,9 @@
-"""POST /dwcp/v1/envelopes: one signed envelope or query in, one signed reply out."""
+"""POST /dwcp/v1/envelopes: one signed request in, one signed answer out.
+
+The request is an *envelope*, with operations for the replicated log, or a *query*, with reads that
+bypass the log. This endpoint is for callers without a WebSocket. The WebSocket's handler
+(connect.py) decodes its frames with this module too.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +91,8 @@ class EnvelopeHandler:
             decoded = decode_request(await read_body(request, MAX_ENVELOPE_BYTES))
         except BodyTooLargeError:
             decoded = TOO_LARGE
-        if (service := self._host.service()) is None:  # it stopped during the upload
+        service = self._host.service()
+        if service is None:  # the replica has stopped during the upload
             raise not_running(self._host.readiness())
         if not isinstance(decoded, Envelope | Query):
             return _respond(service.unreadable(*decoded))
@@ -97,7 +103,8 @@ class EnvelopeHandler:
                 "same envelope"
             )
             raise RequestError(504, "timeout", message)
-        # Only a reply shows that the caller had a valid signature. Anybody can get a refusal.
+        # Lift the limits for anonymous callers only after a real reply, which proves that the
+        # signature was valid. Anybody can get a refusal.
         if not isinstance(answer, BusyReply | Rejected):
             trust(request)
         return _respond(answer)
@@ -108,7 +115,8 @@ def _timeout_ms(text: str | None) -> int | None:
         return TIMEOUT_MS_DEFAULT
     if not (text.isascii() and text.isdigit() and len(text) <= 6):
         return None
-    return value if 1 <= (value := int(text)) <= TIMEOUT_MS_MAX else None
+    timeout_ms = int(text)
+    return timeout_ms if 1 <= timeout_ms <= TIMEOUT_MS_MAX else None
 
 
 async def _ask(service: ClientService, request: Envelope | Query, timeout_ms: int) -> Answer | None:

@@ -1,9 +1,13 @@
-"""GET /dwcp/v1/epochs: the chain of epoch records. POST /dwcp/v1/orders: signed orders.
+"""The HTTP endpoints for reading and changing the cluster's configuration.
 
-POST /dwcp/v1/keys makes this member create the key that a later order names.
+An *epoch* is a period with fixed members, clients and settings, which its *record* lists.
 
-Nothing here is secret. Records carry a certificate, and orders the signatures of the admin or of
-sites.
+    GET  /dwcp/v1/epochs    the records, each with the members' signatures that prove it
+    POST /dwcp/v1/orders    an *order* to start an epoch with another configuration
+    POST /dwcp/v1/keys      have this member create a new key, which a later order can then name
+
+There is no login. Records are public, and each request to change something is signed: by the admin,
+or by the sites if several independent sites run the cluster.
 """
 
 from __future__ import annotations
@@ -30,7 +34,7 @@ ORDER_BYTES_MAX: Final = 262_144
 REQUEST_BYTES_MAX: Final = 4096
 RECORDS_MAX: Final = 64
 REFUSAL_FACTOR: Final = 10
-"""A refused order of sites costs its sender this multiple of the time that its check took."""
+"""The sender of an invalid order of sites is charged this multiple of the time to check it."""
 
 _decode_request: Callable[[bytes], KeyRequest] = canonical_decoder_of(KeyRequest)
 _decode_order: Callable[[bytes], AdminOrder | SitesOrder] = canonical_decoder_of(
@@ -45,15 +49,16 @@ class EpochsHandler:
         self._host = host
 
     async def get(self, request: web.Request) -> web.Response:
-        """The kept records of the epochs after `from`, at most 64, as MessagePack."""
+        """Return up to RECORDS_MAX records of the epochs after `from`, as MessagePack."""
         text = request.query.get("from", "0")
         if not text.isdecimal() or len(text) > 18:
             raise RequestError(400, "from", "from must be an epoch number")
         records = self._host.certified()
         if records is None:
             raise not_running(self._host.readiness())
-        first = bisect_right(records, int(text), key=lambda one: one.record.epoch)
-        body = msgspec.msgpack.encode(RecordsPage(first_page(records[first : first + RECORDS_MAX])))
+        first = bisect_right(records, int(text), key=lambda certified: certified.record.epoch)
+        page = first_page(records[first : first + RECORDS_MAX])
+        body = msgspec.msgpack.encode(RecordsPage(page))
         return web.Response(body=body, content_type=MESSAGE_PACK)
 
     async def keys(self, request: web.Request) -> web.Response:
@@ -68,7 +73,8 @@ class EpochsHandler:
         """Accept an order of the admin or of sites. Answers 202, or 409 with the reason."""
         order = await read_message(request, ORDER_BYTES_MAX, _decode_order)
         began_s = thread_time()
-        if (problem := self._host.order(order)) is not None:
+        problem = self._host.order(order)
+        if problem is not None:
             if isinstance(order, SitesOrder):
                 await take_turn(request, 0, REFUSAL_FACTOR * (thread_time() - began_s))
             raise RequestError(409, *problem)

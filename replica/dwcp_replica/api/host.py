@@ -1,4 +1,14 @@
-"""What the handlers need from the process they run in."""
+"""The interfaces through which the HTTP handlers reach the replica, without importing `node`.
+
+    Host               the process, even before it has joined a cluster   node/process.py
+    ClientService      the key-value store of a running member            node/clients/admission.py
+    DocumentService    the shared documents of a running replica          node/documents/
+
+Clients send *envelopes* (signed operations for the log), *queries* (reads that bypass the log) and
+*pulls* (requests for a watch's next events). The *genesis* is the cluster's first record, and each
+change of its configuration adds an *epoch record*. A *site* is one of several independent parties
+that run a cluster together.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +77,7 @@ class ClientService(Protocol):
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> Awaitable[None] | None:
-        """Call `take` with a frame when the client's site has time left; see frames.OnFrame."""
+        """Call `take` with a frame. If the client's site must wait, return an awaitable for it."""
         ...
 
     def admit(
@@ -75,9 +85,8 @@ class ClientService(Protocol):
     ) -> None:
         """Accept a decoded envelope. Never waits. `sender` is the connection's key, if it has one.
 
-        `answer` is called at most once, now or later, and only with what concerns this sender
-        alone: Busy, Rejected, or the reply to a request that was executed before. Replies to
-        requests that are executed from now on are sent through `replies`.
+        `answer` is called at most once, now or later: with Busy, with Rejected, or with the reply
+        if the request was executed before. The reply to a new request is sent through `replies`.
         """
         ...
 
@@ -110,7 +119,7 @@ class ClientService(Protocol):
 
 
 class DocumentsFullError(Exception):
-    """The documents' share has no room for an edit. The message says what to do."""
+    """The memory for documents has no room for an edit. The message says what to do."""
 
 
 class DocumentsBusyError(Exception):
@@ -118,7 +127,7 @@ class DocumentsBusyError(Exception):
 
 
 class DocumentService(Protocol):
-    """A running replica's documents. Every coroutine raises DocumentsBusyError."""
+    """A running replica's documents. Every coroutine can raise DocumentsBusyError."""
 
     def allows(self, client: bytes, document: str, *, write: bool) -> bool:
         """True if a client's current role lets it read or write a document."""
@@ -135,7 +144,8 @@ class DocumentService(Protocol):
     def join(self, client: bytes, wake: Callable[[], None]) -> int | None:
         """Register a client's connection. `wake` is called when `next_frame` has a frame for it.
 
-        Returns a link that is valid until `leave`, or None if the client's queue is full.
+        Returns a *link*, the number of the connection until `leave`. Returns None if the client's
+        queue is full.
         """
         ...
 
@@ -144,7 +154,7 @@ class DocumentService(Protocol):
         ...
 
     def next_frame(self, member: int) -> bytes | None:
-        """The next frame for a link; None until it is woken."""
+        """The next frame for a link. After None, wait for the call of `wake`."""
         ...
 
     def receive_from_client(self, link: int, message: ClientGossip, size_bytes: int) -> bool:
@@ -164,7 +174,8 @@ class DocumentService(Protocol):
     ) -> tuple[list[Holding], Witness]:
         """A copy of all documents for a backup, and this member's signature on their list.
 
-        The signature covers `state` too. If another `site` asks, the work is done in its turn.
+        The signature also covers `state`, the digest of the saved state. If another site asks,
+        `site` names it, and the work waits in that site's queue.
         The content of the `known` versions is left out.
         """
         ...
@@ -229,7 +240,7 @@ class Host(Protocol):
         ...
 
     def results(self, after: int) -> ResultMarks:
-        """The hashes of the machine's results in the entries above this index."""
+        """The hashes of a custom state machine's results, for the entries above this index."""
         ...
 
     def backup(self) -> tuple[Outline, View | None] | None:

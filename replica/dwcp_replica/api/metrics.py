@@ -1,5 +1,8 @@
 """Prometheus metrics of one replica, on a registry of their own.
 
+The parts of the replica update counters and histograms as they work. Most gauges are set only when
+Prometheus scrapes them (node/process_status.py). docs/reference/metrics.md lists all metrics.
+
 Label values come from fixed lists. Never use keys, clients or other unbounded values.
 """
 
@@ -70,9 +73,9 @@ class ReplicaMetrics:
         self.tls = TlsMonitor(self.registry)
         self.refusals = Refusals(self.registry)
         self.owners: dict[bytes | None, Owner] = {}
-        """The owner of each client's key."""
+        """The client or site for which each key's refusals are counted."""
         self.mode = "Internet"
-        """The current mode."""
+        """The current mode, as the label for latencies."""
         self._make_progress()
         self._make_core()
         self._make_transport()
@@ -248,7 +251,7 @@ class ReplicaMetrics:
         )
 
     def forget_peers(self) -> None:
-        """Remove the series of all other members, so that those of former members end."""
+        """Remove the series of all peers before they are set again, to drop removed members."""
         for gauge in (*self._links.values(), *self._peers.values(), self._suspected):
             gauge.clear()
 
@@ -286,7 +289,7 @@ class ReplicaMetrics:
         )
 
     def show_archives(self, backlogs: dict[str, Backlog]) -> None:
-        """Set the gauges of each audit archive, and end the series of former ones."""
+        """Set the gauges of each audit archive, and drop those of deleted archives."""
         self._unarchived.clear()
         self._rows_lost.clear()
         for archive, backlog in backlogs.items():
@@ -294,11 +297,13 @@ class ReplicaMetrics:
             self._rows_lost.labels(archive).set(backlog.has_lost_rows)
 
     def show_prefixes(self, prefixes: dict[str, tuple[int, int]]) -> None:
-        """Set the size and the quota of each prefix, and end the series of former ones."""
-        for at, gauge in enumerate(self._prefix_gauges):
-            gauge.clear()
-            for prefix, sizes in prefixes.items():
-                gauge.labels(prefix).set(sizes[at])
+        """Set the size and the quota of each key prefix, and drop those of deleted prefixes."""
+        size_gauge, quota_gauge = self._prefix_gauges
+        size_gauge.clear()
+        quota_gauge.clear()
+        for prefix, (size_bytes, quota_bytes) in prefixes.items():
+            size_gauge.labels(prefix).set(size_bytes)
+            quota_gauge.labels(prefix).set(quota_bytes)
 
     def show_store(self, store: StoreView) -> None:
         """Set the gauges of the store's size."""
@@ -318,7 +323,7 @@ class ReplicaMetrics:
         self._suspected.labels(peer.name).set(peer.suspicion is not None)
 
     def _make_components(self) -> None:
-        """Export the same counts by component."""
+        """Export some of the metrics a second time, grouped by the label `component`."""
         self.registry.register(
             ComponentCollector(
                 Component("consensus", self.commit_seconds, (self._invalid, self.refusals.counter)),
@@ -421,7 +426,7 @@ class ReplicaMetrics:
         self._syncs = 0
 
     def refused(self, reason: str, client: bytes | None = None) -> None:
-        """Count a refusal, by a `Limit` or for another reason. `client` is an authenticated key."""
+        """Count a refused request. Pass `client` only if that key has been authenticated."""
         if reason in get_args(Limit):
             self.refusals.count(cast("Limit", reason), self.owners.get(client))
         else:

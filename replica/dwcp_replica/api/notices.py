@@ -1,4 +1,10 @@
-"""GET and PUT /dwcp/v1/notice: the site's operator leaves a notice here for the other sites."""
+"""GET and PUT /dwcp/v1/notice: lets the operators of different sites exchange messages.
+
+Several independent sites can run one cluster, each with its own operator. The operators cannot
+reach each other, but they can reach all members. So each operator puts a *notice* on its own
+members, and reads the notices on the other sites' members. Anybody may read a notice. Only the
+holder of the site's key may replace it.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ from dwcp_replica.api.problems import RequestError, read_body
 from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, put_signing_bytes
 
 KEPT_S: Final = 30.0
-"""An operator renews its notice every few seconds. If it stops, the others should see that."""
+"""A notice expires after this long, so that other sites notice when an operator has stopped."""
 
 
 class NoticeHandler:
@@ -30,18 +36,19 @@ class NoticeHandler:
         self._nonce = secrets.token_hex(16)
 
     async def get(self, request: web.Request) -> web.Response:
-        """The notice, which may be empty, and the nonce for the next one."""
+        """Return the notice, which may be empty, and the nonce that the next PUT must sign."""
         body = self._notice if time.monotonic() < self._until_s else b""
         whole = web.Response(body=body, headers={NONCE_HEADER: self._nonce})
         return as_delta(request, whole, self._recent)
 
     async def put(self, request: web.Request) -> web.Response:
-        """Replace the notice. Each nonce counts once, so nobody can put an old notice back."""
+        """Replace the notice. Each nonce works only once, so an old PUT cannot be replayed."""
         body = await read_body(request, NOTICE_BYTES_MAX)
         sig = body[:SIGNATURE_BYTES]
         notice = body[SIGNATURE_BYTES:]
         if not Ed25519Verifier.check(self._site_key, put_signing_bytes(self._nonce, notice), sig):
             raise RequestError(403, "permit", "sign the current nonce with the site's key")
-        self._notice, self._until_s = notice, time.monotonic() + KEPT_S
+        self._notice = notice
+        self._until_s = time.monotonic() + KEPT_S
         self._nonce = secrets.token_hex(16)
         return web.json_response({"status": "taken"})

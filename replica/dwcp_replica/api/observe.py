@@ -1,4 +1,8 @@
-"""Health, metrics, status and evidence."""
+"""The read-only HTTP endpoints with which others monitor a replica.
+
+Kubernetes probes /healthz and /readyz, and Prometheus scrapes /metrics. The operator and the CLI
+read the signed status, and the *evidence*: proofs that members have lied.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,8 @@ class ObserveHandler:
         async def why_not() -> str | None:
             return self._host.readiness()
 
-        reason = await (self.kubelet.answer(why_not) if QUERY in request.query else why_not())
+        is_kubelet = QUERY in request.query
+        reason = await (self.kubelet.answer(why_not) if is_kubelet else why_not())
         if reason is None:
             return web.json_response({"status": "ready"})
         return web.json_response({"status": "not-ready", "reason": reason}, status=503)
@@ -74,6 +79,7 @@ class ObserveHandler:
 
 
 def _history_query(request: web.Request) -> HistoryQuery | None:
+    """The log index and the epoch whose hashes the caller wants in the status, if any."""
     if "index" not in request.query:
         return None
     try:

@@ -1,4 +1,8 @@
-"""Keeps the answers small that callers ask for again and again (see `dwcp.net.deltas`)."""
+"""Saves traffic on endpoints that are polled, such as the status.
+
+Successive answers hardly differ. So a caller can name the last answer that it has, and then gets
+only a *delta*: the difference from that answer (see `dwcp.net.deltas`).
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ from dwcp.net.deltas import DELTA_STATUS, SINCE, RecentAnswers, make_delta, tag_
 
 
 def as_delta(request: web.Request, whole: web.Response, recent: RecentAnswers) -> web.Response:
-    """The response as a delta if the caller has asked for one, and otherwise unchanged."""
+    """Return a delta if the caller has asked for one, and otherwise the whole response."""
     if SINCE not in request.query:
         return whole
     answer = whole.body

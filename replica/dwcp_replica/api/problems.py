@@ -1,4 +1,8 @@
-"""HTTP errors, each with a reason code for metrics and a message for people."""
+"""Error responses of the HTTP API, and reading request bodies within limits.
+
+A handler refuses a request by raising `RequestError`. The middleware turns that into JSON, with a
+reason code for programs and metrics, and a message for people.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 T = TypeVar("T")
 UPLOAD_S_MAX: Final = 30.0
-"""The time for a body, in addition to the time for its bytes. It is also the longest pause."""
+"""An upload's timeout. Each chunk extends it, but never to more than this long from now."""
 
 
 class RequestError(Exception):
@@ -32,7 +36,7 @@ class RequestError(Exception):
 
 
 def not_running(readiness: str | None) -> RequestError:
-    """The error of a replica that does not run, with its `Host.readiness`."""
+    """The error for a replica that is not running. `readiness` is the reason, if it is known."""
     return RequestError(
         503, "not-running", f"this replica is not running: {readiness or 'starting'}"
     )
@@ -46,9 +50,9 @@ class BodyTooLargeError(RequestError):
 
 
 async def read_body(request: web.Request, bytes_max: int) -> bytes:
-    """The request's body. Raises BodyTooLargeError without reading more than the limit.
+    """Read the request's body. Raises HTTPRequestTimeout if it arrives too slowly.
 
-    Raises HTTPRequestTimeout. The port limits the memory of all bodies together.
+    Raises BodyTooLargeError as soon as the body exceeds `bytes_max`.
     """
     if (request.content_length or 0) > bytes_max:
         raise BodyTooLargeError(bytes_max)
@@ -84,22 +88,20 @@ class Problems:
         self._metrics = metrics
 
     def _json(self, status: int, reason: str, message: str) -> web.Response:
-        """An error response; `reason` is a reason code."""
+        """Count an error, and return its response."""
         self._metrics.refused(reason)
         return web.json_response({"error": reason, "message": message}, status=status)
 
     @web.middleware
     async def middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Give our errors and those of the router (no such path, wrong method) the same form.
-
-        A client may hang up at any time, even while its connection becomes a WebSocket.
-        """
+        """Give our errors and those of the router (no such path, wrong method) the same form."""
         try:
             return await handler(request)
         except RequestError as error:
             return self._json(error.status, error.reason, str(error))
         except ConnectionError:
-            return web.Response()  # never sent, but aiohttp logs a traceback without it
+            # The client has hung up. Without a response, aiohttp would log a traceback.
+            return web.Response()
         except web.HTTPException as error:
             if error.status < 400:
                 raise

@@ -1,4 +1,14 @@
-"""Delivers replies to clients: by request over HTTP, by client key over WebSockets."""
+"""Finds the connections that should get the reply to an executed request.
+
+Every member executes every request, and replies even if the client sent it to another member. An
+HTTP caller waits for one request, so it is found by that request's hash. A WebSocket (an *outlet*)
+is found by the client's key and session, because many processes may share one key:
+
+1. A new connection has no session, so it claims the hash of its request to open one.
+2. When it knows its session, it claims that instead, and gets all of the session's replies.
+3. That claim can arrive after the session's first reply. So a reply for an unclaimed session goes
+   to all of the client's connections that are still at step 1.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +33,10 @@ Answer = Reply | Committed | QueryReply | Page | BusyReply | Rejected
 REVOKED: Final = "revoked"
 """The close reason for a client that was revoked."""
 TIME_NOTICE_MS: Final = 15_000
-"""How often clients get the agreed time. It must be well below `protected_ms` of sessions."""
+"""How often clients are told the cluster's time, which they need to open a session.
+
+It must be well below `protected_ms` (store/sessions.py), or their time could be too old.
+"""
 
 _encoder = msgspec.msgpack.Encoder()
 
@@ -50,20 +63,16 @@ class Receiver(Protocol):
 
 
 class ReplyRoutes:
-    """Routes each reply to its client's connections, and to any HTTP request that waits for it.
-
-    Many processes may share one client key. A reply goes to the connections that have claimed its
-    session, and the reply to an opening only to the connection that asked. A claim can arrive late,
-    so the replies of unclaimed sessions go to the connections that are about to claim one.
-    """
+    """The WebSockets and HTTP requests that wait for replies."""
 
     def __init__(self) -> None:
         self._outlets: dict[bytes, set[Receiver]] = {}
         self._waiting: dict[bytes, list[asyncio.Future[Answer]]] = {}
         self._claims: dict[Receiver, tuple[bytes, int | bytes]] = {}
         self._claimed: dict[tuple[bytes, int | bytes], set[Receiver]] = {}
-        """By client and session. Until a connection has a session, its request stands for it."""
+        """The outlets for each client and claim. A claim is a session (int) or a hash (bytes)."""
         self._sharing: set[Receiver] = set()
+        """The outlets that accept SharedReplies: several replies under one signature."""
         self.connections = 0
         self.epoch = 0
         """The newest epoch that was announced."""
@@ -71,13 +80,13 @@ class ReplyRoutes:
         """The agreed time that was announced last."""
 
     def note_time(self, stamp_ms: int) -> None:
-        """Keep the clients' knowledge of the agreed time recent enough to open sessions."""
+        """Announce the cluster's time to all clients, if the last announcement is old."""
         if stamp_ms - self.stamp_ms >= TIME_NOTICE_MS:
             self.stamp_ms = stamp_ms
             self.announce(self.epoch)
 
     def announce(self, epoch: int, certified: CertifiedRecord | None = None) -> None:
-        """Tell all clients of a new epoch, or liars could keep answering them under the old one."""
+        """Tell all clients the epoch, so that they stop trusting members that were removed."""
         self.epoch = epoch
         frame = encode_answer(EpochNotice(epoch, self.stamp_ms, certified))
         for outlets in self._outlets.values():
@@ -111,13 +120,14 @@ class ReplyRoutes:
         self._release(outlet)
         if shared:
             self._sharing.add(outlet)
-        if session:  # all connections use session 0 to open their own
+        if session:  # session 0 belongs to nobody: it is used to open a session
             self._claims[outlet] = (client, session)
             self._claimed.setdefault((client, session), set()).add(outlet)
 
     def _release(self, outlet: Receiver) -> None:
         self._sharing.discard(outlet)
-        if (claim := self._claims.pop(outlet, None)) is not None:
+        claim = self._claims.pop(outlet, None)
+        if claim is not None:
             self._claimed[claim].remove(outlet)
             if not self._claimed[claim]:
                 del self._claimed[claim]
@@ -157,15 +167,24 @@ class ReplyRoutes:
         for outlet in self._claimed[client, session]:
             outlet.put(frame)
 
+    def _without_session(self, client: bytes) -> set[Receiver]:
+        """The client's outlets that have sent a request, but not yet claimed a session."""
+        outlets = set()
+        for outlet in self._claims.keys() & self._outlets.get(client, ()):
+            _, claim = self._claims[outlet]
+            if isinstance(claim, bytes):
+                outlets.add(outlet)
+        return outlets
+
     def deliver(self, client: bytes, session: int, reply: Reply | Committed) -> None:
         """Hand a reply to everyone who waits for it."""
         for future in self._waiting.get(reply.request, ()):
             if not future.done():
                 future.set_result(reply)
-        outlets = self._claimed.get((client, session or reply.request))
+        claim = reply.request if session == 0 else session
+        outlets = self._claimed.get((client, claim))
         if session and not outlets:
-            asking = self._claims.keys() & self._outlets.get(client, ())
-            outlets = {one for one in asking if isinstance(self._claims[one][1], bytes)}
+            outlets = self._without_session(client)
         if outlets and type(reply) is Reply and len(reply.results) > LARGE_REPLY_BYTES:
             outlets = {outlet for outlet in outlets if not outlet.withhold(reply)}
         if outlets:

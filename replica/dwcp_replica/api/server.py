@@ -1,4 +1,8 @@
-"""The client port: routes, limits, start and stop."""
+"""The HTTP server on a replica's client port. It maps each path to its handler.
+
+node/process.py starts the server before the replica has joined a cluster, because the operator
+sets up a new replica through it. A second, optional port serves only /metrics.
+"""
 
 from __future__ import annotations
 
@@ -73,22 +77,23 @@ class ApiServer:
         self._documents = DocumentsHandler(host, metrics)
         self._documents.routes(app)
         app.router.add_route("*", "/v3/{path:.*}", problems.etcd_path)
-        inside = web.Application()
-        inside.router.add_get("/metrics", observe.metrics)
+        metrics_app = web.Application()
+        metrics_app.router.add_get("/metrics", observe.metrics)
         self._port = HttpServer(runner_of(app, _SHUTDOWN_TIMEOUT_S), metrics.refused)
-        self.metrics_port = HttpServer(runner_of(inside, _SHUTDOWN_TIMEOUT_S), metrics.refused)
+        self.metrics_port = HttpServer(runner_of(metrics_app, _SHUTDOWN_TIMEOUT_S), metrics.refused)
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Other sites reach this port, and have valid client keys."""
+        """Restrict callers if independent sites, which distrust each other, run the cluster."""
         records = self._host.certified()
         newest = records[-1] if records else self._host.genesis()
         if newest is not None and newest.record.has_sites:
-            # Only this member's own site can permit a backup.
+            # A hostile site has valid client keys, so even authenticated callers keep their limits.
+            # Backups are the exception, because only this member's own site can permit them.
             is_own = request.path in ("/dwcp/v1/backup", "/dwcp/v1/backup/documents")
             doubt(request, is_doubted=not is_own)
-            own = request.get_extra_info("sockname") or ("",)
-            if request.path == "/metrics" and not is_same_host(request.remote, own[0]):
+            own_host, *_ = request.get_extra_info("sockname") or ("",)
+            if request.path == "/metrics" and not is_same_host(request.remote, own_host):
                 message = (
                     "a site's member shows its metrics only on its own host: scrape them there"
                 )

@@ -1,7 +1,10 @@
-"""Large replies of which a client has only the hash, until it releases them.
+"""Keeps the large replies for which a client was sent only the hash.
 
-The client gets the results from another member. If that one fails, it asks here. The store may have
-dropped such large results by then, so each connection keeps its own.
+A client compares the replies of several members, but needs the results only once. One member sends
+them, and the others send a hash. The client then sends each of those a `ReleaseReply`, which says
+either "forget the reply" or, if the first member has failed, "send it".
+
+The store may have dropped such large results by then, so each connection (connect.py) keeps them.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ class WithheldReplies:
         self._replies: dict[bytes, tuple[ReplyHash, bytes]] = {}
 
     def hash_for(self, request: bytes) -> ReplyHash | None:
-        """What to send instead of any answer to this request, or None if nothing is withheld."""
+        """The hash of the withheld reply to this request, or None if there is no such reply."""
         if request not in self._replies:
             return None
         hashed, _ = self._replies[request]
