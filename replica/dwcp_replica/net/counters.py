@@ -1,4 +1,7 @@
-"""What the peer transport reports about itself."""
+"""The interface through which the connections between members count their problems.
+
+api/metrics.py implements it with Prometheus counters, so this package need not import them.
+"""
 
 from __future__ import annotations
 
@@ -21,5 +24,5 @@ class PeerCounters(Protocol):
         ...
 
     def frames_dropped(self, count: int) -> None:
-        """This many outgoing frames were dropped, the oldest first: the queue was full."""
+        """A peer's queue was full, so this many of its oldest frames were dropped."""
         ...

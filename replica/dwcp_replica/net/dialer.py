@@ -1,4 +1,12 @@
-"""The sending side: keeps a connection to each peer, and reconnects after failures."""
+"""Sends messages to other replicas: keeps a WebSocket to each, and reconnects after failures.
+
+A replica sends only on the connections that it has dialed. It receives on those that its peers have
+dialed (server.py). Only *receipts* travel the other way, to confirm the parts of large messages.
+
+`PeerDialer` has one `PeerLink` for each peer that the roster (roster.py) wants dialed. Delivery is
+not guaranteed: if a peer's queue is full, old messages are dropped. The consensus engine copes with
+lost messages.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +66,7 @@ class LowPriorityFrames(Protocol):
 class PeerLink:
     """The connection to one peer: dials, authenticates, sends frames, and redials.
 
-    Its `channel` decides what is written when.
+    Its `channel` queues the frames, and splits large ones so that votes need not wait behind them.
     """
 
     def __init__(
@@ -82,8 +90,11 @@ class PeerLink:
         self.connected = False
 
     def write(self, frame: bytes) -> None:
-        """Write a frame now, if there is a connection. Drop one that the peer does not read."""
-        if self._socket is not None and self._socket.send(frame) > QUEUE_BYTES_MAX:
+        """Write a frame now, if connected. Abort the connection if the peer does not read."""
+        if self._socket is None:
+            return
+        unsent_bytes = self._socket.send(frame)
+        if unsent_bytes > QUEUE_BYTES_MAX:
             self._socket.abort()
 
     @property
@@ -113,8 +124,7 @@ class PeerLink:
     def peer_is_up(self) -> None:
         """The member has connected to us, perhaps from a new address. Redial immediately.
 
-        Keep a connection that is newer than the member's own. Otherwise two members would make each
-        other redial forever.
+        A recent connection is kept. Otherwise two members would make each other redial forever.
         """
         if not self.connected or time.monotonic() - self._connected_s > FRESH_S:
             self.redial()
@@ -135,7 +145,8 @@ class PeerLink:
                 reason = "failure"
             self._counters.dial_failed(reason)
             self._report(reason, was_connected=self._connected_s >= began_s)
-            if time.monotonic() - began_s > REDIAL.longest_ms / 1000 or self._redial.is_set():
+            has_lasted = time.monotonic() - began_s > REDIAL.longest_ms / 1000
+            if has_lasted or self._redial.is_set():
                 failures = 0
             self._redial.clear()
             pause_s = REDIAL.wait_s(failures) * random.uniform(0.5, 1.0)  # noqa: S311 jitter, no secret
@@ -143,7 +154,7 @@ class PeerLink:
             failures += 1
 
     async def _unless_redialed(self, work: Coroutine[Any, Any, str]) -> str | None:
-        """The result of `work`; None if it was cancelled because the member has reconnected."""
+        """Return the result of `work`. If `redial` is called first, cancel it and return None."""
         task = asyncio.create_task(work)
         redial = asyncio.create_task(self._redial.wait())
         try:
@@ -170,7 +181,8 @@ class PeerLink:
         trust = self._peer.certificate
         try:
             async with dial(url, trust, HELLO_BYTES_MAX, HEARTBEAT_S, HELLO_TIMEOUT_S) as socket:
-                socket.send(self._answer(await socket.receive_hello(HELLO_TIMEOUT_S)))
+                challenge = await socket.receive_hello(HELLO_TIMEOUT_S)
+                socket.send(self._answer(challenge))
                 await self._serve(socket)
                 return "refused" if socket.close_reason.startswith("hello-") else "closed"
         except FrameError as error:
@@ -184,8 +196,8 @@ class PeerLink:
 
     def _answer(self, challenge: bytes) -> bytes:
         try:
-            # A site can list the address and certificate of another site's member. A second hello
-            # there would replace our real connection.
+            # A hostile site can give its member the address and certificate of an honest member.
+            # We would then connect to that member twice, and replace our real connection to it.
             if not is_from(self._roster.members[self._number].identity, challenge):
                 raise FrameError("another-member")
             return answer(self._roster.local, self._peer.certificate, challenge)
@@ -233,8 +245,8 @@ async def _drop_when_stalled(socket: FrameSocket) -> None:
 class PeerDialer:
     """The outgoing links to the peers in the roster.
 
-    A link is identified by name, address and certificate. A peer that rotates its key keeps them,
-    so its link has two numbers for a while.
+    A link is identified by the peer's name, address and certificate. So it survives when the peer
+    rotates its key, although the peer then gets a new number.
     """
 
     def __init__(
@@ -252,11 +264,11 @@ class PeerDialer:
     def follow(self, inbound: Iterable[int]) -> None:
         """Dial exactly the peers that the roster lists. `inbound` are those connected to us."""
         members = self._roster.members
-        own = self._roster.local.certificate
-        dialed = {n: members[n] for n in self._roster.dialed(frozenset(inbound))}
-        endpoints = {
-            n: (m.name, m.peer, m.certificate) for n, m in dialed.items() if m.certificate != own
-        }
+        endpoints = {}
+        for number in self._roster.dialed(frozenset(inbound)):
+            member = members[number]
+            if member.certificate != self._roster.local.certificate:
+                endpoints[number] = (member.name, member.peer, member.certificate)
         for number, endpoint in endpoints.items():
             if endpoint not in self._links:
                 self._links[endpoint] = PeerLink(
@@ -283,12 +295,13 @@ class PeerDialer:
             link.redial()
 
     def send_all(self, messages: Sequence[tuple[int | None, PeerMessage]]) -> None:
-        """Send each message to one peer, or with None to all. It is encoded once."""
+        """Send each (peer, message) pair. A peer of None means all peers."""
         encoded: dict[int, bytes] = {}
         for to, message in messages:
             frame = encoded.get(id(message))
             if frame is None:
-                frame = encoded[id(message)] = encode_message(message)
+                frame = encode_message(message)
+                encoded[id(message)] = frame
             for link in self._links_to(to, frame):
                 link.channel.put(frame, _now_ms(), is_ordered=is_proposal(message))
 
@@ -330,7 +343,7 @@ class PeerDialer:
 
     @property
     def leaving(self) -> frozenset[int]:
-        """The peers that have not confirmed all large messages."""
+        """The peers to which a large message is still on its way."""
         return frozenset(number for number, link in self._numbers.items() if link.channel.is_busy)
 
     @property
@@ -349,6 +362,6 @@ class PeerDialer:
             async with asyncio.TaskGroup() as group:
                 self._group = group
                 self._start()
-                group.create_task(asyncio.Event().wait())  # even if there are no peers to dial
+                group.create_task(asyncio.Event().wait())  # keeps the group open without peers
         finally:
             self._group = None

@@ -1,7 +1,13 @@
-"""The handshake of a peer connection: the dialer signs the server's nonce.
+"""The handshake of a connection between two replicas.
 
-A dialer is identified by its key. Numbers change between epochs, and two replicas may be in
-different epochs. A replica that lags must be able to connect in order to catch up.
+TLS proves who the server is, because the *dialer*, which opens the connection, knows the server's
+certificate. This handshake proves who the dialer is:
+
+    server --> dialer    Challenge: a random nonce
+    dialer --> server    Hello: its public key, and its signature over the nonce
+
+The dialer names its key, not its member number. Numbers change with the membership, and a replica
+that has missed such a change must still be able to connect and catch up.
 """
 
 from __future__ import annotations
@@ -24,7 +30,7 @@ HEARTBEAT_S: Final = 2.5
 
 
 class Challenge(Struct, frozen=True, omit_defaults=True):
-    """A replica's first frame to another member: a random nonce, and its key if there are sites."""
+    """The server's first frame. It names the server's key only if the cluster has several sites."""
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     identity: PublicKey | None = None
@@ -73,7 +79,7 @@ def _signing_bytes(
 
 
 def is_from(identity: bytes, challenge: bytes) -> bool:
-    """False if a challenge names another key. Raises msgspec.DecodeError."""
+    """True unless the challenge names a key other than `identity`. Raises msgspec.DecodeError."""
     return _decode_challenge(challenge).identity in (None, identity)
 
 
@@ -103,8 +109,8 @@ def check(
     except msgspec.DecodeError:
         raise FrameError("hello-malformed") from None
     number = number_of(hello.identity)
-    # The engine believes the sender's number of every later message, so only keys from a record or
-    # from the admin's order may connect.
+    # All later messages on this connection are attributed to this peer. So only known keys may
+    # connect: those of members, and of replicas that the admin has ordered to join.
     if number is None or hello.identity == local.signer.public_key:
         raise FrameError("hello-member")
     message = _signing_bytes(local.cluster, nonce, local.certificate, hello.identity, hello.epoch)

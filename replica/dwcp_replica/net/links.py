@@ -1,11 +1,14 @@
 """Measures the links to other members with signed pings, kernel statistics and probes.
 
-In every round, each member gets a few pings, spread over half of the round. Then the kernel's
-statistics of the connection are read, and a probe may follow.
+The cluster chooses its protocol and its leader from these measurements (node/mode_agent.py).
 
-A probe is a padded ping. It runs only on links with short round trips, because bandwidth does not
-affect the mode otherwise. It costs at most `probe_bytes` per link in PROBE_ROUNDS rounds. A ping
-brings no progress, so its sender is charged for the answer (throttle.py).
+In every round, each member gets a few pings, spread over half of the round. The last ping carries
+our *row*: our round trips to all members. From the rows, every member knows all round trips. At the
+end of the round, the kernel's statistics of the connection are read, and a probe may follow.
+
+A *probe* is a padded ping that measures bandwidth. It runs only on links with short round trips,
+because only there does bandwidth affect the choice. It costs at most `probe_bytes` per link in
+PROBE_ROUNDS rounds. throttle.py slows down a member that sends too many pings.
 """
 
 from __future__ import annotations
@@ -41,9 +44,10 @@ FIRST_ROUND_S: Final = 1.0
 PROBE_ROUNDS: Final = 3
 TRIAL_BYTES: Final = 64 * 1024
 TRIAL_US_MAX: Final = 20_000
-"""Votes wait behind a probe. So only its start is sent, unless the link carries that quickly."""
+"""A probe delays the votes behind it. So it starts with TRIAL_BYTES, and the rest follows only if
+that trial took less than TRIAL_US_MAX."""
 SILENT_ROUNDS_MAX: Final = 3
-"""Measurements of a member expire if it answers no ping for this long."""
+"""Measurements of a member expire if it answers no ping for this many rounds."""
 OUTSTANDING_MAX: Final = 64
 """Pings to one member that may wait for their pong; the oldest are forgotten."""
 
@@ -115,32 +119,34 @@ class LinkMonitor:
         return Link() if neighbour is None else neighbour.meter.link(self._settings().rate_bps)
 
     def loss_percent(self, member: int) -> int:
-        """The share of lost packets to one member if it is high and lasts, or else 0."""
+        """The percentage of lost packets to one member. It is 0 unless the loss stays high."""
         neighbour = self._neighbours.get(member)
         return 0 if neighbour is None else neighbour.meter.loss_percent
 
     def link_to(self, identity: bytes) -> Link:
         """The link to the member with this key."""
-        numbers = (n for n, member in enumerate(self._members()) if member.identity == identity)
-        return next(map(self.link, numbers), Link())
+        for number, member in enumerate(self._members()):
+            if member.identity == identity:
+                return self.link(number)
+        return Link()
 
     def rows_us(self, identities: Sequence[bytes]) -> list[list[int | None]]:
         """Round trips between the members with these keys, as measured here or reported by them."""
         mine = self._signer().public_key
         numbers = self._numbers()
         rows: list[list[int | None]] = []
-        for one in identities:
-            if one == mine:
+        for source in identities:
+            if source == mine:
                 rows.append([self.link_to(other).rtt_us for other in identities])
                 continue
-            neighbour = self._neighbours.get(numbers.get(one, -1))
+            neighbour = self._neighbours.get(numbers.get(source, -1))
             rows.append(
                 [None if neighbour is None else neighbour.row_us.get(key) for key in identities]
             )
         return rows
 
     def _numbers(self) -> dict[bytes, int]:
-        return {member.identity: n for n, member in enumerate(self._members())}
+        return {member.identity: number for number, member in enumerate(self._members())}
 
     async def run(self, after_round: Callable[[], None]) -> None:
         """Measure until cancelled, and call `after_round` after each round.
@@ -149,11 +155,10 @@ class LinkMonitor:
         round ends is random, so that members don't all ask the kernel at once.
         """
         while True:
-            every_s = min(
-                self._settings().measure_ms / 1000, FIRST_ROUND_S * 2 ** min(self.rounds, 10)
-            )
+            warm_up_s = FIRST_ROUND_S * 2 ** min(self.rounds, 10)
+            every_s = min(self._settings().measure_ms / 1000, warm_up_s)
             for number in range(1, PINGS_PER_ROUND + 1):
-                # The row is most of a ping, and grows with the cluster. Once a round is enough.
+                # The row is much larger than the rest of a ping, so it is sent once a round.
                 self.ping_all(with_row=number == PINGS_PER_ROUND)
                 await self._sleep(every_s / 2 / PINGS_PER_ROUND)
             await self._sleep(every_s * random.uniform(0.25, 0.75))  # noqa: S311 no secret
@@ -161,7 +166,7 @@ class LinkMonitor:
             after_round()
 
     async def _sleep(self, seconds: float) -> None:
-        """Sleep, and note how late the event loop is. Pings wait for it in the same way."""
+        """Sleep, and note how late we wake up. A busy event loop delays pongs by as much."""
         due_s = time.monotonic() + seconds
         await asyncio.sleep(seconds)
         self._lateness_us.append(int((time.monotonic() - due_s) * 1e6))
@@ -198,7 +203,7 @@ class LinkMonitor:
 
     def _others(self) -> list[int]:
         mine = self._signer().public_key
-        return [n for n, member in enumerate(self._members()) if member.identity != mine]
+        return [number for number, member in enumerate(self._members()) if member.identity != mine]
 
     def _neighbour(self, member: int) -> _Neighbour:
         return self._neighbours.setdefault(member, _Neighbour())
@@ -213,8 +218,11 @@ class LinkMonitor:
     def _row(self) -> tuple[ReportedRoundTrip, ...]:
         """This member's round trips, as reported to the others."""
         members = self._members()
-        known = ((members[n].identity, self.link(n).rtt_us) for n in self._others())
-        trips = [ReportedRoundTrip(key, min(us, RTT_US_MAX)) for key, us in known if us is not None]
+        trips = []
+        for number in self._others():
+            rtt_us = self.link(number).rtt_us
+            if rtt_us is not None:
+                trips.append(ReportedRoundTrip(members[number].identity, min(rtt_us, RTT_US_MAX)))
         return tuple(trips[:ROW_MAX])
 
     def _probe(self, member: int, neighbour: _Neighbour) -> None:
@@ -253,7 +261,9 @@ class LinkMonitor:
             return neighbour.meter.ping(took_us, max(self._lateness_us))
         rtt_us = neighbour.meter.link().rtt_us
         rest_bytes = self._settings().probe_bytes - TRIAL_BYTES
-        if ping.probe_bytes == TRIAL_BYTES < rest_bytes and took_us - (rtt_us or 0) < TRIAL_US_MAX:
+        was_trial = ping.probe_bytes == TRIAL_BYTES and rest_bytes > TRIAL_BYTES
+        transfer_us = took_us - (rtt_us or 0)
+        if was_trial and transfer_us < TRIAL_US_MAX:
             self._ping(sender, bytes(rest_bytes))
         if rtt_us is not None and took_us > rtt_us:
             rate_bps = ping.probe_bytes * 8 * 1_000_000 // (took_us - rtt_us)

@@ -1,15 +1,21 @@
 """The peers of this replica: which may connect, and which it dials.
 
-Peer numbers come from the engine (`Replica.peers`) and stay the same across epochs. There are three
-kinds of peers: members of the current record, learners that an order has admitted since, and
-former members. Members and learners are always dialed. Former members are dialed until a quorum has
-the epoch's start (`settle`). After that they are dialed only while they are connected to us, so
-that one that was offline learns of its removal. Later epochs do not change that.
+The consensus engine gives each peer's key a number, which never changes. The cluster's membership
+changes in *epochs*, and each epoch's *record* lists its members. A peer goes through these roles:
 
-A member that was just removed is *leaving*: for a short time, it may hand its documents over.
+    learner    is about to join, and fetches the state            always dialed
+    member     is in the current record                           always dialed
+    former     was removed, but new members may still need it     always dialed
+    retired    is a former member that is no longer needed        dialed while it is connected to us
 
-A member that rotates its key has two numbers for a while. It keeps its certificate, and is dialed
-under its current number.
+A retired member may connect so that it can learn of its removal, in case it was offline. A member
+that was just removed is also *leaving*: for a short time, it may hand over its shared documents.
+
+A member that rotates its key gets a second number. The number that is not current is an *alias*,
+and is not dialed.
+
+If several independent *sites* run the cluster, a site could create many learners and former
+members. These share one *account* for all limits, so the site gains nothing from them.
 """
 
 from __future__ import annotations
@@ -46,15 +52,15 @@ class Roster:
     def set_peers(self, members: Sequence[Member]) -> None:
         """Update the list of peers. It only grows, but addresses may change."""
         self.members = tuple(members)
-        self._numbers = {member.identity: n for n, member in enumerate(members)}
+        self._numbers = {member.identity: number for number, member in enumerate(members)}
         self._find_aliases()
         self._find_accounts()
 
     def enter(self, local: LocalMember, record: EpochRecord) -> None:
         """Switch to a new record. Peers that it does not list become former members."""
         self.local = local
-        current = {self._numbers[m.identity] for m in record.members if m.identity in self._numbers}
-        self._current = frozenset(current)
+        keys = (member.identity for member in record.members)
+        self._current = frozenset(self._numbers[key] for key in keys if key in self._numbers)
         self._former = frozenset(self._numbers.values()) - self._current
         self._retired -= self._current
         self._find_aliases()
@@ -62,43 +68,52 @@ class Roster:
 
     def set_learning(self, number: int, *, may_learn: bool) -> bool:
         """Make a former peer a learner again, or retire a learner. True if that is a change."""
-        if number in self._current or may_learn != self.is_former(number):
+        is_learner = not self.is_former(number)
+        if number in self._current or is_learner == may_learn:
             return False
-        self._former ^= {number}
-        self._retired = self._retired - {number} if may_learn else self._retired | {number}
+        if may_learn:
+            self._former -= {number}
+            self._retired -= {number}
+        else:
+            self._former |= {number}
+            self._retired |= {number}
         return True
 
     def _find_aliases(self) -> None:
         """A non-member with a member's certificate is that member under another key."""
-        current = {(self.members[n].name, self.members[n].certificate) for n in self._current}
+        current = {
+            (self.members[number].name, self.members[number].certificate)
+            for number in self._current
+        }
         self._aliases = frozenset(
-            n
-            for n, member in enumerate(self.members)
-            if n not in self._current and (member.name, member.certificate) in current
+            number
+            for number, member in enumerate(self.members)
+            if number not in self._current and (member.name, member.certificate) in current
         )
 
     def _find_accounts(self) -> None:
-        """A name is that of the site, followed by a number (`site_rules.names_problem`)."""
-        first: dict[str, int] = {}
-        self._accounts = {
-            n: first.setdefault(member.name.rpartition("-")[0], n)
-            for n, member in enumerate(self.members)
-            if self.local.has_sites and n not in self._current
-        }
+        """Give all non-members of a site the account of the first of them."""
+        first_of_site: dict[str, int] = {}
+        accounts = {}
+        for number, member in enumerate(self.members):
+            if self.local.has_sites and number not in self._current:
+                site, _, _ = member.name.rpartition("-")  # names have the form SITE-NUMBER
+                accounts[number] = first_of_site.setdefault(site, number)
+        self._accounts = accounts
 
     def account(self, number: int) -> int:
-        """The peer whose limits this one uses. A site's learners and former members share one."""
+        """The number under which this peer's usage is counted. For a member, that is its own."""
         return self._accounts.get(number, number)
 
     def displaces(self, new: int, old: int) -> bool:
-        """True if a connection of the peer `new` ends that of `old`.
+        """True if the connection of the peer `old` must close when the peer `new` connects.
 
-        A site can collect any number of former keys, so only one that is retired stays connected.
+        Each peer has one connection. The retired peers of an account have only one between them.
         """
         return new == old or (self.is_retired(old) and self.account(new) == self.account(old))
 
     def settle(self) -> None:
-        """A quorum has the start of the epoch, so former members are no longer needed."""
+        """Retire all former members. Call this once a quorum has started the new epoch."""
         self._retired = self._former
 
     def number_of(self, identity: bytes) -> int | None:
@@ -127,10 +142,10 @@ class Roster:
         return number in self._retired and number not in self.leaving
 
     def is_denied(self, number: int, message: PeerFrame) -> bool:
-        """True if this peer was removed, and may no longer send this."""
-        # Old members serve the new ones until a quorum is ready (epochs.md, Changing members).
-        # But they get no data, not even for a moment after each restart of this member. A Status
-        # still passes, because the answer tells its sender that it was removed.
+        """True if this peer was removed, and may no longer send this message."""
+        # Until it is retired, a former member may answer our requests (epochs.md, Changing
+        # members). But it may never ask for data, because after a restart we briefly do not know
+        # that it is retired. A Status always passes, because our answer tells it of its removal.
         if number not in self._former or isinstance(message, Status):
             return False
         if isinstance(message, SyncMessage | Claim | ImagePart):
@@ -141,9 +156,9 @@ class Roster:
     def others(self) -> Iterable[int]:
         """All numbers but our own."""
         mine = self.local.signer.public_key
-        return (n for n, m in enumerate(self.members) if m.identity != mine)
+        return (number for number, member in enumerate(self.members) if member.identity != mine)
 
     def dialed(self, inbound: Container[int]) -> list[int]:
         """The peers to dial. `inbound` are those that are connected to us."""
-        candidates = (n for n in self.others() if n not in self._aliases)
-        return [n for n in candidates if n in inbound or n not in self._retired]
+        candidates = (number for number in self.others() if number not in self._aliases)
+        return [number for number in candidates if number in inbound or number not in self._retired]

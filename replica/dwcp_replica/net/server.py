@@ -1,4 +1,12 @@
-"""The accepting side of the peer port: authenticates dialers and delivers their messages."""
+"""Receives messages from other replicas on the peer port.
+
+A peer opens a WebSocket and proves its key (hello.py). Its frames are then joined into messages,
+decoded and delivered. Nothing is sent back on this connection except *receipts*, which confirm the
+parts of a large message. Our own messages use the connections of dialer.py.
+
+A peer may be hostile. So the time that its frames take is measured, and its connection is not read
+while it is over its allowance (throttle.py).
+"""
 
 from __future__ import annotations
 
@@ -31,7 +39,7 @@ from dwcp_runtime.wire.state_samples import StateSamples
 
 REPORT_EVERY_S: Final = 60.0
 _PAUSE_MS_MIN: Final = 10
-"""Waking up for each frame of a flood would cost more than the frame."""
+"""The shortest pause. Waking up for each frame of a flood would cost more than the frame."""
 _NOT_FOR_THE_ENGINE: Final = frozenset(get_args(GossipMessage | LinkMessage | StateSamples))
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
@@ -41,8 +49,9 @@ _log = logging.getLogger(__name__)
 
 
 def _confirm(socket: FrameSocket) -> None:
-    """Send a receipt. A liar that reads none must not make them pile up."""
-    if socket.send(b"") > PART_BYTES:
+    """Send a receipt. Abort the connection if the peer lets receipts pile up unread."""
+    unsent_bytes = socket.send(b"")
+    if unsent_bytes > PART_BYTES:
         socket.abort()
 
 
@@ -98,20 +107,24 @@ class PeerServer:
     def arriving(self) -> frozenset[int]:
         """The peers whose large messages are arriving."""
         now_ms = time.monotonic() * 1000
-        return frozenset(n for n in self._sockets if now_ms < self._busy_until_ms.get(n, 0))
+        return frozenset(
+            number for number in self._sockets if now_ms < self._busy_until_ms.get(number, 0)
+        )
 
     async def dismiss(self) -> None:
-        """Close the connections of former members.
+        """Close the connections of former members that are no longer needed.
 
-        One that missed its removal may reconnect to learn of it.
+        A member that has missed its removal may reconnect to learn of it.
         """
-        retired = [socket for n, socket in self._sockets.items() if self._roster.is_retired(n)]
+        retired = [
+            socket for number, socket in self._sockets.items() if self._roster.is_retired(number)
+        ]
         await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in retired))
 
     def silence_ms(self, member: int) -> int | None:
         """Milliseconds since the last frame from this member; None when there was none."""
-        at = self._contact_s.get(member)
-        return None if at is None else int((time.monotonic() - at) * 1000)
+        contact_s = self._contact_s.get(member)
+        return None if contact_s is None else int((time.monotonic() - contact_s) * 1000)
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
         serve = partial(self._converse, request)
@@ -120,7 +133,7 @@ class PeerServer:
     async def _converse(self, request: web.Request, socket: FrameSocket) -> None:
         try:
             member = await self._authenticate(socket)
-            # Only now: until the key is proved, the port's limits for strangers apply.
+            # The peer has proved its key, so relax the port's limits for anonymous callers.
             doubt(request, is_doubted=self._roster.local.has_sites)
             exempt(request)
             await self._serve(member, socket)
@@ -144,16 +157,21 @@ class PeerServer:
         return check(roster.local, roster.number_of, self._verifier, nonce, hello)
 
     async def _serve(self, member: int, socket: FrameSocket) -> None:
-        older = [one for n, one in self._sockets.items() if self._roster.displaces(member, n)]
+        older = [
+            other
+            for number, other in self._sockets.items()
+            if self._roster.displaces(member, number)
+        ]
         self._sockets[member] = socket
         name = self._roster.name(member)
         _log.info("peer-accepted", extra={"peer": name})
         self._on_connect(member)
         # One connection for each member, so that a liar cannot multiply its buffers.
-        for one in older:
-            await one.close(WSCloseCode.GOING_AWAY, "replaced")
+        for other in older:
+            await other.close(WSCloseCode.GOING_AWAY, "replaced")
         try:
-            await socket.serve(partial(self._take, member, Assembler(partial(_confirm, socket))))
+            assembler = Assembler(partial(_confirm, socket))
+            await socket.serve(partial(self._take, member, assembler))
         finally:
             if self._sockets.get(member) is socket:
                 del self._sockets[member]
@@ -161,7 +179,7 @@ class PeerServer:
             _log.info("peer-gone", extra={"peer": name})
 
     def _take(self, member: int, assembler: Assembler, frame: bytes) -> Awaitable[None] | None:
-        """Charge for a frame, and deliver what it completes. `Intake` counts the engine's time."""
+        """Take a frame, deliver the message if it is complete, and charge the sender the time."""
         account = self._roster.account(member)
         now_ms = time.monotonic() * 1000
         if self.throttle.wait_ms(account, now_ms):
@@ -181,6 +199,7 @@ class PeerServer:
             return None
         finally:
             self.throttle.charge(account, time.thread_time() - began_s, now_ms, len(frame))
+        # This is outside the timed block, because the engine's intake charges for its own work.
         return self._deliver(member, message, len(whole))
 
     async def _take_later(self, member: int, assembler: Assembler, frame: bytes) -> None:
@@ -188,5 +207,6 @@ class PeerServer:
         account = self._roster.account(member)
         while wait_ms := self.throttle.wait_ms(account, time.monotonic() * 1000):  # noqa: ASYNC110
             await asyncio.sleep(max(wait_ms, _PAUSE_MS_MIN) / 1000)
-        if (pause := self._take(member, assembler, frame)) is not None:
+        pause = self._take(member, assembler, frame)
+        if pause is not None:
             await pause

@@ -1,7 +1,9 @@
-"""Linux statistics of a TCP connection: getsockopt(TCP_INFO), struct tcp_info of linux/tcp.h.
+"""Reads the Linux kernel's statistics of a TCP connection.
 
-Fields are only ever appended, so the offsets are valid for later kernels. An older kernel that
-returns fewer bytes gives no sample.
+links.py uses them to measure loss and bandwidth, and dialer.py to give up stalled connections.
+
+The constants that end in `_AT` are byte offsets in `struct tcp_info` (linux/tcp.h). Linux only ever
+appends fields, so the offsets stay valid. Old kernels and other systems give no statistics.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from dwcp.system import TCP_INFO
 from dwcp_replica.consensus.modes.meter import TcpSample
 
 STALLED_TIMEOUTS_MIN: Final = 2
-"""With the original and the tail loss probe, four packets in a row were lost by then."""
+"""After two timeouts, a packet was sent four times, counting the original and TCP's loss probe."""
 STALLED_WAIT_US_MIN: Final = 2_000_000
 """If TCP tries again sooner than this, a new connection would gain nothing."""
 
@@ -34,7 +36,7 @@ _BITS: Final = 8
 
 
 class HasOptions(Protocol):
-    """A socket, or what an event loop's transport shows of it."""
+    """A socket, or the wrapper that an event loop's transport has for it."""
 
     def fileno(self) -> int:
         """The file descriptor; negative once the socket is closed."""
@@ -66,7 +68,7 @@ def is_stalled(connection: HasOptions) -> bool:
 
 
 def _read(connection: HasOptions) -> bytes:
-    """The struct tcp_info, or no bytes.
+    """Return the raw struct tcp_info, or empty bytes if it is unavailable.
 
     A connection may close at any time. Its socket then raises OSError in asyncio and ValueError in
     uvloop, so we check first.

@@ -1,12 +1,13 @@
 """Limits the processor time that each other member may waste.
 
-A member is charged the time that its messages took here, unless the engine says that they brought
-progress (`Ready.progress`). While it is in debt, its connection is not read. Times are measured, so
-a faster machine takes more messages.
+A hostile member could keep this replica busy with useless messages. So each member has an allowance
+of processor time, which refills steadily. The measured time of its messages is charged to it,
+unless the engine says that they advanced consensus (`Ready.progress`). While the allowance is used
+up, server.py does not read the member's connection.
 
-Reading a connection cannot be measured, and has a price for each byte. But each executed entry pays
-every member for the bytes that an honest one sends for it, even late: a proposal or forwarded
-requests, and votes. So the price limits only bytes that lead to no entry.
+The time to receive and decrypt data cannot be measured, so every byte is charged at a fixed rate.
+That alone would throttle honest members under load. So for each executed log entry, all members get
+a refund for the bytes that an honest member sends for such an entry.
 """
 
 from __future__ import annotations
@@ -22,14 +23,15 @@ BURST_S: Final = 1.0
 """Processor time that a member may waste at once."""
 PAUSE_MS_MAX: Final = 60_000
 BYTE_S: Final = 5e-9
-"""About what it takes to receive and decrypt a byte."""
+"""The estimated time to receive and decrypt a byte."""
 CHECK_S: Final = 0.00005
-"""About what it takes to check one signature on another thread."""
+"""The estimated time to check one signature on another thread."""
 VOTES_BYTES: Final = 8192
-"""More than the votes or certificates that a member sends for one entry."""
+"""An upper bound for the votes or certificates that a member sends for one entry."""
 FORGERY_REASONS: Final = frozenset({"signature", "header-signature", "client-signature"})
-"""Reasons for a refusal that no honest member gives."""
+"""The engine never refuses an honest member's message for these reasons."""
 FORGERY_FACTOR: Final = 50
+"""A message with a forged signature is charged this multiple of its time."""
 
 
 def peer_allowance() -> Allowance[int]:
@@ -38,12 +40,12 @@ def peer_allowance() -> Allowance[int]:
 
 
 class Throttle:
-    """Decides when each member may be read again. It reads no clock."""
+    """Decides when each member's connection may be read again. The caller passes in the time."""
 
     def __init__(self, allowance: Allowance[int] | None = None) -> None:
         self._allowance = peer_allowance() if allowance is None else allowance
         self._earned_ms = 0.0
-        """Entries pay all members at once, by putting the allowance's clock forward."""
+        """The refunds so far. They are added to the clock, which refills all allowances at once."""
 
     def wait_ms(self, member: int, now_ms: float) -> float:
         """The time until this member may be read; usually 0."""
@@ -56,8 +58,10 @@ class Throttle:
     def stepped(self, member: int, ready: Ready, took_s: float, now_ms: float) -> None:
         """Count a message that the engine has handled, with these effects."""
         for entry in ready.apply:
-            self._earned_ms += (2 * len(entry.body) + VOTES_BYTES) * BYTE_S / SHARE * 1000
-        # Such a step can also refuse forgeries that others sent early, as when it begins a view.
+            refund_bytes = 2 * len(entry.body) + VOTES_BYTES
+            self._earned_ms += refund_bytes * BYTE_S / SHARE * 1000
+        # A useful message is free even if the engine reports forgeries with it. It may have
+        # unblocked waiting messages of other members, and the forgeries may be theirs.
         if ready.progress >= 1:
             return
         reasons = {event.reason for event in ready.events if type(event) is MessageRefused}
