@@ -1,4 +1,8 @@
-"""Starts one replica: `python -m dwcp_replica --data DIR --name NAME ...`."""
+"""Starts one replica: `python -m dwcp_replica --data DIR --name NAME ...`.
+
+The operator runs this command, in a Pod or as a local process. This module parses the options and
+sets up the interpreter. node/process.py does the rest, and node/config.py lists the exit codes.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,8 @@ from dwcp_runtime.event_loop import EventLoop, on_loop_error
 from dwcp_runtime.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
-    # A container's first process ignores signals without a handler. Nothing is open yet.
+    # A container's first process ignores signals for which it has no handler. So set one before the
+    # slow imports. It can simply exit, because no file is open yet.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
@@ -35,7 +40,7 @@ from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.json_log import LogFormat, configure_logging
 
 GARBAGE_OBJECTS: Final = 5_000
-"""Fewer than in a gateway: here, garbage can hold large messages."""
+"""The garbage collector's threshold. It is fairly low, because garbage can hold large messages."""
 SWITCH_INTERVAL_S: Final = 0.0005
 """How long a worker thread waits before the event loop must release the interpreter lock."""
 
@@ -59,7 +64,10 @@ def _is_restored_pod(namespace: str) -> bool:
 
 
 def _require(context: click.Context, _: click.Parameter, machines: list[tuple[str, int]]) -> None:
-    """Exit unless this code is there. Only epoch records decide what is executed."""
+    """Exit unless the code of these custom state machines can be loaded.
+
+    This is only a check. The cluster's settings decide which machine runs.
+    """
     try:
         for machine in machines:
             load_machine(MachineSetting(*machine))
@@ -74,7 +82,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
-    """The certificate for clients and its key; both or none."""
+    """Check the certificate and the key for the client port. None if neither is given."""
     if certificate is None and key is None:
         return None
     if certificate is None or key is None:
@@ -158,7 +166,7 @@ def _run(config: NodeConfig) -> int:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(_run_process(config))
     except BaseExceptionGroup as faults:
-        causes = "; ".join(f"{type(e).__name__}: {e}" for e in leaves(faults))
+        causes = "; ".join(f"{type(fault).__name__}: {fault}" for fault in leaves(faults))
         _log.critical("fault", exc_info=faults, extra={"detail": causes})
         return EXIT_FAULT
 

@@ -1,4 +1,9 @@
-"""The limits and intervals of one replica process."""
+"""The limits and intervals of one replica process, in one place.
+
+Each connection has an *owner*, whose limits it uses. Normally that is the client's key, and the
+`client_` limits apply. If several independent sites run the cluster, it is the client's site, and
+the `site_` limits apply. The former are higher, because many programs often share one key.
+"""
 
 from dataclasses import dataclass
 
@@ -16,54 +21,57 @@ class NodeLimits:
     connections_max: int = 4096
     site_unsent_bytes_max: int = 64 * 1024 * 1024
     client_unsent_bytes_max: int = 256 * 1024 * 1024
-    """For all connections of an owner. Without sites, one key often serves all programs."""
+    """The answers that may wait to be sent, on all connections of an owner together."""
     site_unread_bytes_max: int = 32 * 1024 * 1024
     client_unread_bytes_max: int = 256 * 1024 * 1024
-    """For the frames on all connections of an owner that are incomplete, or wait for their turn."""
+    """The received data that may wait to be processed, on all connections of an owner together."""
     doc_connections_max: int = 1024
     doc_unsent_bytes_max: int = 8 * 1024 * 1024
-    """Only refusals can pile up. Other messages wait until the socket has room."""
+    """The unsent data on one connection for documents. Only error messages can pile up there."""
     witness_s_max: float = 10.0
-    """The time for a witness, in addition to the time for its bytes."""
+    """The time that another site gets to fetch the list of documents, plus time for its size."""
 
     # Watches and reads
     progress_s: float = 5.0
-    """After this time, a pull gets an empty answer."""
+    """A watch's request for events (a *pull*) gets an empty answer after this long."""
     pulls_max: int = 16_384
     page_bytes_max: int = 1024 * 1024
     page_events_max: int = 10_000
     """The maximum number of events scanned for one page. The client pulls again for the rest."""
     read_wait_s_max: float = 1.0
-    """A query that has waited longer is refused. Its client may have left, or asked the log."""
+    """A read that has waited longer is refused, because its client has probably given up."""
     read_slice_s_max: float = 0.01
     """Reading yields to the event loop after this long."""
     index_pause_s: float = 1.0
+    """The pause between updates of the store's key counts."""
 
     # Execution and the disk
     execute_s_max: float = 0.01
     """Execution yields to the event loop after this long."""
     disk_full_retry_s: float = 1.0
     quick_sync_s_max: float = 0.002
-    """If half of the latest syncs took less, the event loop waits for the next one."""
+    """If half of the latest syncs were faster than this, the event loop blocks for the next one."""
     sync_stall_s_max: float = 0.05
-    """The event loop waits at most this long, and then for no sync for a while."""
+    """The event loop blocks at most this long. After a slower sync, it avoids blocking."""
     disk_stalled_s_min: float = 2.0
-    """A disk is reported as stalled if a write takes longer than this and a request timeout."""
+    """A disk counts as stalled if a write exceeds both this time and the request timeout."""
     syncs_remembered: int = 16
     log_entries_max: int = 4096
-    """A start reads every entry of the log, so many small entries also make a compaction due."""
+    """The log is compacted after this many entries, because a restart must read them all."""
     unsaved_bytes_max: int = 128 * 1024 * 1024
+    """The changes to the state that may wait in memory while the disk is full."""
     volume_poll_s: float = 1.0
     settle_s: float = 10.0
-    """Space goes back only after it has been unused for this long."""
+    """Disk space is returned to the file system only after it has been unused for this long."""
 
     # Documents
     doc_queue_bytes: int = 4 * WINDOW_BYTES
-    """The queue limit of one member, one client, or the log. An honest sender stays in its window.
+    """The messages that one member, one owner or the log may have waiting for the documents.
 
-    All clients of a site count as one.
+    An honest sender never reaches this limit, because it pauses after WINDOW_BYTES.
     """
     frontier_check_s: float = 5.0
+    """How often a member checks whether old edits of documents can be deleted."""
 
     # The status
     former_shown_max: int = 8

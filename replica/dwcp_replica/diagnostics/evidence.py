@@ -1,8 +1,10 @@
 """Collects proofs that members have lied, exports them to a file, and verifies them offline.
 
-A proof consists of two signatures, made under one epoch's record. The chain of records from genesis
-proves that record, together with an anchor signed by the admin. An exported file includes the
-chain.
+This is the work behind `dwcp evidence`. A proof consists of two signed statements of one member
+that contradict each other. Checking it needs the *record* of its epoch, which lists the members'
+keys at that time. That record is in turn proved by the *chain* of records, which starts at the
+cluster's first record, the *genesis*. An exported file includes the chain, so its reader needs to
+trust only the genesis.
 """
 
 from __future__ import annotations
@@ -41,7 +43,7 @@ from dwcp_replica.consensus.rules.evidence import kind_of, proven_liar
 from dwcp_runtime.wire.log import Evidence
 
 PATIENCE_S: Final = 5.0
-"""For the last members, after a quorum has answered. One of them may have the only proof."""
+"""How long to wait for the other members after a quorum has answered. They may have more proofs."""
 FORMAT: Final = "dwcp-evidence-1"
 
 Proof = dict[str, Any]
@@ -74,7 +76,7 @@ class EvidenceError(Exception):
 
 
 def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
-    """The genesis that the user trusts, and the records in `data_dir`, verified.
+    """Load the genesis that the user trusts, and verify and add the records in `data_dir`.
 
     Raises BadCluster, EvidenceError.
     """
@@ -101,19 +103,26 @@ async def fetch_proofs(chain: RecordChain) -> list[Proof]:
     async with open_session() as http:
         await follow_chain(chain, partial(clients_of, http))
     convictions = await ask_convictions(chain, PATIENCE_S)
-    return [_described(chain, one) for one in convictions]
+    return [_described(chain, conviction) for conviction in convictions]
 
 
 async def ask_convictions(chain: RecordChain, patience_s: float) -> list[Conviction]:
-    """One for each key that has lied. Members that answer after a quorum get `patience_s`."""
+    """Ask the members for proofs, and return one conviction for each key that has lied.
+
+    After a quorum has answered, this waits `patience_s` for the other members.
+    """
     async with open_session() as http:
         clients = clients_of(http, chain.current.members)
         enough = partial(is_quorum, chain.current)
         published, _ = await ask_all(clients, MemberClient.evidence, enough, patience_s)
-    shown = sorted({(one.proof, one.record) for some in published.values() for one in some})
-    # A liar can accuse an honest member, so no member's word counts: only the signatures do.
-    by_key = {one.liar.identity: one for pair in shown if (one := _verified(chain, *pair))}
-    return sorted(by_key.values(), key=lambda one: one.liar.name)
+    shown = {(view.proof, view.record) for views in published.values() for view in views}
+    by_key = {}
+    for proof, record in sorted(shown):
+        # A liar can accuse an honest member, so every proof is verified here.
+        conviction = _verified(chain, proof, record)
+        if conviction is not None:
+            by_key[conviction.liar.identity] = conviction
+    return sorted(by_key.values(), key=lambda conviction: conviction.liar.name)
 
 
 def export_proofs(chain: RecordChain, proofs: list[Proof], file: Path) -> None:
@@ -150,12 +159,13 @@ def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], source: Pa
 
 
 def _verified(chain: RecordChain, encoded: bytes, shown: bytes) -> Conviction | None:
-    """Verify an encoded proof with its record. None if it proves nothing."""
+    """Verify an encoded proof. `shown` is the record that came with it. None if it is invalid."""
     try:
         proof: Evidence = _decode_proof(encoded)
     except msgspec.DecodeError:
         return None
-    if (record := chain.record_for_proof(proof.first.epoch, shown)) is None:
+    record = chain.record_for_proof(proof.first.epoch, shown)
+    if record is None:
         return None
     # Use the keys of the proof's own epoch: member numbers and keys change between epochs.
     membership = Membership(record, scope_of(chain.genesis, record), Ed25519Verifier())

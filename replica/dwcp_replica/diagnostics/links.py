@@ -1,7 +1,8 @@
-"""The round trips that members have measured, and the commit times that follow from them.
+"""Collects the round trips that members have measured, and predicts commit times from them.
 
-Each member reports its own links, signed with its key. The mode does not depend on these reports,
-only on the median of the reports in the log.
+`dwcp links` uses this to show how fast each protocol would be under each leader. The figures come
+from the members' signed statuses, and are only for display. The cluster chooses its protocol from
+separate reports in its log.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ def links_tree(record: EpochRecord, reports: dict[str, StatusView]) -> dict[str,
 
 
 def delays_ms(record: EpochRecord, reports: dict[str, StatusView]) -> list[list[float]] | None:
-    """Half of each round trip, by member number. None if neither end has measured some link."""
+    """The one-way delays between all members, by number. None if some link is not measured."""
     names = [member.name for member in record.members]
     rtt_us: dict[tuple[str, str], float] = {
         (name, peer.name): peer.rtt_us
@@ -51,22 +52,25 @@ def delays_ms(record: EpochRecord, reports: dict[str, StatusView]) -> list[list[
         if peer.rtt_us is not None and 0 <= peer.rtt_us <= MEASURED_MS_MAX * 1000
     }
     matrix = []
-    for one in names:
+    for source in names:
         row = []
-        for other in names:
-            either = rtt_us.get((one, other), rtt_us.get((other, one)))
-            if one != other and either is None:
+        for target in names:
+            measured_us = rtt_us.get((source, target), rtt_us.get((target, source)))
+            if source == target:
+                row.append(0.0)
+            elif measured_us is None:
                 return None
-            row.append(0.0 if either is None or one == other else either / 2000)
+            else:
+                row.append(measured_us / 2 / 1000)
         matrix.append(row)
     return matrix
 
 
 def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dict[str, Any]]:
-    """Predict the commit time for every protocol and leader, the fastest first.
+    """Predict the commit time for every protocol and leader. Faster leaders come first.
 
-    The leader measures how long its commits take. Subtracting the network delay leaves the time
-    that members need for a round. It grows with each protocol's work in a round.
+    The current leader measures how long its commits take. Whatever the network does not explain is
+    processing time. For the other protocol, that time is scaled by the protocol's amount of work.
     """
     matrix = delays_ms(record, reports)
     if matrix is None:
@@ -75,7 +79,7 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
     unit_ms = 0.0
     current = None
     measured_ms = None
-    # Any member can call itself the leader.
+    # A liar can call itself the leader, so enough members must name the same one.
     leaders = agreed_values((status.primary for status in reports.values()), faults(len(names)))
     for status in reports.values():
         leads = status.name == status.primary and status.name in leaders
@@ -87,20 +91,20 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
             costs = fitted_costs(status.protocol, leader, matrix, record.trust, measured_ms)
             unit_ms = costs.handle_ms / work_per_round(status.protocol, len(names))
     protocols: tuple[Protocol, ...] = ("raft",) if record.trust == "Crash" else ("pbft", "raft")
-    costs_of = {p: Costs(handle_ms=unit_ms * work_per_round(p, len(names))) for p in protocols}
-    return [
-        {
-            "protocol": protocol,
-            "leader": names[one.leader],
-            "predicted_ms": round(one.leader_ms, 3),
-            "measured_ms": measured_ms if (protocol, names[one.leader]) == current else None,
-        }
-        for protocol in protocols
-        for one in sorted(
-            ranking(protocol, matrix, trust=record.trust, costs=costs_of[protocol]),
-            key=lambda one: one.leader_ms,
-        )
-    ]
+    rows = []
+    for protocol in protocols:
+        costs = Costs(handle_ms=unit_ms * work_per_round(protocol, len(names)))
+        ranked = ranking(protocol, matrix, trust=record.trust, costs=costs)
+        for prediction in sorted(ranked, key=lambda prediction: prediction.leader_ms):
+            name = names[prediction.leader]
+            row = {
+                "protocol": protocol,
+                "leader": name,
+                "predicted_ms": round(prediction.leader_ms, 3),
+                "measured_ms": measured_ms if (protocol, name) == current else None,
+            }
+            rows.append(row)
+    return rows
 
 
 def _numbers(peer: PeerView) -> NetworkView:

@@ -1,4 +1,8 @@
-"""Predicts the latency of a planned cluster from a file of sites."""
+"""Predicts the latency of a cluster that does not exist yet, for `dwcp predict`.
+
+The user writes a file, such as examples/sites.yaml, with the locations (*sites*) of the members
+and the delays between them. consensus/modes/predict.py does the calculation.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +27,11 @@ class SitesError(Exception):
 class PlannedSites(Struct, forbid_unknown_fields=True):
     """The sites of the members and a client, and the delays between the sites.
 
-    members: the site of each member. one_way_ms: delays by site and site, given once for both
-    directions or once for each. within_ms: between two machines of one site. persist_ms and
-    handle_ms: how long a replica needs for a synced write, and for one message.
+    - `members`: the site of each member
+    - `one_way_ms`: the delay from site to site. If only one direction is given, it counts for both.
+    - `within_ms`: the delay between two machines of one site
+    - `persist_ms`: how long a replica needs for a synced write
+    - `handle_ms`: how long a replica needs to process one message
     """
 
     members: Annotated[list[Site], Meta(min_length=1, max_length=100)]
@@ -36,32 +42,34 @@ class PlannedSites(Struct, forbid_unknown_fields=True):
     persist_ms: Milliseconds = 0.0
     handle_ms: Milliseconds = 0.0
 
-    def delay_ms(self, one: str, other: str) -> float:
+    def delay_ms(self, site: str, other: str) -> float:
         """The one-way delay between two sites. Raises SitesError if the file does not list it."""
-        if one == other:
+        if site == other:
             return self.within_ms
-        for source, target in ((one, other), (other, one)):
+        for source, target in ((site, other), (other, site)):
             if target in self.one_way_ms.get(source, {}):
                 return self.one_way_ms[source][target]
         raise SitesError(
-            f"the delay between {one} and {other} is missing: write it under one_way_ms"
+            f"the delay between {site} and {other} is missing: write it under one_way_ms"
         )
 
     def matrix_ms(self) -> list[list[float]]:
         """The one-way delays between the members. Raises SitesError."""
-        return [
-            [0.0 if i == j else self.delay_ms(a, b) for j, b in enumerate(self.members)]
-            for i, a in enumerate(self.members)
-        ]
+        matrix = []
+        for number, site in enumerate(self.members):
+            row = [self.delay_ms(site, other) for other in self.members]
+            row[number] = 0.0
+            matrix.append(row)
+        return matrix
 
     def client_ms(self) -> list[float] | None:
-        """The one-way delay from the client to each member, if there is one. Raises SitesError."""
+        """The delay from the client to each member; None without a client. Raises SitesError."""
         if self.client is None:
             return None
         return [self.delay_ms(self.client, site) for site in self.members]
 
     def predictions(self) -> list[Prediction]:
-        """Predict each protocol that the trust allows, fastest leader first. Raises SitesError."""
+        """Predict each possible protocol under each leader, fastest first. Raises SitesError."""
         n = len(self.members)
         if self.trust == "Byzantine" and (problem := size_problem(n)):
             raise SitesError(f"a cluster of {n} members {problem}")
