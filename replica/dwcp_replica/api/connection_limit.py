@@ -23,7 +23,7 @@ SITE_CONNECTIONS_MAX: Final = 256
 
 
 class ConnectionLimit:
-    """Allows `count_max` connections. Without sites, an eighth is reserved for small users."""
+    """Counts connections. The last eighth of `count_max` is reserved for clients with few."""
 
     def __init__(self, count_max: int, limits: NodeLimits) -> None:
         self._count_max = count_max

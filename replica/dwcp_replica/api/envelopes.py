@@ -103,7 +103,7 @@ class EnvelopeHandler:
                 "same envelope"
             )
             raise RequestError(504, "timeout", message)
-        # Lift the limits for anonymous callers only after a real reply, which proves that the
+        # Relax the limits for anonymous callers only after a real reply, which proves that the
         # signature was valid. Anybody can get a refusal.
         if not isinstance(answer, BusyReply | Rejected):
             trust(request)

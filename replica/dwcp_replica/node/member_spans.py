@@ -4,7 +4,7 @@ A client announces a traced request with a *note*, which carries the W3C `tracep
 then records a span "consensus" with one child for each phase: propose, prepare, commit and execute.
 
 The consensus core knows nothing of traces, but the records that it writes show when each phase
-ends. Only these times are kept. The spans are created after the reply, so they do not delay it.
+ends. Only these times are kept. The spans are created when the request has been executed.
 """
 
 from __future__ import annotations

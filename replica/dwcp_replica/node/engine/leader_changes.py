@@ -68,7 +68,7 @@ class LeaderChanges:
                 self._reason = None
             case ViewEntered(view, _) if view != self._view or self._reason is not None:
                 # Without a reason of its own, this member has only followed the others.
-                reason_seen = "joined" if self._reason is None else self._reason
+                reason_seen: LeaderChangeReason = "joined" if self._reason is None else self._reason
                 self._change(self._record, view, reason_seen)
             case EpochEntered(certified, _):
                 record = certified.record
