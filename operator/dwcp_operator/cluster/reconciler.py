@@ -1,8 +1,17 @@
 """The reconcile loop of one cluster: read, observe the members, plan, act, write the status.
 
-Reading everything from an API server takes about twenty requests. So a round does it only after an
-event, and every RESYNC_S (RESYNC_SETTLED_S if the cluster is idle). The rounds in between only ask
-the members, and never act. If such a round plans an action, it reads everything and plans again.
+The Kubernetes operator and `dwcp up` both run this loop. A `Platform` hides their differences.
+
+Reading everything from an API server takes about twenty requests, so there are two kinds of round:
+
+- A full round reads everything, and carries out the planner's steps. It runs after an event, and
+  every RESYNC_S (RESYNC_SETTLED_S if the cluster is idle).
+- The rounds in between only ask the members. If such a round plans an action, it starts again as
+  a full round.
+
+The *genesis* is the cluster's first signed record of its members, clients and settings. Each change
+of these begins a new *epoch* with a new record. A *site* is one of several operators that share a
+cluster under an agreed *policy*.
 """
 
 from __future__ import annotations
@@ -12,8 +21,7 @@ import math
 import time
 from collections.abc import Collection, Iterable
 from contextlib import suppress
-from dataclasses import replace
-from datetime import datetime
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -28,6 +36,7 @@ from dwcp_operator.cluster.certificates import certificate_concerns, certificate
 from dwcp_operator.cluster.document_settings import AgreedSettings
 from dwcp_operator.cluster.executor import Executor
 from dwcp_operator.cluster.freshness import is_renewal_due
+from dwcp_operator.cluster.gauges import ClusterGauges
 from dwcp_operator.cluster.genesis import Genesis, old_keys
 from dwcp_operator.cluster.metrics import OperatorMetrics
 from dwcp_operator.cluster.observer import Observer, utc_now
@@ -39,7 +48,6 @@ from dwcp_operator.errors import RefusedError, StoreError, UndecidedError, Unrea
 from dwcp_operator.plan.agreement import verified_reports
 from dwcp_operator.plan.change import wanted_change
 from dwcp_operator.plan.desired_state import Rollout, desired, machine_problem, rollout
-from dwcp_operator.plan.inconsistency import InconsistencyReason
 from dwcp_operator.plan.observation import Desired, Observed, RequestResult
 from dwcp_operator.plan.planner import plan
 from dwcp_operator.plan.roll import may_drain
@@ -67,21 +75,19 @@ from dwcp_operator.status.conditions import (
     Situation,
     condition,
     situation,
-    spread_level,
 )
-from dwcp_operator.status.events import EventReason, Transition, Warnings, transitions, votes_needed
+from dwcp_operator.status.events import EventReason, Transition, Warnings, transitions
 from dwcp_operator.status.failures import FailureClock, failing_since, observed_at, with_failing
 from dwcp_operator.status.phrases import grouped
 from dwcp_operator.status.readiness import Readiness, held_conditions
 from dwcp_operator.status.sites import policy_status, site_concerns, with_sites
-from dwcp_runtime.expiry import Validity
 from dwcp_runtime.waiting import wait_at_most
 
 RESYNC_S: Final = 10.0
 RESYNC_SETTLED_S: Final = 120.0
 """The resync interval of an idle cluster. It catches lost events."""
 KEYS_S: Final = 40.0
-"""How often an idle cluster's Secrets are checked, which may not be watched."""
+"""How often an idle cluster's Secrets are checked. The operator may get no events for them."""
 IDLE_S: Final = 1.0
 BUSY_S: Final = 0.25
 AFTER_FAILURE: Final = Backoff(500, 16_000)
@@ -91,7 +97,7 @@ CHECK_S: Final = 30.0
 """How often a request is sent to a healthy cluster, to see whether it gets through."""
 CONFIRM_S: Final = 0.1
 NOISE_PERIODS: Final = 6
-"""Figures that change even in an idle cluster wait for at most this many periods of progress."""
+"""Figures that change even in an idle cluster are written after this many times PROGRESS_S."""
 LONG_WAITS: Final = frozenset(
     {WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH, WaitReason.GATEWAYS, WaitReason.SITES}
 )
@@ -103,6 +109,69 @@ LAST_LOOK_S_MAX: Final = 0.5
 USED_NAMES_MAX: Final = 64
 
 _log = logging.getLogger(__name__)
+
+
+class _ReadSchedule:
+    """Decides when a round must read everything. All times are by the monotonic clock."""
+
+    def __init__(self) -> None:
+        self.is_idle = False
+        """True if the last round found nothing to do. An idle cluster is read less often."""
+        self._is_stale = True
+        self._read_at_s = 0.0
+        self._keys_checked_at_s = 0.0
+
+    def mark_stale(self) -> None:
+        self._is_stale = True
+
+    def is_read_due(self, now_s: float) -> bool:
+        resync_s = RESYNC_SETTLED_S if self.is_idle else RESYNC_S
+        return self._is_stale or now_s - self._read_at_s >= resync_s
+
+    def note_read(self, began_s: float) -> None:
+        self._read_at_s = began_s
+        self._is_stale = False
+
+    def is_key_check_due(self, now_s: float) -> bool:
+        return now_s - max(self._read_at_s, self._keys_checked_at_s) >= KEYS_S
+
+    def note_key_check(self, began_s: float) -> None:
+        self._keys_checked_at_s = began_s
+
+
+@dataclass(slots=True)
+class _Streak:
+    """Since when, and in how many consecutive rounds, a problem has occurred."""
+
+    since_s: float
+    rounds: int = 0
+
+
+class _Troubles:
+    """Hides problems that pass by themselves, and sends an event when the lasting ones change."""
+
+    def __init__(self, platform: Platform) -> None:
+        self._platform = platform
+        self._streaks: dict[str, _Streak] = {}
+        self._reported = ""
+
+    async def report_lasting(self, cluster: str, grace_s: dict[str, float]) -> str:
+        """Count this round's problems, and return the lasting ones as a text for the status.
+
+        `grace_s` maps each problem to the least time that it must last.
+        """
+        now_s = time.monotonic()
+        self._streaks = {text: self._streaks.get(text, _Streak(now_s)) for text in grace_s}
+        lasting = []
+        for text, streak in self._streaks.items():
+            streak.rounds += 1
+            if streak.rounds >= TROUBLE_ROUNDS_SHOWN and now_s - streak.since_s >= grace_s[text]:
+                lasting.append(text)
+        trouble = grouped(cluster, lasting)
+        if trouble and trouble != self._reported:
+            await self._platform.report(EventReason.ACTION_FAILED, trouble, kind="Warning")
+        self._reported = trouble
+        return trouble
 
 
 class Reconciler:
@@ -137,39 +206,26 @@ class Reconciler:
             lambda: platform.state.cluster.spec.client_names, self._executor.clients.connect
         )
         self._first_policy: Polls[Policy, None] = Polls(math.inf, 0)
-        self._certificates: dict[tuple[str, ...], Validity] = {}
-        self._labels: tuple[str, str] | None = None
-        self._read_at = self._keys_checked_at = 0.0
-        self._stale = True
+        self._gauges = ClusterGauges(platform, metrics)
+        self._reads = _ReadSchedule()
         self._written_at = time.monotonic()
         self._failed_rounds = 0
         self._quorum_loss = QuorumLossFilter()
         self._unconfirmed = False
-        self._settled = False
         self._is_drainable = False
-        self._troubles: dict[str, tuple[int, float]] = {}
+        self._troubles = _Troubles(platform)
         self._readiness = Readiness()
         self._warnings = Warnings()
-        self._reported = ""
         self._quorum_since: float | None = None
         self._failure_clock = FailureClock()
 
     def touch(self) -> None:
         """Make the next round read everything."""
-        self._stale = True
+        self._reads.mark_stale()
 
     async def close(self) -> None:
         """Cancel background work, and remove the cluster's metrics."""
-        self._export_certificates(exists=False)
-        if self._labels is not None:
-            self._metrics.votes_needed.remove(*self._labels)
-            self._metrics.last_seen.remove(*self._labels)
-            self._metrics.votes.remove(*self._labels)
-            self._metrics.spread.remove(*self._labels)
-            for reason in InconsistencyReason:
-                self._metrics.inconsistent.remove(*self._labels, reason)
-            self._metrics.replace_impairments(self._labels, ())
-            self._labels = None
+        self._gauges.remove_all()
         await self._disconnect()
 
     async def _disconnect(self) -> None:
@@ -186,12 +242,11 @@ class Reconciler:
         Raises the platform's error if the cluster cannot be read. Nothing has changed then.
         """
         began = time.monotonic()
-        resync_s = RESYNC_SETTLED_S if self._settled else RESYNC_S
-        full = self._stale or began - self._read_at >= resync_s
+        full = self._reads.is_read_due(began)
         try:
-            if not full and began - max(self._read_at, self._keys_checked_at) >= KEYS_S:
+            if not full and self._reads.is_key_check_due(began):
                 full = await self._platform.have_keys_changed()
-                self._keys_checked_at = began
+                self._reads.note_key_check(began)
             return await self._round(full=full)
         except UndecidedError:
             return RESYNC_S  # the platform has told the user
@@ -206,7 +261,7 @@ class Reconciler:
             self._metrics.rounds.labels(kind).observe(time.monotonic() - began)
 
     async def store_last_position(self) -> None:
-        """Ask the members how far they are, and store that. Call it before all are stopped."""
+        """Store how far the members' logs have come. Call this before stopping all members."""
         if self._observer.history.query is not None:
             with suppress(StoreError):
                 await wait_at_most(LAST_LOOK_S_MAX, self._observer.observe())
@@ -218,7 +273,7 @@ class Reconciler:
 
     async def _report_unusable(self, reason: EventReason, error: Exception) -> float:
         """Report that the keys, the genesis or the resource are unusable. No action is taken."""
-        self._settled = False
+        self._reads.is_idle = False
         self._metrics.errors.labels(type(error).__name__).inc()
         await self._platform.allow_drain(is_allowed=False)
         await self._platform.report_unusable(reason, str(error))
@@ -231,7 +286,7 @@ class Reconciler:
         clients_before = self._genesis.current_clients
         seen = await self._observe_and_plan(target)
         if not full and self._genesis.current_clients != clients_before:
-            # A change is not applied before the clients' files are, which only a full round writes.
+            # The changed clients need their files, and only a full round writes them.
             return await self._round(full=True)
         known = seen.observed.membership
         if known is not None and known.members != seen.desired.members:
@@ -249,9 +304,10 @@ class Reconciler:
             await self._executor.round(seen, target)
             failures = self._executor.failures
             self._failed_rounds = self._failed_rounds + 1 if failures else 0
-            again = acts or bool(failures) or self._executor.files_changed
-            again = again or (self._quorum_since is not None and bool(self._admin_key.pending()))
-            self._stale = self._stale or again
+            has_more_to_do = acts or bool(failures) or self._executor.files_changed
+            had_quorum = self._quorum_since is not None
+            if has_more_to_do or (had_quorum and self._admin_key.pending()):
+                self._reads.mark_stale()
         if not paused:
             await self._executor.store_history(0 if seen.hibernates else self._progress_s)
         may_change = not paused and seen.inconsistency is None
@@ -273,30 +329,11 @@ class Reconciler:
             policy = asked.encoded()
             await self._first_policy.ask({policy: partial(self._warn_of_read_only, policy)})
         seen = self._with_waits(seen)
-        self._settled = not seen.steps and not self._losses(seen)
-        trouble = self._lasting_trouble(seen)
-        if trouble and trouble != self._reported:
-            await self._platform.report(EventReason.ACTION_FAILED, trouble, kind="Warning")
-        self._reported = trouble
+        self._reads.is_idle = not seen.steps and not self._losses(seen)
+        trouble = await self._troubles.report_lasting(seen.desired.cluster, self._problems(seen))
         await self._write(seen, target, trouble)
-        self._export_health(seen)
+        self._gauges.export_health(seen)
         return self._delay_s(seen.steps)
-
-    def _export_health(self, seen: Situation) -> None:
-        state = self._platform.state
-        if (stored := state.status) is None:
-            return
-        self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
-        self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
-        seen_s = datetime.fromisoformat(stored.last_seen).timestamp() if stored.last_seen else 0
-        self._metrics.last_seen.labels(*self._labels).set(seen_s)
-        proven_votes = seen.quorum if is_available(stored) else 0
-        self._metrics.votes.labels(*self._labels).set(max(stored.ready_replicas, proven_votes))
-        self._metrics.replace_impairments(self._labels, seen.impairments)
-        self._metrics.spread.labels(*self._labels).set(spread_level(seen))
-        for reason in InconsistencyReason:
-            applies = seen.inconsistency is not None and seen.inconsistency.reason is reason
-            self._metrics.inconsistent.labels(*self._labels, reason).set(applies)
 
     async def _warn_of_read_only(self, policy: Policy) -> None:
         with suppress(BadCluster):  # the status reports a missing key
@@ -309,8 +346,9 @@ class Reconciler:
     def _losses(self, seen: Situation) -> tuple[Concern, ...]:
         """Problems that the user may solve without causing an event, as by restoring a Secret."""
         standing = self._genesis.standing
-        if self._platform.state.refusals:  # a refused policy is set aside, and would seem absent
-            standing = standing and replace(standing, wanted=standing.wanted or standing.agreed)
+        if standing is not None and self._platform.state.refusals:
+            # The platform hides a refused policy. That must not look as if the user had removed it.
+            standing = replace(standing, wanted=standing.wanted or standing.agreed)
         of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
         others = (*self._platform.concerns(seen), *self._executor.clients.concerns())
         return (*of_site, *others, *self._site.concerns())
@@ -320,10 +358,10 @@ class Reconciler:
 
     async def _read(self) -> bool:
         """Read everything; False if the resource is gone. If it fails, the next round retries."""
-        self._stale = True
+        self._reads.mark_stale()
         began = time.monotonic()
         exists = await self._platform.read()
-        self._export_certificates(exists=exists)
+        self._gauges.export_certificates(exists=exists)
         if not exists:
             return False
         self._genesis.refresh()
@@ -340,19 +378,8 @@ class Reconciler:
             members = self._genesis.chain.current.members if self._genesis.chain else ()
             urls = dict.fromkeys(known.members, "") | {m.name: m.client for m in members}
             self._platform.set_members(own, joining, urls, known.used if known.is_current else None)
-        self._read_at = began
-        self._stale = False
+        self._reads.note_read(began)
         return True
-
-    def _export_certificates(self, *, exists: bool) -> None:
-        current: dict[tuple[str, ...], Validity] = {}
-        if exists:
-            state = self._platform.state
-            owner = (state.cluster.metadata.namespace, state.cluster.metadata.name)
-            current = {(*owner, *place): one for place, one in state.certificates.items()}
-        if current != self._certificates:
-            self._metrics.replace_certificates(self._certificates, current)
-        self._certificates = current
 
     async def _observe_and_plan(self, target: Rollout) -> Situation:
         """Observe the members, and plan."""
@@ -380,7 +407,7 @@ class Reconciler:
         return self._failure_clock.adjusted(status, now, time.monotonic()), now
 
     async def _with_request(self, seen: Situation, *, full: bool) -> Situation:
-        """Send a request if a quorum may vote. It is urgent if an honest member reports a stall."""
+        """Add the result of a test request. Test sooner if an honest member reports a stall."""
         if len(seen.good) < seen.quorum and seen.may_have_quorum and not seen.hibernates:
             return await self._with_proof(seen)
         await self._proof.close()
@@ -388,7 +415,8 @@ class Reconciler:
             return seen
         reports = verified_reports(seen.observed).values()
         ill = sum(bool(report.illness) for report in reports)
-        activity = agreed_highest((one.activity for one in reports), seen.down_max, (0, False))
+        activities = (report.activity for report in reports)
+        activity = agreed_highest(activities, seen.down_max, (0, False))
         # Cut links can stop writes while all members vote. A liar alone must not cause checks.
         cuts = [ends for ends, witnesses in seen.agreed.cuts.items() if len(witnesses) > 1]
         hidden = set(seen.good) - seen.agreed.good
@@ -476,9 +504,9 @@ class Reconciler:
         before = self._platform.state.status
         after = self._status(seen, target, trouble)
         if before is None or before.membership != after.membership:
-            self._stale = True  # what is created for new members is looked up by name
+            self._reads.mark_stale()  # the new members' objects must be read by their names
         elif seen.desired.settings and before.upgrade != after.upgrade:
-            self._stale = True  # a machine's new version may be due
+            self._reads.mark_stale()  # a machine's new version may be due
         self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after, seen.quorum)
         too_few_answer = len(verified_reports(seen.observed)) < seen.quorum
         if too_few_answer and self._observer.silence.is_over_limit:
@@ -489,7 +517,7 @@ class Reconciler:
         if not votes:
             await self._check.close()  # its result says nothing about the next quorum
         if votes and self._quorum_since is None:
-            self._stale = True  # clients and their rights can be brought up to date from now on
+            self._reads.mark_stale()  # with a quorum, the clients can be brought up to date
         self._quorum_since = (self._quorum_since or time.monotonic()) if votes else None
         if after.summary.startswith(WORKING) and (trouble or self._failed_rounds > 1):
             # A single failure is usually a conflict with another writer.
@@ -498,14 +526,14 @@ class Reconciler:
             )
         if before is None or self._is_write_due(before, after):
             if not await self._platform.write_status(after):
-                self._stale = True  # the resource has changed: read it first
+                self._reads.mark_stale()  # the resource has changed: read it first
                 return
             self._written_at = time.monotonic()
             await self._report(transitions(before, after))
         await self._report(self._warnings.due(after, time.monotonic()))
 
     def _is_write_due(self, before: ClusterStatus, after: ClusterStatus) -> bool:
-        """A change is written at once, and progress now and then. Only what is stored counts."""
+        """True at once after a real change, but only now and then after mere progress."""
         if after.last_seen and is_renewal_due(before.last_seen, after.last_seen):
             return True
         age_s = time.monotonic() - self._written_at
@@ -602,23 +630,18 @@ class Reconciler:
         keys = status.keys and status.keys.model_copy(update={"pending": pending})
         return status.model_copy(update={"keys": keys})
 
-    def _lasting_trouble(self, seen: Situation) -> str:
-        """Problems that have lasted several rounds: failed steps, and unverifiable members."""
-        now_s = time.monotonic()
+    def _problems(self, seen: Situation) -> dict[str, float]:
+        """Failed steps and unverifiable members, each with the seconds until it may be shown."""
         refusals = self._platform.state.refusals  # the status has them already
-        ages_s = {t: 0.0 for t in self._executor.failures.values() if not t.endswith(refusals)}
+        failures = self._executor.failures.values()
+        grace_s = {text: 0.0 for text in failures if not text.endswith(refusals)}
         for name, text in self._observer.problems.items():
             member = seen.observed.member(name)
-            ages_s[text] = STARTING_S if member.running and not member.serving else 0.0
-        ages_s |= {self._agreed.problem: 0.0} if self._agreed.problem else {}
-        known = {text: self._troubles.get(text, (0, now_s)) for text in ages_s}
-        self._troubles = {text: (rounds + 1, since_s) for text, (rounds, since_s) in known.items()}
-        lasting = (
-            text
-            for text, (rounds, since_s) in self._troubles.items()
-            if rounds >= TROUBLE_ROUNDS_SHOWN and now_s - since_s >= ages_s[text]
-        )
-        return grouped(seen.desired.cluster, lasting)
+            is_starting = member.running and not member.serving
+            grace_s[text] = STARTING_S if is_starting else 0.0
+        if self._agreed.problem:
+            grace_s[self._agreed.problem] = 0.0
+        return grace_s
 
 
 def newest_names(names: Collection[str]) -> tuple[str, ...]:
@@ -671,7 +694,8 @@ def _with_trouble(
     reason: str = EventReason.ACTION_FAILED,
 ) -> ClusterStatus:
     """Add these problems to the condition Degraded."""
-    old = next((c for c in before.conditions if c.type == "Degraded"), None) if before else None
+    earlier = before.conditions if before else ()
+    old = next((c for c in earlier if c.type == "Degraded"), None)
     shown = {c.type: c for c in after.conditions}
     if (known := shown["Degraded"]).status == "True":
         reason = known.reason

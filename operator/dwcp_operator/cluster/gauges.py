@@ -1,0 +1,75 @@
+"""Exports one cluster's health and certificates as Prometheus gauges, for the alert rules.
+
+All clusters share the operator's gauges. The reconciler of each cluster uses `ClusterGauges` to
+remember which series it has set, so that a deleted cluster leaves none that could fire an alert.
+"""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from dwcp_operator.cluster.metrics import OperatorMetrics
+from dwcp_operator.plan.inconsistency import InconsistencyReason
+from dwcp_operator.platform import Platform
+from dwcp_operator.status.cluster_status import (
+    is_available,
+)
+from dwcp_operator.status.conditions import (
+    Situation,
+    spread_level,
+)
+from dwcp_operator.status.events import votes_needed
+from dwcp_runtime.expiry import Validity
+
+
+class ClusterGauges:
+    """The series of one cluster. Call `remove_all` at the end."""
+
+    def __init__(self, platform: Platform, metrics: OperatorMetrics) -> None:
+        self._platform = platform
+        self._metrics = metrics
+        self._certificates: dict[tuple[str, ...], Validity] = {}
+        """The exported certificates, by their labels."""
+        self._labels: tuple[str, str] | None = None
+        """The cluster's namespace and name, once its health has been exported."""
+
+    def export_health(self, seen: Situation) -> None:
+        """Set the gauges from the stored status and the latest observation."""
+        state = self._platform.state
+        if (stored := state.status) is None:
+            return
+        self._labels = (state.cluster.metadata.namespace, state.cluster.metadata.name)
+        self._metrics.votes_needed.labels(*self._labels).set(votes_needed(stored, seen.quorum))
+        seen_s = datetime.fromisoformat(stored.last_seen).timestamp() if stored.last_seen else 0
+        self._metrics.last_seen.labels(*self._labels).set(seen_s)
+        proven_votes = seen.quorum if is_available(stored) else 0
+        self._metrics.votes.labels(*self._labels).set(max(stored.ready_replicas, proven_votes))
+        self._metrics.replace_impairments(self._labels, seen.impairments)
+        self._metrics.spread.labels(*self._labels).set(spread_level(seen))
+        for reason in InconsistencyReason:
+            applies = seen.inconsistency is not None and seen.inconsistency.reason is reason
+            self._metrics.inconsistent.labels(*self._labels, reason).set(applies)
+
+    def export_certificates(self, *, exists: bool) -> None:
+        """Export when the certificates expire. `exists` is false if the resource is gone."""
+        current: dict[tuple[str, ...], Validity] = {}
+        if exists:
+            state = self._platform.state
+            owner = (state.cluster.metadata.namespace, state.cluster.metadata.name)
+            current = {(*owner, *place): validity for place, validity in state.certificates.items()}
+        if current != self._certificates:
+            self._metrics.replace_certificates(self._certificates, current)
+        self._certificates = current
+
+    def remove_all(self) -> None:
+        """Remove all series of this cluster."""
+        self.export_certificates(exists=False)
+        if self._labels is not None:
+            self._metrics.votes_needed.remove(*self._labels)
+            self._metrics.last_seen.remove(*self._labels)
+            self._metrics.votes.remove(*self._labels)
+            self._metrics.spread.remove(*self._labels)
+            for reason in InconsistencyReason:
+                self._metrics.inconsistent.remove(*self._labels, reason)
+            self._metrics.replace_impairments(self._labels, ())
+            self._labels = None
