@@ -1,4 +1,21 @@
-"""Reads the notices of other sites, checks their ports, and fetches the cluster to join."""
+"""Reads the notices of other sites, checks their ports, and fetches the cluster to join.
+
+A *site* is one of several operators that share a cluster under an agreed *policy*. Operators never
+talk to each other. Each leaves a signed *notice* on its own members, which says what it wants.
+`SiteAgent` (site.py) reads the other sites' notices through this module in every round.
+
+Each round puts every other site into one of three states:
+
+    state     when                                       what we do
+    SIGNING   the policy that we ask for needs a new     ask often, and check the ports of the
+              signed list of members from the site       members in that list
+    SETTLED   we ask for no new policy, and the site's   ask rarely, because no step waits for it
+              notice matches our newest record
+    WATCHED   otherwise                                  ask often
+
+The state is computed from the manifest, the newest epoch record and the site's last notice, so it
+need not survive a restart.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +23,9 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -19,7 +37,7 @@ from dwcp.net.member_client import MemberError, ask_all, contained
 from dwcp.net.resolve import dns_problem
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import Member, SignedGenesis, is_complete
-from dwcp.wire.sites import Site, SiteList
+from dwcp.wire.sites import Policy, Site, SiteList
 from dwcp_operator.cluster.polls import Polls
 from dwcp_operator.cluster.probe import Probe, remote_probe
 from dwcp_operator.plan.notices import Heard
@@ -34,37 +52,66 @@ NEW_POLICY_PATIENCE_S: Final = 1.0
 FETCH_S_MAX: Final = 60.0
 
 
+class _SiteState(Enum):
+    SIGNING = auto()
+    SETTLED = auto()
+    WATCHED = auto()
+
+
+class _Question(NamedTuple):
+    """The key of a poll. An answer from before SIGNING must not count, since it checked no port."""
+
+    site: Site
+    checks_ports: bool
+
+
 class OtherSites:
     """The other sites of one cluster. Call `close` at the end."""
 
     def __init__(self, http: aiohttp.ClientSession) -> None:
         self._http = http
         self._recent = RecentAnswers()
-        self._polls: Polls[tuple[Site, bool], Heard] = Polls(ASK_EVERY_S)
+        self._polls: Polls[_Question, Heard] = Polls(ASK_EVERY_S)
         self._heard: dict[bytes, Heard] = {}
-        self._had_pending = False
+        self._last_pending: Policy | None = None
 
     async def close(self) -> None:
         """Stop asking."""
         await self._polls.close()
 
     async def hear(self, standing: Standing) -> dict[bytes, Heard]:
-        """What is known of each other site, by its key."""
-        others = (site for site in standing.everybody if site.key != standing.key)
-        signers = standing.signers
-        questions = {(site, site in signers): partial(self._ask, standing, site) for site in others}
-        resting = [key for key in questions if self._is_settled(standing, site=key[0])]
-        has_pending = standing.pending is not None
-        if has_pending and not self._had_pending:
-            # Otherwise `dwcp up` could say that it waits for a site that has just applied it, too.
+        """Ask the sites that are due. Return the latest answer of each, by its public key."""
+        if self._last_pending is None and standing.pending is not None:
+            # Old answers could make `dwcp up` say that it waits for a site that has just applied
+            # the same policy.
             self._polls.wait_longer(NEW_POLICY_PATIENCE_S)
-        self._had_pending = has_pending
+        self._last_pending = standing.pending
+        questions = {}
+        resting = []
+        for site, state in self._states(standing).items():
+            question = _Question(site, checks_ports=state is _SiteState.SIGNING)
+            questions[question] = partial(self._ask, standing, site, state)
+            if state is _SiteState.SETTLED:
+                resting.append(question)
         answers = await self._polls.ask(questions, resting)
-        self._heard = {site.key: heard for (site, _), (heard, _) in answers.items()}
+        self._heard = {question.site.key: heard for question, (heard, _age_s) in answers.items()}
         return self._heard
 
+    def _states(self, standing: Standing) -> dict[Site, _SiteState]:
+        signers = standing.signers
+        states = {}
+        for site in standing.everybody:
+            if site.key == standing.key:
+                continue
+            if site in signers:
+                states[site] = _SiteState.SIGNING
+            elif self._is_settled(standing, site):
+                states[site] = _SiteState.SETTLED
+            else:
+                states[site] = _SiteState.WATCHED
+        return states
+
     def _is_settled(self, standing: Standing, site: Site) -> bool:
-        """True if both sites follow the agreed policy. Then no step waits for the site's notice."""
         notice = self._heard.get(site.key, Heard()).notice
         if notice is None or standing.record is None or standing.pending is not None:
             return False
@@ -72,30 +119,46 @@ class OtherSites:
         return is_current and notice.policy == standing.agreed
 
     def _probe(self, url: str) -> Probe:
-        """No record pins this replica's certificate, so only signed answers count."""
+        """A probe for a replica whose certificate is unknown. Trust only its signed answers."""
         return Probe(self._http, url, url, recent=self._recent)
 
-    async def _ask(self, standing: Standing, site: Site) -> Heard:
+    async def _ask(self, standing: Standing, site: Site, state: _SiteState) -> Heard:
         last = self._heard.get(site.key, Heard())
-        is_signer = site in standing.signers
-        if not is_signer and standing.sites and (listed := standing.sites.list_of(site.name)):
-            members = (entry.member for entry in listed.members)
-            known = [remote_probe(self._http, member, self._recent) for member in members]
-            # The first answer cancels the other questions, which would close their connections.
-            known = [probe for probe in known if probe.url == last.url] or known
-        else:
-            known = [self._probe(last.url)] if last.url else []
-        heard = await _first_notice(site, known)
+        heard = await _first_notice(site, self._known_probes(standing, site, state, last.url))
         if heard.notice is None:
             heard = await _first_notice(site, map(self._probe, slot_urls(site.address)))
-        # All members that we know may have been replaced while this site was down.
+        heard = await self._with_records(standing, heard)
+        if state is _SiteState.SIGNING:
+            return await self._with_port_check(standing, heard, last)
+        return heard
+
+    def _known_probes(
+        self, standing: Standing, site: Site, state: _SiteState, last_url: str
+    ) -> list[Probe]:
+        """The replicas to ask first, before we try every address that the site may use."""
+        listed = standing.sites.list_of(site.name) if standing.sites else None
+        if state is _SiteState.SIGNING or listed is None:
+            return [self._probe(last_url)] if last_url else []
+        probes = [remote_probe(self._http, entry.member, self._recent) for entry in listed.members]
+        # Prefer the member that answered last. If we asked all, the first answer would cancel the
+        # other questions and close their connections.
+        answered_last = [probe for probe in probes if probe.url == last_url]
+        return answered_last or probes
+
+    async def _with_records(self, standing: Standing, heard: Heard) -> Heard:
+        """Add the site's later epoch records, if its notice names another configuration."""
+        # All members that we know may have been replaced while our site was down.
         record = standing.record
         notice = heard.notice
         if record and notice and notice.configuration not in (None, record.configuration):
             with suppress(MemberError):
-                heard = replace(heard, records=await self._probe(heard.url).records(record.epoch))
-        offered = heard.notice and heard.notice.listed
-        if not (is_signer and offered) or names_problem(standing.cluster, offered):
+                return replace(heard, records=await self._probe(heard.url).records(record.epoch))
+        return heard
+
+    async def _with_port_check(self, standing: Standing, heard: Heard, last: Heard) -> Heard:
+        """Check the ports of the offered members, unless they passed in the last answer."""
+        offered = heard.notice.listed if heard.notice else None
+        if offered is None or names_problem(standing.cluster, offered):
             return heard
         checked = last.notice.listed if last.notice and not last.problem else None
         if checked and checked.members == offered.members:
@@ -119,13 +182,16 @@ class OtherSites:
                 return f"cannot be reached on its {what} at {address}: {cause}"
             return None
 
-        problems = await asyncio.gather(*(check(one.member) for one in listed.members))
+        problems = await asyncio.gather(*(check(entry.member) for entry in listed.members))
         return next(filter(None, problems), None)
 
     async def fetch(
         self, genesis: bytes, configuration: bytes, urls: Iterable[str]
     ) -> tuple[SignedGenesis, RecordChain]:
-        """This genesis, and the records up to this configuration. Raises MemberError."""
+        """Download the genesis and the records up to a configuration, both given by their hashes.
+
+        Raises MemberError.
+        """
 
         async def ask(probe: Probe) -> tuple[SignedGenesis, RecordChain]:
             signed = await probe.genesis()
@@ -135,7 +201,8 @@ class OtherSites:
             # Former members can certify another history. It would lack this configuration.
             while all(record.configuration != configuration for record in chain.records):
                 epoch = chain.current.epoch
-                if chain.extend(await probe.records(epoch)) or chain.current.epoch == epoch:
+                fault = chain.extend(await probe.records(epoch))
+                if fault or chain.current.epoch == epoch:
                     raise MemberError("other records")
             return signed, chain
 
@@ -154,6 +221,8 @@ async def _connect(address: str) -> None:
 
 
 async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
+    """Ask these replicas at once. Return the first valid notice, or why there is none."""
+
     async def ask(probe: Probe) -> Heard:
         if not (signed := await probe.notice()):
             return Heard(problem="has a member, but its operator or `dwcp up` does not run")
@@ -165,10 +234,10 @@ async def _first_notice(site: Site, probes: Iterable[Probe]) -> Heard:
             return Heard(problem="has another key than in the policy: ask for its line again")
         return Heard(notice, probe.url)
 
-    answers, _ = await ask_all(probes, ask, lambda got: any(one.notice for one in got.values()))
-    problems = (one.problem for one in answers.values() if one.problem)
+    answers, _ = await ask_all(probes, ask, lambda got: any(heard.notice for heard in got.values()))
+    problems = (heard.problem for heard in answers.values() if heard.problem)
     silence = f"does not answer at {site.address}"
     if cause := dns_problem(dial.host_of(site.address)):
         silence = f"cannot be reached: {cause}"
     unheard = Heard(problem=max(problems, default=silence))
-    return next((one for one in answers.values() if one.notice), unheard)
+    return next((heard for heard in answers.values() if heard.notice), unheard)
