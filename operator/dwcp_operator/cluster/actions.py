@@ -1,4 +1,9 @@
-"""The web console's actions as patches of the resource, with the planner's preview of each."""
+"""Turns the web console's actions, such as scaling, into patches of the DWCPCluster resource.
+
+The user first gets a preview: the patch, and the steps that the planner expects to take for it.
+The preview includes a *basis*, which is a hash of the resource and the patch. The confirmation
+sends the basis back, and is refused if the basis has changed meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +63,7 @@ def refuse(message: str) -> NoReturn:
 
 
 def change_of(action: Action) -> ClusterChange:
-    """The change for an action that was offered."""
+    """The change that carries out an action from `offers_of`."""
     if action.kind == "scale":
         return Scale(int(action.value))
     if action.kind == "mode":
@@ -67,7 +72,7 @@ def change_of(action: Action) -> ClusterChange:
 
 
 def offers_of(now: Resource) -> list[ActionOffer]:
-    """The actions that change the resource, each with the reason if its check fails."""
+    """List the actions that change the resource. Those that are impossible now say why."""
     sizes = tuple(map(str, SIZES[now.spec["trust"]]))
     replicas = now.spec["replicas"]
     mode = now.spec.get("policy", now.spec).get("mode", "Auto")
@@ -107,9 +112,11 @@ class ClusterView:
 
     def patch(self, action: Action) -> Tree:
         """The action as a merge patch. Raises errors.Refused."""
-        offer = next(one for one in offers_of(self._resource) if one.kind == action.kind)
-        if offer.refusal or (offer.kind != "hand-over" and action.value not in offer.choices):
-            refuse(offer.refusal or f"choose one of {', '.join(offer.choices)}")
+        offer = next(offer for offer in offers_of(self._resource) if offer.kind == action.kind)
+        if offer.refusal:
+            refuse(offer.refusal)
+        if offer.kind != "hand-over" and action.value not in offer.choices:
+            refuse(f"choose one of {', '.join(offer.choices)}")
         return change_of(action).patch(self._resource)
 
     def confirmed_patch(self, action: Action) -> Tree:
@@ -127,7 +134,9 @@ class ClusterView:
         after = DWCPCluster.model_validate(patched(self._resource.raw, patch))
         now_ms = time.time_ns() // 1_000_000
         asked = desired(after, rollout(after, self.status), now_ms, self._members)
-        if (site := after.spec.site) is not None:  # its lists take the same steps as orders
+        if (site := after.spec.site) is not None:
+            # A site changes its members in the same steps as an operator with the admin key. The
+            # forecast only models the second case, so pretend that there is no policy.
             count = len(self.observed.own(self._members)) if after.spec.policy else asked.count
             rule = SiteRule(site.name, slot_urls(site.address), has_policy=False, turn=None)
             asked = replace(asked, site=rule, count=count)

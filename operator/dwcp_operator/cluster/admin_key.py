@@ -1,5 +1,11 @@
 """Rotates the admin key, and reports when somebody else uses it (docs/how-to/members.md).
 
+The admin key signs *orders*, which tell the members to change their members, clients or settings.
+Each order that they carry out begins a new *epoch*, and the epoch's record shows the result. A
+change in a record that the operator never wanted is called *foreign*: the key may have leaked.
+
+A rotation takes these steps:
+
     next key stored --> ordered --> an epoch record names it --> it overwrites the old key
 
 Each round continues from what is stored, so the operator may be killed at any step. A stored next
@@ -48,7 +54,7 @@ class AdminKey:
         self._genesis = genesis
         self._observer = observer
         self._own: deque[_Own] = deque(maxlen=4 * CLIENTS_MAX)
-        """Our recent admin keys, clients and joining members. An order can outlast its cause."""
+        """What we have wanted recently. Members may carry out an order that we no longer want."""
         self._first_seen: tuple[int, float] | None = None
         """The first epoch that this process saw, and when, by the monotonic clock."""
 
@@ -75,7 +81,8 @@ class AdminKey:
         elif votes:
             if keys.successor is None:
                 await self._keyring.create_next_admin()
-            # Only a key that was read back is ordered. If it were lost, so would the cluster be.
+            # Order only a key that was read back from storage. If the members switched to a key
+            # that we had lost, nobody could manage the cluster.
             if (successor := self._keyring.admin().successor) is not None:
                 change = admin_change(chain.genesis, chain.current, admin, successor)
                 await post_order(self._genesis, self._observer, admin_change=change)
@@ -88,13 +95,14 @@ class AdminKey:
         known = None if before is None else before.admin_key
         if chain is None:
             return known if self._genesis.is_admin else None
-        self._first_seen = self._first_seen or (chain.current.epoch, time.monotonic())
+        if self._first_seen is None:
+            self._first_seen = (chain.current.epoch, time.monotonic())
         members = None if before is None else before.membership
         self._remember_own(keys, () if members is None else members.joining)
         record = chain.current
         foreign = [] if known is None else [*known.foreign_changes]
         if members is not None:
-            later = [one for one in chain.records if one.epoch > members.epoch]
+            later = [newer for newer in chain.records if newer.epoch > members.epoch]
             for old, new in pairwise([chain.at(members.epoch) or record, *later]):
                 due = old_keys(chain, members, old)
                 if what := ", ".join(self._foreign(old, new, due, has_keys=keys is not None)):
@@ -109,7 +117,7 @@ class AdminKey:
     def _foreign(
         self, old: EpochRecord, new: EpochRecord, due: tuple[str, ...], *, has_keys: bool
     ) -> Iterator[str]:
-        """What a record brings that the operator has not asked for, one phrase each.
+        """Describe each change from `old` to `new` that the operator has not asked for.
 
         `due` are the members that the operator still has to give a new key.
         """
@@ -138,9 +146,12 @@ class AdminKey:
         return old.epoch <= first_epoch and not has_expired
 
     def _is_own_learner(self, name: str, epoch: int) -> bool:
-        """The status may have dropped a learner while its order was under way. Its volume stays."""
+        """True if the operator has created this replica to join after the epoch."""
         records = self._genesis.chain.records if self._genesis.chain else ()
-        is_new = all(one.member_named(name) is None for one in records if one.epoch <= epoch)
+        is_new = all(
+            record.member_named(name) is None for record in records if record.epoch <= epoch
+        )
+        # The status may have dropped the name while the order was under way, but the volume stays.
         has_volume = self._platform.member(name).volume is Volume.PRESENT
         return is_new and (name in self._own or has_volume)
 
@@ -159,14 +170,14 @@ class AdminKey:
         return bool(asked) and (keys is None or asked != keys.request)
 
     def _stored(self) -> AdminKeys | None:
-        """None if the key is missing or damaged. It may be kept offline on purpose."""
+        """The stored keys, or None if they are damaged or missing. Users may keep them offline."""
         try:
             return self._keyring.admin()
         except StoreError:
             return None
 
     def _chain(self) -> RecordChain | None:
-        """The epoch records, unless the members have yet to show the newest."""
+        """The epoch records. None unless they are up to date and the admin key governs them."""
         known = self._genesis.membership()
         is_current = self._genesis.published and known is not None and known.is_current
         return self._genesis.chain if is_current and self._genesis.is_admin else None
@@ -183,8 +194,10 @@ class AdminKey:
                 "operator cannot change members or clients. If you have that key, put it back. "
                 f"Otherwise somebody else controls the cluster: see {HOW_TO}",
             )
-        elif changes := [one for one in status.foreign_changes if one.epoch > status.epoch]:
-            listed = "; ".join(f"{one.what} in epoch {one.epoch}" for one in changes)
+        elif changes := [
+            change for change in status.foreign_changes if change.epoch > status.epoch
+        ]:
+            listed = "; ".join(f"{change.what} in epoch {change.epoch}" for change in changes)
             yield Concern(
                 EventReason.ADMIN_KEY_MISUSED,
                 "Admin key misused",

@@ -1,4 +1,4 @@
-"""The status of a cluster's certificates."""
+"""Reports in a cluster's status when its TLS certificates expire, and which must be renewed."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ def certificate_status(certificates: Certificates) -> tuple[CertificateStatus, .
 
 
 def certificate_concerns(certificates: Certificates, now_s: float) -> Iterator[Concern]:
-    """The certificates that are invalid or overdue for renewal, the first to expire first."""
-    for (secret, file), validity in sorted(certificates.items(), key=lambda one: one[1].end_s):
+    """Warn of each certificate that is invalid or overdue for renewal, in the order of expiry."""
+    for secret, file in sorted(certificates, key=lambda place: certificates[place].end_s):
+        validity = certificates[secret, file]
         name = f"{file} in the Secret {secret}"
         if (problem := validity.problem(now_s)) is not None:
             message = f"{name} {problem}, so clients cannot connect: renew it, or check the clock"

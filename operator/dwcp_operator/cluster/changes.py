@@ -49,7 +49,9 @@ class Resource:
         self.status: Tree = raw.get("status", {})
         self.membership: Tree = self.status.get("membership", {})
         self.members: list[str] = self.membership.get("names", [])
-        self.down = {one["name"] for one in self.status.get("members", ()) if not one.get("ready")}
+        self.down = {
+            member["name"] for member in self.status.get("members", ()) if not member.get("ready")
+        }
         self.leader: str = self.status.get("leader", "")
         self.term = f"{self.status.get('epoch')}/{self.status.get('term')}"
 
@@ -69,7 +71,10 @@ class Resource:
 
     @property
     def is_settled(self) -> bool:
-        """True if the operator is idle. Other sites, or Raft's cool-down, can take days."""
+        """True if the operator is idle, or only waits for other sites or a switch of the mode.
+
+        These two waits can take days, so commands do not wait for them.
+        """
         doing = self.condition("Progressing")
         long_waits = (WaitReason.SITES, Reason.SWITCHING_MODE)
         is_idle = doing["status"] != "True" and bool(self.status.get("conditions"))
@@ -89,12 +94,17 @@ class Resource:
         return f"{shown['reason']}: {shown['message']}" if shown["status"] == "False" else None
 
     def has_settled_since(self, before: Resource) -> bool:
-        """Like `is_settled`, but members that were already down, as in a lost zone, may stay so."""
-        return self.is_settled or (bool(self.down) and self.down <= before.down)
+        """Like `is_settled`, but also true if the only members that are down were down before."""
+        has_only_old_failures = bool(self.down) and self.down <= before.down
+        return self.is_settled or has_only_old_failures
 
     def condition(self, kind: str) -> dict[str, str]:
-        """A condition. Its fields are empty if the status doesn't have it."""
-        written = (one for one in self.status.get("conditions", ()) if one["type"] == kind)
+        """The status condition of this type. Its fields are empty if the status lacks it."""
+        written = (
+            condition
+            for condition in self.status.get("conditions", ())
+            if condition["type"] == kind
+        )
         return next(written, {"status": "", "reason": "", "message": ""})
 
 
@@ -116,7 +126,7 @@ class ClusterChange(ABC):
 
     @abstractmethod
     def is_done(self, before: Resource, now: Resource, /) -> bool:
-        """Whether it has taken effect. Raises ChangeError if it never will.
+        """Whether the change has taken effect. Raises ChangeError if it never will.
 
         `before` is the resource that was patched.
         """
@@ -133,7 +143,7 @@ class Scale(ClusterChange):
     replicas: int
 
     def check(self, now: Resource) -> None:
-        """The resource's own validation checks the number."""
+        """Refuse if several sites share the cluster. The resource's schema checks the number."""
         super().check(now)
         _check_no_policy(now)
 
@@ -154,7 +164,7 @@ class SetMode(ClusterChange):
     mode: str
 
     def check(self, now: Resource) -> None:
-        """No site chooses the mode alone."""
+        """Refuse if several sites share the cluster, because they choose the mode together."""
         super().check(now)
         _check_no_policy(now)
 
@@ -181,7 +191,7 @@ class ReplaceMembers(ClusterChange):
     names: tuple[str, ...]
 
     def check(self, now: Resource) -> None:
-        """Without a quorum, the change would happen whenever one returns, maybe much later."""
+        """Refuse without a quorum, or the change could surprise the user much later."""
         super().check(now)
         _check_own(now, self.names)
         if (available := now.condition("Available"))["reason"] == Reason.QUORUM_LOST:
@@ -192,7 +202,7 @@ class ReplaceMembers(ClusterChange):
         return annotation(REMOVE_MEMBERS_ANNOTATION, ",".join(sorted({*now.leaving, *self.names})))
 
     def is_done(self, before: Resource, now: Resource) -> bool:
-        """True when they have left."""
+        """True when the named members have left."""
         staying = set(self.names).intersection(now.members)
         if dropped := staying - now.leaving:
             raise ChangeError(f"somebody has withdrawn the removal of {min(dropped)}: try again")
@@ -203,15 +213,16 @@ class RemoveMembers(ReplaceMembers):
     """Remove members, without new ones in their places."""
 
     def check(self, now: Resource) -> None:
-        """Repeating the command must not shrink the cluster twice."""
+        """Refuse members that are already leaving, or a retry would shrink the cluster twice."""
         super().check(now)
         _check_no_policy(now)
         if twice := now.leaving.intersection(self.names):
             raise ChangeError(f"{min(twice)} is already leaving: wait until it has left")
 
     def patch(self, now: Resource) -> Tree:
-        """Also lower spec.replicas."""
-        return super().patch(now) | Scale(now.spec["replicas"] - len({*self.names})).patch(now)
+        """Mark the members as leaving, and lower spec.replicas."""
+        replicas = now.spec["replicas"] - len(set(self.names))
+        return super().patch(now) | Scale(replicas).patch(now)
 
 
 @dataclass(frozen=True)
@@ -221,7 +232,7 @@ class RotateKey(ClusterChange):
     name: str
 
     def check(self, now: Resource) -> None:
-        """The annotation holds one request, so a second one would cancel the first."""
+        """Refuse during another rotation, because the annotation holds only one request."""
         super().check(now)
         _check_own(now, [self.name])
         if _is_rotating(now):
@@ -240,11 +251,11 @@ class Restart(ClusterChange):
     """Restart the members, one at a time."""
 
     def patch(self, _now: Resource) -> Tree:
-        """Ask for a new revision."""
+        """Give the restart annotation a new value."""
         return annotation(RESTART_ANNOTATION)
 
     def is_done(self, before: Resource, now: Resource) -> bool:
-        """True when all run the newest request, because a later restart includes ours."""
+        """True when the newest requested restart is complete. A later restart includes ours."""
         upgrade = now.status.get("upgrade", {})
         degraded = now.condition("Degraded")
         is_ours = upgrade.get("revision") != before.status.get("upgrade", {}).get("revision")
@@ -254,7 +265,7 @@ class Restart(ClusterChange):
         return is_ours and done == now.annotations.get(RESTART_ANNOTATION) and now.is_settled
 
     def result(self, now: Resource) -> str:
-        """Who was restarted."""
+        """Say which members were restarted."""
         if "policy" in now.spec:
             return "The members of this site were restarted."
         return f"All {len(now.members)} members were restarted."
@@ -264,7 +275,7 @@ class MoveLeader(ClusterChange):
     """Make another member the leader."""
 
     def check(self, now: Resource) -> None:
-        """It takes a leader of our own, and a successor."""
+        """Refuse unless one of our members leads, and another member can take over."""
         super().check(now)
         if len(now.members) == 1:
             raise ChangeError("no other member can take over")
@@ -295,7 +306,7 @@ class Hibernate(ClusterChange):
     is_on: bool
 
     def check(self, now: Resource) -> None:
-        """This is the only change for a hibernated cluster."""
+        """Refuse only if the cluster is paused. A hibernated cluster accepts this change."""
         _check_unpaused(now)
 
     def patch(self, _now: Resource) -> Tree:
@@ -391,7 +402,8 @@ def wait_until(
     timed_out = f"the change was not complete within {timeout_s:g} s, and goes on: {see}"
     problem = timed_out
     while (spent_s := time.monotonic() - began_s) < timeout_s:
-        _check_unpaused(now := read())
+        now = read()
+        _check_unpaused(now)
         if now.why_stale:  # keep waiting, because the operator may come back
             if now.why_stale != last:
                 last = now.why_stale

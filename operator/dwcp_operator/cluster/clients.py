@@ -39,7 +39,7 @@ RIGHTS_LENGTH_MAX: Final = 1024
 
 
 def _replacement(lost: bytes) -> str:
-    """The value of the rotation annotation that gives up this key."""
+    """The value of the rotation annotation with which the user agrees to replace a lost key."""
     return f"lost-{lost.hex()[:8]}"
 
 
@@ -69,8 +69,9 @@ class Clients:
         try:
             changed = await self._genesis.publish()
         except ActionError as error:
-            failure = error  # neither failure may keep a client from being revoked
-        if votes and self._genesis.is_admin:  # a site's list changes its clients: see site.py
+            failure = error  # raised at the end, so that it cannot delay a revocation
+        # If several sites share the cluster, site.py changes the clients instead.
+        if votes and self._genesis.is_admin:
             await self.order()
         if self._genesis.wanted_clients() == self._genesis.own_clients(self._chain.current):
             await self._remove_former()
@@ -93,7 +94,9 @@ class Clients:
                 await self._keyring.replace_client(name)
             elif self._keyring.is_rotating(name):
                 if self._genesis.is_admin:
-                    self._genesis.admin_key()  # without it, we would only lose the key in force
+                    # This raises if the admin key is missing. We could not order the new client
+                    # key then, so we must not overwrite the old one.
+                    self._genesis.admin_key()
                 await self._keyring.replace_client(name)
 
     def _lost(self) -> dict[str, bytes]:
@@ -118,7 +121,9 @@ class Clients:
                 message = f"keys or files of the clients are missing: {advice}"
                 yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
         elif lost := self._lost():
-            asked = (f"{rotation_annotation(n)}={_replacement(k)}" for n, k in lost.items())
+            asked = (
+                f"{rotation_annotation(name)}={_replacement(key)}" for name, key in lost.items()
+            )
             yield Concern(
                 EventReason.SECRET_MISSING,
                 "Client key lost",
@@ -155,10 +160,11 @@ class Clients:
 
     async def _remove_former(self) -> None:
         """Remove the keys of revoked clients, once for each client."""
-        former = {name for one in self._chain.records for name in self._genesis.own_clients(one)}
-        for name in sorted(
-            former - {*self._platform.state.cluster.spec.client_names} - self._removed
-        ):
+        former = {
+            name for record in self._chain.records for name in self._genesis.own_clients(record)
+        }
+        wanted = set(self._platform.state.cluster.spec.client_names)
+        for name in sorted(former - wanted - self._removed):
             await self._keyring.remove_client(name)
             self._removed.add(name)
 

@@ -1,11 +1,11 @@
-"""Notices that DNS resolves none of the members' names.
+"""Detects that DNS resolves none of the members' names, so that the status can warn of it.
 
-Nothing else shows that at first: connections stay open, and processes remember addresses. But new
-clients fail, and so does each member that restarts.
+Such an outage is invisible at first, because connections stay open and processes remember
+addresses. But new clients cannot connect, and neither can a member that restarts.
 
-The operator's regular request looks up all members, so a healthy cluster costs no extra queries.
-Only members that answer count, since a Pod that does not run has no name. Those of other sites do
-not count, since their names are under another's control.
+The operator's regular test request already looks up all members. This check reuses the results, so
+a healthy cluster costs no extra queries. It skips members that do not answer, because a stopped Pod
+has no DNS name. It also skips members of other sites, because somebody else controls their names.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from dwcp.net.resolve import look_up, lookup_problem
 from dwcp_operator.plan.observation import MemberObserved
 
 PATIENCE_S: Final = 8.0
-"""Longer than the 5 s after which the C library repeats a lost query."""
+"""How long lookups must fail. This exceeds the 5 s after which libc repeats a lost query."""
 REPEAT_S: Final = 2.0
 
 
@@ -30,7 +30,7 @@ class DnsCheck:
         self._repeat_at_s = 0.0
 
     def problem(self, members: Iterable[MemberObserved], now_s: float) -> str | None:
-        """What is wrong with DNS and what to do, once that has lasted for a while."""
+        """A message for the user if all lookups have failed for PATIENCE_S, otherwise None."""
         hosts = [host_of(m.endpoint) for m in members if m.report and not m.is_remote]
         if not hosts or not all(map(lookup_problem, hosts)):
             self._failing_since_s = None

@@ -1,7 +1,8 @@
-"""Applies the resource's document settings to the cluster, through a client.
+"""Applies spec.documents, the settings of the shared documents, to the running cluster.
 
-It reads the present settings first, writes only differences, and checks again every few minutes,
-since others may change them.
+The reconciler calls `want` in its rounds. A background task then connects as a client, reads the
+present settings, and writes the wanted ones if they differ. Other administrators may change the
+settings too, so the task runs again every few minutes.
 """
 
 from __future__ import annotations
@@ -33,12 +34,11 @@ class AgreedSettings:
         self.problem = ""
 
     def want(self, settings: DocumentSettings | None) -> None:
-        """Set the desired settings; None if the resource has none."""
+        """Start to apply these settings if an attempt is due. None leaves them as they are."""
         if settings is None or (self._task is not None and not self._task.done()):
             return
-        if self._applied != settings or time.monotonic() >= self._next_s:
-            if self.problem and time.monotonic() < self._next_s:
-                return
+        is_new = self._applied != settings and not self.problem
+        if is_new or time.monotonic() >= self._next_s:
             self._task = asyncio.create_task(self._apply(settings))
 
     def is_pending(self, settings: DocumentSettings) -> bool:
@@ -61,7 +61,8 @@ class AgreedSettings:
             problem = f"the settings of documents could not be agreed: {error}"
             if problem != self.problem:
                 self._report(problem)
-            self.problem, self._next_s = problem, time.monotonic() + RETRY_S
+            self.problem = problem
+            self._next_s = time.monotonic() + RETRY_S
             return
         self._applied = settings
         self.problem = ""

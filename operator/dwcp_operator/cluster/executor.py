@@ -1,4 +1,11 @@
-"""Carries out one round of the planner's steps, on either platform."""
+"""Carries out the planner's steps for the reconciler, on Kubernetes or with local processes.
+
+A step that fails does not stop the others. Its error is kept for the status, and the next round
+plans again from what it observes.
+
+The *genesis* is the cluster's first record of its members, which all of them sign. An *order* is a
+signed request to change that record. Each order that the members carry out begins a new *epoch*.
+"""
 
 from __future__ import annotations
 
@@ -59,14 +66,14 @@ class Executor:
     async def round(self, seen: Situation, target: Rollout) -> None:
         """Reconcile the supporting objects, run each step, then reconcile the clients.
 
-        The platform was read in this round. Raises LeaseLostError.
+        The caller must have read the platform's state in this round. Raises LeaseLostError.
         """
         self.failures = {}
         self.files_changed = False
         votes = len(seen.good) >= seen.quorum and not seen.desired.hibernate
         may_change_keys = seen.inconsistency is None
         if may_change_keys:
-            # First, because members carry out only one order in each epoch, and this one is urgent.
+            # Members carry out only one order in each epoch. A new admin key is the most urgent.
             await self._try("admin key", self.admin_key.round(votes=votes))
         for what, action in self._platform.upkeep(seen):
             await self._try(what, action)
@@ -87,7 +94,7 @@ class Executor:
         return not had_genesis and self._genesis.signed is not None
 
     async def store_history(self, every_s: float) -> None:
-        """Store the verified position, if that is due."""
+        """Store how far the members' log has been verified, if that is due (history.py)."""
         self.failures.pop("verified position", None)
         await self._try("verified position", self._observer.history.store(every_s))
 
@@ -141,7 +148,7 @@ class Executor:
         return self._genesis.published and member not in self._platform.state.joining
 
     async def _start(self, member: str, seen: Situation, target: Rollout) -> None:
-        """Start a member. A refused revision must not keep it down, so use the last one then."""
+        """Start a member. If the platform refuses the new template, use the last stable one."""
         change = wanted_change(seen.desired, seen.observed)
         start = partial(
             self._platform.start_member,

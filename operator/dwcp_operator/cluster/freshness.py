@@ -3,7 +3,7 @@
 The operator renews `status.lastSeen` after rounds that have observed the resource. Readers compare
 it with the API server's clock, as `kubectl get` does, because a laptop's clock may be far off.
 
-Resources stay dicts here: the plugin does not load the models.
+This module takes resources as dicts, because the kubectl plugin does not load the pydantic models.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from typing import Any, Final
 
 RENEW_EVERY_S: Final = 30
 STALE_AFTER_S: Final = 90
-"""Long enough for a standby to take over just before a renewal is due."""
+"""A status is stale at this age. That leaves a standby operator enough time to take over."""
 
 
 def is_renewal_due(stored: str | None, observed: str) -> bool:
-    """Whether a new lastSeen is worth a write. It also is if the clock has gone back."""
+    """True if the stored lastSeen is missing, too old, or ahead because the clock has gone back."""
     return stored is None or abs(_unix_s(observed) - _unix_s(stored)) >= RENEW_EVERY_S
 
 
 def server_time_s(date_header: str | None) -> float:
-    """The time of an HTTP answer. Without a valid Date header, the time by our own clock."""
+    """The Unix time in an HTTP Date header. Falls back to our own clock if it is invalid."""
     with suppress(ValueError):
         return parsedate_to_datetime(date_header or "").timestamp()
     return time.time()
@@ -49,7 +49,7 @@ def why_stale(resource: dict[str, Any], now_s: float) -> str | None:
 
 
 def status_to_show(resource: dict[str, Any], now_s: float) -> dict[str, Any]:
-    """A cluster's status. A stale one keeps its problems, but claims no health and no progress."""
+    """The cluster's status. If it is stale, show its problems, but its health as unknown."""
     status: dict[str, Any] = resource.get("status", {})
     message = why_stale(resource, now_s)
     if message is None:

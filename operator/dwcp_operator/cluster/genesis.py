@@ -1,7 +1,13 @@
-"""A cluster's genesis: created once, stored before any member receives it, then published.
+"""Keeps the operator's copy of a cluster's genesis, and of the epoch records that follow it.
 
-The platform refuses to store a second one. Signatures are collected in memory: members give them
-again when asked. Clients can read the genesis once every member has signed it.
+The *genesis* is the first record of the cluster's members, clients and settings. Each change begins
+a new *epoch* with a new record. Clients verify all later records, starting from the genesis.
+
+    created --> stored --> signed by every member --> published to the clients
+
+There must never be two. So the genesis is stored before any member receives it, and the platform
+refuses to store a second one. Signatures are collected only in memory, because members give them
+again when asked.
 """
 
 from __future__ import annotations
@@ -79,14 +85,19 @@ class Genesis:
         signed = self._checked(stored.record, stored.place)
         status = self._platform.state.status
         if self.signed is None or self.signed.record.hash() != signed.record.hash():
-            self.signed, self.chain, self.published = signed, _chain(signed, stored.epochs), False
+            chain = _chain(signed, stored.epochs)
+            self.signed = signed
+            self.chain = chain
+            self.published = False
         # The clients' copy can be deleted. If the cluster then counted as new, all members would be
-        # restarted at once for an update. The status names the admin key from the publication on.
+        # restarted at once for an update. So we also check status.adminKey, which is only set once
+        # the genesis has been published.
         is_ours = status is not None and status.genesis_hash == signed.record.hash().hex()
         was_published = is_ours and status is not None and status.admin_key is not None
         self.published = self.published or was_published or stored.published is not None
         if stored.published is not None and not is_complete(self.signed):
-            with suppress(StoreError):  # the members have the signatures too, and it is overwritten
+            # A damaged copy does no harm: we get the signatures from the members, and rewrite it.
+            with suppress(StoreError):
                 self.collect(self._checked(stored.published, stored.place))
 
     def forget_unpublished_records(self) -> None:
@@ -97,7 +108,7 @@ class Genesis:
 
     @property
     def standing(self) -> Standing | None:
-        """Where this site stands by the newest record. None without spec.site."""
+        """This site's role in the cluster according to the newest record. None without a site."""
         if self._site is None or self.chain is None:
             return self._site
         return replace(
@@ -111,7 +122,8 @@ class Genesis:
     @property
     def is_admin(self) -> bool:
         """True if this operator manages the whole cluster with the admin key."""
-        return (standing := self.standing) is None or standing.is_admin
+        standing = self.standing
+        return standing is None or standing.is_admin
 
     @property
     def current_clients(self) -> tuple[ClientIdentity, ...]:
@@ -119,13 +131,16 @@ class Genesis:
         return self.chain.current.clients if self.chain else ()
 
     def owns(self, member: str) -> bool:
-        """False for a member of another site."""
-        return (standing := self.standing) is None or standing.owns(member)
+        """True if this operator runs the member, and False if another site does."""
+        standing = self.standing
+        return standing is None or standing.owns(member)
 
     def own_clients(self, record: EpochRecord) -> dict[str, ClientIdentity]:
         """This operator's clients in a record, with their names as in the spec."""
         standing = self.standing
-        if standing is None or (standing := replace(standing, record=record)).is_admin:
+        if standing is not None:
+            standing = replace(standing, record=record)
+        if standing is None or standing.is_admin:
             return {client.name: client for client in record.clients}
         listed = standing.listed.clients if standing.listed else ()
         return {
@@ -133,7 +148,7 @@ class Genesis:
         }
 
     def wanted_clients(self) -> dict[str, ClientIdentity]:
-        """Like `own_clients`, for the record that the manifest and the stored keys lead to."""
+        """The clients that the next record should have, given the manifest and the stored keys."""
         current = self.own_clients(self.chain.current) if self.chain else {}
         clients = {}
         for wanted in self._platform.state.cluster.spec.clients:
@@ -169,9 +184,9 @@ class Genesis:
         )
 
     def membership(self) -> ObservedMembership | None:
-        """The members according to the verified records, or else to the last status.
+        """The current members, or None before there is a genesis.
 
-        None before there is a genesis.
+        They come from the verified records, unless the last status names a later epoch.
         """
         status = self._platform.state.status
         known = status.membership if status is not None else None
@@ -183,14 +198,16 @@ class Genesis:
                 known.epoch, known.names, frozenset(known.names), is_current=False
             )
         record = self.chain.current
-        used = {m.name for one in self.chain.records for m in one.members}
-        used |= set(known.names) if known is not None else set()
+        used = {member.name for past in self.chain.records for member in past.members}
+        if known is not None:
+            used.update(known.names)
         # Members can withhold newer records. Planning from an older one would start or remove the
         # wrong replicas, so `is_current` blocks changes until we have caught up.
         if status is not None and known is not None and known.epoch > record.epoch:
             return ObservedMembership(known.epoch, known.names, frozenset(used), is_current=False)
         if self._epoch != record.epoch:
-            self._epoch, self._epoch_since_s = record.epoch, time.monotonic()
+            self._epoch = record.epoch
+            self._epoch_since_s = time.monotonic()
         return ObservedMembership(
             record.epoch,
             tuple(m.name for m in record.members),
@@ -223,7 +240,7 @@ class Genesis:
     async def create(self, identities: Mapping[str, Identity]) -> None:
         """Create the record from verified identities, and store it before any member gets it.
 
-        Raises ActionError when one was stored before.
+        Raises ActionError if a genesis is already stored.
         """
         admin = self._keyring.admin().key
         record = self._record(identities, admin.public_key)
@@ -242,7 +259,9 @@ class Genesis:
         spec = cluster.spec
         cluster_id = bytes.fromhex(self._platform.state.cluster_id)
         members = (member_of(identities[name], self._platform) for name in cluster.member_names)
-        version = min(CLUSTER_VERSION, *(one.cluster_version for one in identities.values()))
+        version = min(
+            CLUSTER_VERSION, *(identity.cluster_version for identity in identities.values())
+        )
         return EpochRecord(
             cluster_id=cluster_id,
             cluster=cluster.metadata.name,
@@ -267,8 +286,8 @@ class Genesis:
         Raises ActionError, and StoreError when it belongs to another cluster or admin.
         """
         problem = self._foreign(signed.record)
-        # A genesis names its own admin key, so a lying member can sign a valid one. Only our key
-        # shows that it is the genesis that we created: a record names only a key that has signed.
+        # A lying member can sign a valid genesis with an admin key of its own. But it cannot name
+        # our key, because a record is only valid if the admin key that it names has signed.
         admins = (signed.record.admin, chain.current.admin)
         if problem is None and not any(map(self._keyring.admin().find, admins)):
             problem = "another admin key signed it"
@@ -297,7 +316,7 @@ class Genesis:
         self.chain = chain
 
     async def publish(self) -> bool:
-        """Give every client that the current epoch names its key, the genesis and the epochs.
+        """Write the files of each current client: its key, the genesis and the epoch records.
 
         Returns whether anything changed. Raises ActionError.
         """
@@ -334,7 +353,7 @@ class Genesis:
         state = self._platform.state
         metadata = state.cluster.metadata
         cluster_id = state.cluster_id
-        if self._site is not None:  # it has not chosen the id, the namespace or the other members
+        if self._site is not None:  # a site does not choose the id, namespace or other members
             return None if record.cluster == metadata.name else f"it belongs to {record.cluster}"
         if record.cluster_id.hex() != cluster_id:
             return f"it has cluster id {record.cluster_id.hex()}, not {cluster_id}"

@@ -1,7 +1,11 @@
-"""Keeps the position that plan/history.py verifies, beside the genesis and off the volumes.
+"""Stores how far the members' log has come, so that the operator notices if the log goes back.
 
-A stored position that is behind causes no false alarm. It only lets a restarted operator miss a
-short step back. So progress is stored now and then, and a finding at once.
+That happens when volumes are restored from snapshots. plan/history.py detects it by comparing the
+members' reports with a *position*: an epoch record and a log entry that were verified earlier. The
+position is stored with the genesis, where a restore of the members' volumes cannot change it.
+
+An outdated position causes no false alarm. At worst, a restarted operator misses a small loss. So
+normal progress is stored only now and then, but a detected loss is stored at once.
 """
 
 from __future__ import annotations
@@ -23,7 +27,7 @@ from dwcp_operator.plan.observation import Observed
 from dwcp_operator.platform import Platform
 
 IDLE_FACTOR: Final = 30
-"""The operator's own requests add entries. If no key changes, it stores this much less often."""
+"""Store this many times less often if no key changes. Our test requests still add log entries."""
 
 
 class HistoryKeeper:
@@ -81,7 +85,10 @@ class HistoryKeeper:
         return observed
 
     async def store(self, every_s: float) -> None:
-        """Store what has changed, but progress at most this often. Raises ActionError, OSError."""
+        """Store the position if it has changed. Mere progress waits for `every_s` seconds.
+
+        Raises ActionError, OSError.
+        """
         known = self._known
         stored = self._stored
         if known is None or stored is None or known == stored:

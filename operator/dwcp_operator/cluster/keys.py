@@ -1,5 +1,9 @@
 """The private keys and one-time tokens of a cluster, in its platform's store of secrets.
 
+The admin key signs changes of the cluster, and each client has a key for its requests. A token lets
+a new replica prove that the operator has started it. The *genesis*, the cluster's first record,
+names the public keys, so a lost key cannot simply be created again.
+
 Nothing is kept in memory, so only a key that was stored is ever used. `admin_key.py` and
 `clients.py` decide when a key is replaced.
 """
@@ -33,9 +37,9 @@ class AdminKeys:
     request: str | None
 
     def find(self, public_key: bytes) -> Ed25519Signer | None:
-        """The one with this public key."""
+        """The stored key that has this public key, or None."""
         held = (self.key, self.successor)
-        return next((one for one in held if one and one.public_key == public_key), None)
+        return next((signer for signer in held if signer and signer.public_key == public_key), None)
 
 
 def admin_keys(secret: Secret) -> AdminKeys:
@@ -45,7 +49,8 @@ def admin_keys(secret: Secret) -> AdminKeys:
 
 
 def site_public_key(secret: Secret, status: ClusterStatus | None) -> bytes:
-    """The site's public key. Members restart even if the secret is lost. Raises StoreError."""
+    """The site's public key. Raises StoreError."""
+    # Fall back to the status, so that members can still be restarted if the secret is lost.
     if secret.valid_key() is None and status is not None and status.policy is not None:
         return bytes.fromhex(status.policy.key)
     return secret.key().public_key
@@ -60,7 +65,7 @@ class Keyring:
     # --- a new cluster ---------------------------------------------------------------------------
 
     def missing(self, *, tokens: bool) -> list[Secret]:
-        """The keys that a genesis needs and that do not exist, and with `tokens` the tokens."""
+        """The missing keys that a genesis needs. `tokens` adds the members' missing tokens."""
         state = self._platform.state
         get = self._platform.secret
         names = [] if state.cluster.spec.site else [ADMIN]
@@ -76,10 +81,13 @@ class Keyring:
         clients = state.cluster.spec.client_names
         published = [name for name in clients if self._copy(name).valid_key()]
         was_founded = published or state.is_adopted or (state.status and state.status.membership)
-        for secret in missing if was_founded else ():
-            # Only our copy of the genesis is lost. A new key would have no rights in it.
-            if secret.name == ADMIN or secret.name.owner in (clients[0], *published):
-                raise StoreError(f"{secret.place} of an existing cluster is missing: restore it")
+        if was_founded:
+            # Only our copy of the genesis is lost. A new key would have no rights in the cluster.
+            for secret in missing:
+                if secret.name == ADMIN or secret.name.owner in (clients[0], *published):
+                    raise StoreError(
+                        f"{secret.place} of an existing cluster is missing: restore it"
+                    )
         for secret in missing:
             if secret.name == ADMIN:
                 await self._platform.put_secret(ADMIN, {ADMIN.file: new_key()})
@@ -119,7 +127,7 @@ class Keyring:
         await self._platform.put_secret(ADMIN, files, request)
 
     async def promote_admin(self) -> None:
-        """Overwrite the admin key with its successor. After a crash, both files may have it."""
+        """Overwrite the admin key with its successor. A crash may leave that key in both files."""
         secret = self._platform.secret(ADMIN)
         files = dict(secret.files)
         files[ADMIN.file] = files.pop(NEXT_ADMIN_FILE)
@@ -146,13 +154,13 @@ class Keyring:
         return asked not in (None, secret.request)
 
     async def replace_client(self, client: str) -> None:
-        """Give a client a new key, which answers the present value of its rotation annotation."""
+        """Give a client a new key, and store the value of the annotation that asked for it."""
         name = SecretId("client", client)
         request = self._platform.state.cluster.metadata.annotations.get(name.annotation)
         await self._platform.put_secret(name, {name.file: new_key()}, request)
 
     async def restore_client(self, client: str, public_key: bytes) -> None:
-        """Restore a lost key from the published copy, if that has the public key in force."""
+        """Restore a lost key from the client's own copy, if the copy matches `public_key`."""
         name = SecretId("client", client)
         copy = self._copy(client)
         # Without this check, whoever may write the copy could choose the client's key.

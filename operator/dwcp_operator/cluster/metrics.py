@@ -1,4 +1,4 @@
-"""The operator's Prometheus metrics."""
+"""Defines the operator's Prometheus metrics. All reconcile loops of a process share them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 
 
 class OperatorMetrics:
-    """The operator's metrics. Only figures for alerts have names of resources as labels."""
+    """The operator's metrics. Only the gauges that alerts use are labeled with resource names."""
 
     def __init__(self) -> None:
         self._registry = new_registry()
@@ -56,28 +56,28 @@ class OperatorMetrics:
             "When a scheduled DWCPBackup last found a new gap in its audit archive, or 0",
             [*backup_labels, "archive"],
         )
-        self._expiry, self._renew_by = (
-            self._gauge(
-                f"certificate_{name}_timestamp_seconds",
-                about,
-                ["certificate_namespace", "certificate_cluster", "secret", "file"],
-            )
-            for name, about in (
-                ("expiry", "When a certificate in one of a cluster's Secrets expires"),
-                ("renew_by", "When the renewal of such a certificate is overdue"),
-            )
+        certificate_labels = ["certificate_namespace", "certificate_cluster", "secret", "file"]
+        self._expiry = self._gauge(
+            "certificate_expiry_timestamp_seconds",
+            "When a certificate in one of a cluster's Secrets expires",
+            certificate_labels,
+        )
+        self._renew_by = self._gauge(
+            "certificate_renew_by_timestamp_seconds",
+            "When the renewal of such a certificate is overdue",
+            certificate_labels,
         )
         labels = ["cluster_namespace", "cluster_name"]
-        self.votes, self.votes_needed, self.spread = (
-            self._gauge(name, about, labels)
-            for name, about in (
-                ("votes", "The members of a cluster that vote, including those at other sites"),
-                (
-                    "votes_needed",
-                    "A cluster's quorum, or 0 while it is being started or hibernates",
-                ),
-                ("spread", "How many of the conditions ZonesSpread and NodesSpread are True"),
-            )
+        self.votes = self._gauge(
+            "votes", "The members of a cluster that vote, including those at other sites", labels
+        )
+        self.votes_needed = self._gauge(
+            "votes_needed",
+            "A cluster's quorum, or 0 while it is being started or hibernates",
+            labels,
+        )
+        self.spread = self._gauge(
+            "spread", "How many of the conditions ZonesSpread and NodesSpread are True", labels
         )
         self.last_seen = self._gauge(
             "last_seen_timestamp_seconds", "The time in a cluster's status.lastSeen", labels
@@ -120,7 +120,7 @@ class OperatorMetrics:
     def replace_certificates(
         self, old: Iterable[tuple[str, ...]], new: Mapping[tuple[str, ...], Validity]
     ) -> None:
-        """Replace the series of one cluster's certificates. Both are given by their labels."""
+        """Remove the certificates' series with the `old` labels, and set those in `new`."""
         for labels in old:
             self._expiry.remove(*labels)
             self._renew_by.remove(*labels)

@@ -1,4 +1,12 @@
-"""Observes one cluster: its volumes, its processes, and the members' signed statuses."""
+"""Observes one cluster: its volumes, its processes, and the members' signed statuses.
+
+The reconciler calls `Observer.observe` in each round, and gives the result to the planner. Any
+member may hang or lie. So signatures are checked, and a round waits only briefly for an answer.
+
+A member's key is in the record of the current *epoch*, a period with fixed members and settings.
+The first record is the *genesis*. If a member reports a later epoch, the observer fetches and
+verifies the missing records. A *learner* is a new replica that copies the data before it may vote.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +48,7 @@ from dwcp_runtime.expiry import time_text
 from dwcp_runtime.waiting import wait_at_most
 
 LATE_PATIENCE_S: Final = 0.05
-"""The same for a member that was late last time, so that it does not slow down every round."""
+"""How long to wait for a member that was late last time. It must not slow down every round."""
 
 _Shown = tuple[bytes | None, GenesisSeen | None, Report | None]
 _Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
@@ -67,7 +75,7 @@ class Observer:
         self._dns = DnsCheck()
         self.history = HistoryKeeper(platform, genesis)
         self.identities: dict[str, Identity] = {}
-        """The verified identities of members that waited when they were last seen."""
+        """The verified identities of replicas that were waiting to start or to join."""
         self._silent: dict[str, float] = {}
         self._asking: dict[str, asyncio.Task[_Shown | str | None]] = {}
         self._asked_s: dict[str, float] = {}
@@ -76,7 +84,7 @@ class Observer:
         self.problems: dict[str, str] = {}
         """Problems with members whose answers failed verification."""
         self.silence = QuorumSilence()
-        """What a site's own members said at the last observation."""
+        """For how long this site's members had heard no quorum, at the last observation."""
         self.clock_ms: int | None = None
         """The cluster's clock at the last observation. None if no quorum has answered."""
 
@@ -188,14 +196,19 @@ class Observer:
         return quorum_silence(own_members, len(record.members), record.trust, timeout_ms)
 
     async def _observe_remote(self) -> list[MemberObserved]:
-        """Their latest answers. Records come along, so a false epoch delays only its sender."""
+        """The latest answers of other sites' members.
+
+        Each poll fetches new records itself, so a member that claims a false epoch delays nobody.
+        """
         chain = self._genesis.chain
         members = self._remote_members().values()
         if chain is None:
             return []
         asked = {m: partial(self._ask_remote, m, chain) for m in members}
         reports = {}
-        for member, ((report, records), age_s) in (await self._polls.ask(asked)).items():
+        answers = await self._polls.ask(asked)
+        for member, (answer, age_s) in answers.items():
+            report, records = answer
             chain.extend(records)
             if report is not None and age_s <= self.answer_s_max:
                 reports[member] = replace(report, age_ms=int(age_s * 1000))
@@ -270,7 +283,8 @@ class Observer:
         try:
             if probe is not None and signed is not None:
                 shown = await probe.identity(self._keyring.token(name), None)
-                self.identities[name], identity = shown, shown.identity
+                self.identities[name] = shown
+                identity = shown.identity
                 report = _learner_report(await probe.status(signed.record, identity))
         except MemberError:
             report = None  # it waits for its invitation, or is still starting
@@ -328,7 +342,7 @@ class Observer:
                 if (probe := self.probe(name)) is not None:
                     why = await probe.why_not_ready()
                     return f"{error}; it says: {why}" if why else str(error)
-            return None  # it is still starting, or is gone: its process says so
+            return None  # it is still starting or is gone, which the platform reports
 
     async def _ask(self, name: str) -> _Shown:
         """A running member's key, genesis and report. Raises MemberError."""
@@ -346,20 +360,19 @@ class Observer:
                 await self._collect(probe)
                 return known_key, GenesisSeen(signed.record.hash(), complete=True), report
         member_genesis = await self.genesis_of(name)
-        seen = (
-            None
-            if member_genesis is None
-            else GenesisSeen(member_genesis.record.hash(), is_complete(member_genesis))
-        )
+        seen = None
+        if member_genesis is not None:
+            seen = GenesisSeen(member_genesis.record.hash(), is_complete(member_genesis))
         if seen is not None and signed is None:
             # Our copy is lost, and perhaps the token too. The signatures authenticate this genesis.
             return None, seen, None
         token = self._keyring.token(name)
-        self.identities[name] = shown = await probe.identity(token, known_key)
+        shown = await probe.identity(token, known_key)
+        self.identities[name] = shown
         return shown.identity, seen, None
 
     async def genesis_of(self, name: str) -> SignedGenesis | None:
-        """The genesis that a member serves or, if we have stored none, that is on its volume.
+        """The genesis that a member serves. If we have stored none, also look on its volume.
 
         A member serves only a complete genesis. An incomplete one must be found too, or a second
         genesis might be created. Raises MemberError.

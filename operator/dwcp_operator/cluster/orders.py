@@ -1,4 +1,8 @@
-"""Signs orders with the admin key, and sends them to the members."""
+"""Signs orders with the admin key, and sends them to the members.
+
+An *order* asks for other members, clients, settings or another admin key. The members carry it out
+by starting a new *epoch*. An order expires, so that nobody can keep it and use it much later.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ async def post_order(genesis: Genesis, observer: Observer, **changes: object) ->
     """
     assert genesis.chain is not None, "there is a genesis"
     admin = genesis.admin_key()
-    # With a single member's clock, a liar could get an order that never expires.
+    # The time must come from a quorum. A single member could lie, so that the order never expires.
     if observer.clock_ms is None:
         raise ActionError("the order waits until a quorum of the members answers")
     order = signed_order(genesis.chain, admin, expires_ms=observer.clock_ms + VALID_MS, **changes)

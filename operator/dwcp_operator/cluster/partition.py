@@ -1,11 +1,14 @@
-"""Notices quickly that a site is cut off from a quorum.
+"""Detects quickly that a network partition has cut this site off from a quorum.
 
-Another site's answer counts for several seconds, so that a few lost packets cause no alarm. In a
-partition, these old answers would show a quorum that is gone. But our own members get heartbeats.
-If they have heard no quorum for a request timeout, answers that are older than that stop counting.
+A site runs only some of a cluster's members. Its operator polls the other sites' members, and uses
+each answer for several seconds, so that a few lost packets cause no alarm. In a partition, these
+old answers would show a quorum that is gone.
 
-So a false alarm needs several links to stall at once, each on two connections. And a lying member
-of ours cannot hide a site that answers us in time.
+Our own members notice sooner, because they get heartbeats. If they have heard no quorum for a
+request timeout, the observer drops all answers that are older than that timeout.
+
+A false alarm is unlikely, because both the heartbeats and the polls would have to stall. And if one
+of our members lies, the sites that answer our polls in time still count.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from dwcp.wire.records import Trust
 from dwcp_operator.plan.observation import MemberObserved
 
 PATIENCE_MS_MIN: Final = 2000
-"""The answer of a healthy member on another continent can be from the previous round."""
+"""The least timeout. Even a healthy member's answer can be a round old if it is far away."""
 NEAR_MS: Final = 1000
 
 
@@ -37,7 +40,7 @@ class QuorumSilence:
 
     @property
     def is_near_limit(self) -> bool:
-        """True if the patience ends about now. An idle round would then come too late."""
+        """True if the silence is close to the limit. The reconciler then checks more often."""
         return abs(self.silence_ms - self.patience_ms) < NEAR_MS
 
     def without_old_report(self, member: MemberObserved) -> MemberObserved:
@@ -51,7 +54,7 @@ class QuorumSilence:
 def quorum_silence(
     own_members: Iterable[MemberObserved], n: int, trust: Trust, request_timeout_ms: int
 ) -> QuorumSilence:
-    """What our members say. One that has never heard a quorum, or does not answer, has no say."""
+    """Compute the silence. Skips members that do not answer or have never heard a quorum."""
     others_needed = quorum(n, trust) - 1
     by_member_ms = []
     for member in own_members:

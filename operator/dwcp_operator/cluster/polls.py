@@ -1,4 +1,9 @@
-"""Asks other sites in the background, so that a slow or hostile one cannot slow down the rounds."""
+"""Asks other sites in the background, so that a slow or hostile one cannot slow down the rounds.
+
+In each round of the reconcile loop, the caller passes all its *questions*, which are async
+functions. `Polls` starts those that are due, waits briefly, and returns the latest answers. A slow
+question keeps running, and a later round gets its answer.
+"""
 
 from __future__ import annotations
 
@@ -6,51 +11,59 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
 PATIENCE_S: Final = 0.2
 FIRST_PATIENCE_S: Final = 3.0
-"""For the first call, which is the only one of a command such as `dwcp status`."""
+"""How long the first call waits. A command such as `dwcp status` makes no second call."""
 REST_S: Final = 5.0
-"""The time between two questions whose answer nobody waits for."""
+"""How often a question is repeated if its answer is not urgent."""
 
 _log = logging.getLogger(__name__)
 
 
+class _Asked(NamedTuple):
+    task: asyncio.Task[None]
+    at_s: float
+
+
 class Polls(Generic[K, V]):
-    """At most one running question for each key, and its latest answer."""
+    """Runs at most one question for each key, and keeps its latest answer."""
 
     def __init__(self, every_s: float, first_patience_s: float = FIRST_PATIENCE_S) -> None:
         self._every_s = every_s
         self._patience_s = first_patience_s
-        self._asked: dict[K, tuple[asyncio.Task[None], float]] = {}
+        self._asked: dict[K, _Asked] = {}
         self._answers: dict[K, tuple[V, float]] = {}
 
     async def ask(
         self, questions: Mapping[K, Callable[[], Awaitable[V]]], resting: Container[K] = ()
     ) -> dict[K, tuple[V, float]]:
-        """The latest answers, each with the seconds since its question. Forgets other keys.
+        """Return the latest answers, each with the seconds since its question was asked.
 
-        The keys in `resting` are asked only every REST_S.
+        Keys that are not in `questions` are forgotten. Those in `resting` are asked every REST_S.
         """
         for key in self._asked.keys() - questions.keys():
-            self._asked.pop(key)[0].cancel()
+            self._asked.pop(key).task.cancel()
             self._answers.pop(key, None)
         started = []
         for key, question in questions.items():
             last = self._asked.get(key)
             now_s = time.monotonic()
             every_s = REST_S if key in resting else self._every_s
-            if last is None or (last[0].done() and now_s - last[1] >= every_s):
-                started.append(task := asyncio.create_task(self._ask(key, question, now_s)))
-                self._asked[key] = (task, now_s)
+            if last is None or (last.task.done() and now_s - last.at_s >= every_s):
+                task = asyncio.create_task(self._ask(key, question, now_s))
+                started.append(task)
+                self._asked[key] = _Asked(task, now_s)
         if started:
             await asyncio.wait(started, timeout=self._patience_s)
             self._patience_s = PATIENCE_S
-        return {key: (one, time.monotonic() - at_s) for key, (one, at_s) in self._answers.items()}
+        return {
+            key: (answer, time.monotonic() - at_s) for key, (answer, at_s) in self._answers.items()
+        }
 
     def wait_longer(self, patience_s: float) -> None:
         """Wait at least this long for the next questions, because old answers would mislead."""
@@ -65,6 +78,6 @@ class Polls(Generic[K, V]):
 
     async def close(self) -> None:
         """Cancel the running questions."""
-        tasks = [task for task, _ in self._asked.values()]
+        tasks = [asked.task for asked in self._asked.values()]
         await self.ask({})
         await asyncio.gather(*tasks, return_exceptions=True)

@@ -1,4 +1,8 @@
-"""Finds the data that a policy would make read-only, because none of its prefixes covers it."""
+"""Finds the data that a policy would make read-only, because none of its prefixes covers it.
+
+When several sites share a cluster, their *policy* says who may write under each key prefix. The
+reconciler uses this module to warn the user when an existing cluster gets its first policy.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +19,8 @@ _RULE: Final = "data outside spec.policy.prefixes becomes read-only"
 
 
 async def read_only_warning(client: Client, policy: Policy) -> str | None:
-    """A warning with examples of such data, or None. Starts and closes the client."""
-    prefixes = tuple(one.prefix for one in policy.prefixes)
+    """A warning with examples of uncovered data, or None. Starts and closes the client."""
+    prefixes = tuple(rule.prefix for rule in policy.prefixes)
     try:
         async with client:
             found = [example async for example in _examples(client, prefixes)]
@@ -27,8 +31,9 @@ async def read_only_warning(client: Client, policy: Policy) -> str | None:
 
 async def _examples(client: Client, prefixes: tuple[str, ...]) -> AsyncIterator[str]:
     for start, end in gaps(prefixes):
-        for one in (await client.range(start, end, limit=1, keys_only=True)).kvs:
-            yield keys_text(one.key, b"")
+        first_in_gap = await client.range(start, end, limit=1, keys_only=True)
+        for pair in first_in_gap.kvs:
+            yield keys_text(pair.key, b"")
     after = ""
     has_more = not "documents/".startswith(prefixes)
     while has_more:
@@ -46,7 +51,7 @@ def gaps(prefixes: tuple[str, ...]) -> Iterator[tuple[bytes, bytes]]:
     if "" in prefixes:
         return
     start = b"\0"
-    for prefix in sorted(one.encode() for one in prefixes):
+    for prefix in sorted(text.encode() for text in prefixes):
         if start < prefix:
             yield start, prefix
         start = prefix_end(prefix)

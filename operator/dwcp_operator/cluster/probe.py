@@ -1,8 +1,11 @@
 """The questions that only the operator asks a replica, and the checks of their answers.
 
-A running member's status is signed together with our fresh nonce by the key in the genesis; a
-waiting member's identity carries a proof of its key and a MAC with the one-time token that it
-was given on its volume.
+A replica is authenticated in one of two ways:
+
+- A running member signs its status together with our fresh nonce. Its public key is in the epoch
+  record, the signed list of the current members. The first such record is the *genesis*.
+- A new replica is in no record yet. It shows its public key, proves that it has the private key,
+  and adds a MAC with the one-time token that the operator gave it.
 """
 
 from __future__ import annotations
@@ -68,7 +71,8 @@ class Probe(MemberClient):
         record = record or genesis
         number = record.member_named(self.name)
         try:
-            # No signature is valid for a replica that is no member, but it may still be waiting.
+            # A replica outside the record may still say that it is starting. Ask it with a key for
+            # which no signature is valid.
             key = NO_ADMIN if number is None else record.members[number].identity
             status = await self.status(genesis, key, query)
         except StartingError:
@@ -115,14 +119,18 @@ class Probe(MemberClient):
         return returned
 
     async def notice(self) -> bytes:
-        """The notice of its site, unverified. Empty if it has none. Raises MemberError."""
+        """The message that the replica's site has left for other sites, unverified.
+
+        Empty if there is none. Raises MemberError.
+        """
         return (await self.poll(NOTICE_PATH, NOTICE_BYTES_MAX)).body
 
     async def leave_notice(self, signed: bytes, site: Signer) -> None:
         """Give the site's own replica this notice, unless it has it. Raises MemberError."""
         answer = await self.poll(NOTICE_PATH, NOTICE_BYTES_MAX)
         if answer.body != signed:
-            sig = site.sign(put_signing_bytes(plain(answer.headers.get(NONCE_HEADER, "")), signed))
+            nonce = plain(answer.headers.get(NONCE_HEADER, ""))
+            sig = site.sign(put_signing_bytes(nonce, signed))
             await self.request("PUT", NOTICE_PATH, sig + signed)
 
 
@@ -136,7 +144,7 @@ def remote_probe(
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:
     """Send an order to all members at once, since any of them may be down or drop it.
 
-    `probes` by name; None for a member without an address. Raises MemberError if none accepts it.
+    `probes` has None for a member without an address. Raises MemberError if all members refuse.
     """
     known = filter(None, probes.values())
     accepted, refusals = await ask_all(known, lambda probe: probe.request("POST", path, body))

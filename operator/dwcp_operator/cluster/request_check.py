@@ -3,8 +3,9 @@
 Members can vote while no request gets through: a leader may ignore clients, or sessions may be
 refused. So each check connects, opens a session, and sends a write that changes nothing.
 
-That is too costly to do every few seconds. It is also unnecessary while others write, or nobody
-tries to. So a check comes early when writes stop, or requests begin to wait.
+A check is too costly to run every few seconds. It also tells us little while other clients write
+successfully, or while nobody tries to write. So regular checks are rare, and an extra check runs
+when writes stop or requests begin to wait. The reconciler shows the result in the status.
 
 Requests can also get through while too few members are seen to vote, because some do not answer us,
 or lie. `QuorumProof` finds that out.
@@ -25,7 +26,7 @@ from dwcp.wire.operations import LeaseKeepAliveRequest
 from dwcp_operator.plan.observation import RequestResult
 
 PROBE: Final = LeaseKeepAliveRequest(0)
-"""No lease has this id. If the client may not write, the refusal also comes from the log."""
+"""Renews a lease that cannot exist. It goes through the log even if the client may not write."""
 RETRY: Final = Backoff(500, 5000)
 QUIET_S: Final = 0.9
 """A little less than the time between two rounds."""
@@ -38,7 +39,7 @@ REQUEST_TIMEOUTS: Final = 3
 PROOF_EVERY_S: Final = 5.0
 """How often a request is sent while nothing else shows that there is a quorum."""
 _EARLY: Final[Allowance[None]] = Allowance(per_s=2, burst=20)
-"""The early checks of all clusters together. With rare writes, each write would cause one."""
+"""Limits the extra checks of all clusters. If writes are rare, each would cause a check."""
 
 
 def site_pause_s(site_count: int) -> float:
@@ -58,7 +59,7 @@ class RequestCheck:
     ) -> None:
         """`names` lists the clients. `connect` creates one of them, or raises BadCluster."""
         self.new_key_s_max = 15.0
-        """No check can be made while the client's key is replaced. The last result then stands."""
+        """How much longer the last success counts while the client's key is being replaced."""
         self.timeout_ms_min = TIMEOUT_MS_MIN
         self.site_count = 0
         """The number of sites in the cluster's policy, if it has one."""
@@ -93,11 +94,13 @@ class RequestCheck:
         if self._task is not None:
             if not self._task.done():
                 return
-            task, self._task = self._task, None
+            task = self._task
+            self._task = None
             task.result()  # a bug must not look like a passed check
         pause_s = min(self._pause_s, RETRY.wait_s(0)) if is_urgent else self._pause_s
         has_stopped = self._activity_s is not None and now_s >= self._activity_s + QUIET_S
-        if now_s >= self._ended_s + pause_s or (has_stopped and _EARLY.take(None, 1, now_s * 1000)):
+        is_due = now_s >= self._ended_s + pause_s
+        if is_due or (has_stopped and _EARLY.take(None, 1, now_s * 1000)):
             self._activity_s = None
             self._checked_activity = activity
             self._task = asyncio.create_task(self.run(request_timeout_ms))
@@ -143,7 +146,8 @@ class RequestCheck:
         failed_before = self.result not in (None, RequestResult())
         self._retries = self._retries + 1 if failed_before else 0
         self._pause_s = self._every_s if result == RequestResult() else RETRY.wait_s(self._retries)
-        self.result, self._ended_s = result, time.monotonic()
+        self.result = result
+        self._ended_s = time.monotonic()
 
 
 class QuorumProof:
@@ -178,7 +182,7 @@ class QuorumProof:
 
 
 def as_proof(result: RequestResult | None) -> RequestResult | None:
-    """The result of a request that was sent after the members were observed."""
+    """Count a success as proof of a quorum. The request must be newer than the observation."""
     return RequestResult(proves_quorum=True) if result == RequestResult() else result
 
 

@@ -1,7 +1,16 @@
 """One site's part in founding and changing a cluster of several sites (docs/design/sites.md).
 
-`observe` reads the other sites' notices, and signs what this site wants. Nothing leaves the process
-before `act`. Both start from the manifest and the newest record, so they can be interrupted.
+A *site* has its own operator, its own key and some of the members. Sites sign these things:
+
+- An *approval* accepts a new *policy*, which names the sites and their rights.
+- A *list* names one site's members and clients.
+- A *notice* shows the site's wanted policy, approval and list to the other sites.
+
+An *order* bundles lists and approvals. The members carry it out by writing a new epoch record.
+
+In each round, the reconciler first calls `observe`, which reads the other sites' notices and signs
+what this site wants. Then it calls `act`, which publishes the notice and sends the orders. Every
+round starts from the manifest and the newest record, so the operator may be killed at any time.
 """
 
 from __future__ import annotations
@@ -68,7 +77,7 @@ STALE_REPORT_S: Final = 20.0
 
 
 class SiteAgent:
-    """Does nothing for a cluster without spec.site. Call `close` at the end."""
+    """Acts for one site. It does nothing without spec.site. Call `close` at the end."""
 
     def __init__(
         self, platform: Platform, genesis: Genesis, observer: Observer, http: aiohttp.ClientSession
@@ -98,7 +107,9 @@ class SiteAgent:
         standing = self._genesis.standing
         chain = self._genesis.chain
         past = (sites_of(record) for record in reversed(chain.records if chain else ()))
-        return standing is not None and any(one and standing.line_in(one.policy) for one in past)
+        return standing is not None and any(
+            sites and standing.line_in(sites.policy) for sites in past
+        )
 
     def follow(self) -> None:
         """Verify and add the records that came with the last notices."""
@@ -107,7 +118,7 @@ class SiteAgent:
                 self._genesis.chain.extend(heard.records)
 
     async def _check_addresses(self, standing: Standing, observed: Observed) -> None:
-        """We ask our members from inside, so they would look healthy behind a closed port."""
+        """Try our members' public addresses. The observer's internal ones bypass the firewall."""
 
         async def failures(member: Member) -> int:
             try:
@@ -117,9 +128,12 @@ class SiteAgent:
                 return self._failed_checks.get(member, 0) + 1
             return 0
 
-        own = (one.member for one in standing.listed.members) if standing.listed else ()
-        asked = {one: partial(failures, one) for one in own if observed.member(one.name).report}
-        self._failed_checks = {one: n for one, (n, _) in (await self._checks.ask(asked)).items()}
+        own = (entry.member for entry in standing.listed.members) if standing.listed else ()
+        answering = (member for member in own if observed.member(member.name).report)
+        answers = await self._checks.ask(
+            {member: partial(failures, member) for member in answering}
+        )
+        self._failed_checks = {member: count for member, (count, _age_s) in answers.items()}
 
     def concerns(self) -> Iterator[Concern]:
         """This site's members that run, and cannot be reached at their addresses."""
@@ -133,7 +147,8 @@ class SiteAgent:
 
     async def observe(self, desired: Desired, observed: Observed) -> tuple[WaitFor, ...]:
         """Prepare this site's notice and orders. Returns what it waits for. Raises StoreError."""
-        self._orders, standing = [], self._genesis.standing
+        standing = self._genesis.standing
+        self._orders = []
         if standing is None:
             return ()
         heard = await self._others.hear(standing)
@@ -147,7 +162,8 @@ class SiteAgent:
             wanted = ListContent(members, tuple(self._clients(standing)), is_learning)
             notice = replace(notice, listed=self._list(notices, standing.pending, wanted))
         notice = self._with_consent(_with_own(notices, notice), notice, observed)
-        self.notices = notices = _with_own(notices, notice)
+        notices = _with_own(notices, notice)
+        self.notices = notices
         if not (notice.listed and notices.reports()):
             self._unreported_s = time.monotonic()
         waits: list[WaitFor] = []
@@ -174,7 +190,10 @@ class SiteAgent:
         )
 
     def _with_consent(self, notices: Notices, notice: Notice, observed: Observed) -> Notice:
-        """Add the genesis or the approval. Others can use them, so all checks come first."""
+        """Add our consent to the notice: the hash of a genesis, or the approval of a policy.
+
+        Other sites can act on the consent at once, so all checks must come first.
+        """
         standing = notices.standing
         policy = notices.standing.pending
         if policy is None or notices.lists() is None:
@@ -186,7 +205,8 @@ class SiteAgent:
                 return replace(notice, obstacle=LACKS_CODE)
             proposal = notices.proposal()
             origin = self._genesis.origin
-            if proposal and policy.origin != (origin and origin.hash()):
+            origin_hash = origin.hash() if origin else None
+            if proposal and policy.origin != origin_hash:
                 return replace(notice, obstacle="it has not verified the backup in the policy")
             return replace(notice, genesis=proposal.hash() if proposal else None)
         if not (standing.record and standing.is_founded and (standing.listed or standing.is_admin)):
@@ -196,7 +216,9 @@ class SiteAgent:
             return replace(notice, obstacle=plain(obstacle))
         ready = {member.name for member in observed.members if member.ready}
         if notices.clock_ms is None or not notices.keeps_quorum(ready):
-            silent = ", ".join(one.name for one in standing.record.members if one.name not in ready)
+            silent = ", ".join(
+                member.name for member in standing.record.members if member.name not in ready
+            )
             return replace(notice, obstacle=plain(f"it waits to see {silent or 'a quorum'} vote"))
         try:
             key = self._genesis.admin_key() if standing.is_admin else self._keyring.site()
@@ -211,8 +233,9 @@ class SiteAgent:
         return replace(notice, approval=approval.signed(standing.genesis, key))
 
     async def _members(self, standing: Standing, names: tuple[str, ...]) -> tuple[SiteMember, ...]:
-        """These replicas with their proofs. Empty unless all are known."""
-        known = {one.member.name: one for one in standing.listed.members} if standing.listed else {}
+        """The list entries of these replicas. Empty until each has proven that it has its key."""
+        listed = standing.listed.members if standing.listed else ()
+        known = {entry.member.name: entry for entry in listed}
         if standing.is_admin and standing.pending and standing.record:
             for member in standing.record.members:  # a record without sites has no proofs
                 if member.name in names and (probe := self._observer.probe(member.name)):
@@ -225,7 +248,7 @@ class SiteAgent:
         return tuple(known[name] for name in names) if known.keys() >= {*names} else ()
 
     def _clients(self, standing: Standing) -> Iterator[SiteClient]:
-        """The wanted clients with their proofs. One whose key is lost keeps its listed proof."""
+        """The list entries of the wanted clients. If a key is lost, its old proof is reused."""
         listed = standing.listed.clients if standing.listed else ()
         proofs = {(client.name, client.key): client.proof for client in listed}
         for name, signer in self._keyring.clients().items():
@@ -258,7 +281,7 @@ class SiteAgent:
         assert before is not None, "the site is listed"
         for what, content in own_changes(before, wanted):
             listed = self._list(notices, policy, content)
-            problem = listed and self._prepare(notices, SitesOrder(policy, (), (listed,)))
+            problem = self._prepare(notices, SitesOrder(policy, (), (listed,))) if listed else None
             yield WaitFor(WaitReason.SETTINGS, (f"{what} ({problem})" if problem else what,))
             if not problem:
                 return
@@ -273,9 +296,10 @@ class SiteAgent:
             return
         if lists is not None and standing.agreed is not None:
             approvals = notices.approvals(policy)
-            if not approvals_missing(standing.agreed, [one.site for one in approvals]):
+            if not approvals_missing(standing.agreed, [approval.site for approval in approvals]):
                 problem = self._prepare(notices, SitesOrder(policy, approvals, lists))
         elif lists is not None and own.approval and standing.record and standing.genesis:
+            # This is the first policy. The admin key hands over to a key that nobody has.
             change = AdminChange(standing.record.epoch + 1, NO_ADMIN, _UNSIGNED, _UNSIGNED)
             sig = self._genesis.admin_key().sign(change.signing_bytes(standing.genesis))
             order = SitesOrder(policy, (own.approval,), lists, replace(change, sig=sig))
@@ -316,7 +340,7 @@ class SiteAgent:
         await asyncio.gather(*(leave(m.name) for m in self._observer.replicas() if m.running))
         probes = self._observer.probes() if self._orders else {}
         await self._sending.ask(
-            {n: partial(_send, p, self._orders) for n, p in probes.items() if p}
+            {name: partial(_send, probe, self._orders) for name, probe in probes.items() if probe}
         )
         if standing.record is None:
             await self._begin(notices)
@@ -329,14 +353,18 @@ class SiteAgent:
     async def _begin(self, notices: Notices) -> None:
         """Join the cluster that enough sites vouch for, or found the one that all are ready for."""
         if (anchor := notices.anchor()) is not None:
-            await self._genesis.share(*await self._others.fetch(*anchor))
-            note = f"the other sites vouch for the genesis {anchor[0].hex()}"
+            genesis_hash, configuration, urls = anchor
+            signed, chain = await self._others.fetch(genesis_hash, configuration, urls)
+            await self._genesis.share(signed, chain)
+            note = f"the other sites vouch for the genesis {genesis_hash.hex()}"
             await self._platform.report(EventReason.GENESIS_ADOPTED, note)
             return
         # A member signs only one genesis. Until all sites name the same, a list may still change.
         record = notices.proposal()
         all_notices = map(notices.of, notices.standing.everybody)
-        if record is None or not all(one and one.genesis == record.hash() for one in all_notices):
+        if record is None or not all(
+            notice and notice.genesis == record.hash() for notice in all_notices
+        ):
             return
         unsigned = (b"",) * len(record.members)
         await self._genesis.share(SignedGenesis(record, _UNSIGNED, unsigned, self._genesis.origin))
@@ -349,7 +377,7 @@ def _with_own(notices: Notices, own: Notice) -> Notices:
 
 
 async def _send(probe: Probe, orders: list[SitesOrder]) -> None:
-    """Orders are repeated until a record shows their effect, so the answers do not matter."""
+    """Send the orders and ignore the answers. Each round repeats them until they take effect."""
     with suppress(MemberError):
         for order in orders:
             body = msgspec.msgpack.encode(order)
