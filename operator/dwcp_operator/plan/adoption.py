@@ -1,11 +1,15 @@
 """Decides how a new resource starts if an earlier cluster with its name has left volumes.
 
-Original volumes remember every vote, so their members can go on. A copy has forgotten the votes
-since it was made, and its member could vote twice (epochs.md, On disk first). Copies therefore only
-supply the data of a new cluster. Only adoption is automatic, because it cannot lose anything.
+The Kubernetes operator calls `decide` before it creates anything. There are three ways to start:
 
-The user's answer names the resource's UID. An answer that Git or a backup brings back with a later
-resource does not count, or it could hide newer data.
+- *Adopt* the earlier cluster: its members go on with their original volumes.
+- *Recover* its data into a new cluster. This is the only use for copies of volumes. A copy lacks
+  the votes since it was made, so its member could vote twice (epochs.md, On disk first).
+- Start a *new* cluster, and ignore the volumes.
+
+Only adoption is automatic, because it cannot lose anything. In any doubt, the user must *answer*
+with an annotation. The answer includes the resource's UID. Otherwise Git or a backup could bring
+an old answer back with a later resource, which would then ignore newer data.
 """
 
 from __future__ import annotations
@@ -18,7 +22,7 @@ from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION, ORIGINAL_ANNOTA
 
 TAG_LENGTH: Final = 8
 WAIT: Final = "wait"
-"""In place of an answer: never start empty. A manifest from Git looks like a new cluster's."""
+"""This value of the annotation forbids an empty start, as while volumes are being restored."""
 DESCRIBED_MAX: Final = 3
 """How many clusters a message describes. It must fit into a condition."""
 
@@ -29,7 +33,7 @@ class Retained:
 
     - `members`: the members of its last epoch; None if its genesis is missing
     - `quorum`: how many of them make a quorum
-    - `originals`, `copies`: the members, also former ones, that have a claim of this kind
+    - `originals`, `copies`: the members, also former ones, with an original or a copied volume
     - `obstacle`: why this resource cannot continue it, whatever the volumes are
     - `recovered_from`: the id of the cluster from whose volumes it was recovered
     - `has_other_backup`: the resource names a backup from which this cluster did not start
@@ -52,16 +56,16 @@ class Retained:
 
     @property
     def tag(self) -> str:
-        """The start of the id, as in the names of its objects."""
+        """The first characters of the cluster's id, as in the names of its Kubernetes objects."""
         return self.cluster_id[:TAG_LENGTH]
 
     def last(self, names: frozenset[str]) -> list[str]:
-        """These names without those of former members."""
+        """Keep only those names that were members in the last epoch, and sort them."""
         return sorted(names if self.members is None else names & {*self.members})
 
     @property
     def is_adoptable(self) -> bool:
-        """Whether a quorum can start. It replaces the members without an original volume."""
+        """Whether a quorum has its original volumes. The other members can then be replaced."""
         is_known = self.members is not None and not self.obstacle
         return is_known and len(self.last(self.originals)) >= self.quorum
 
@@ -74,7 +78,7 @@ class Retained:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NewResource:
-    """A resource without a cluster. `is_restored`: a backup tool has created it."""
+    """A resource that has no cluster yet. `is_restored` is true if a backup tool created it."""
 
     namespace: str
     name: str
@@ -99,7 +103,7 @@ class NewResource:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """The ids of the cluster to continue, and of the one whose volumes supply the first state."""
+    """How to start: by adopting a cluster, from the data of a cluster, or with neither."""
 
     adopted_id: str | None = None
     recovered_from: str | None = None
@@ -116,13 +120,13 @@ def decide(resource: NewResource, retained: Sequence[Retained]) -> Start | Doubt
     """How the resource starts, given what earlier clusters with its name have left."""
     if resource.choice == "new":
         return Start()
-    for one in retained:
-        if resource.choice == f"adopt:{one.tag}" and one.is_adoptable:
-            return Start(one.cluster_id, one.recovered_from)
-        if resource.choice == f"recover:{one.tag}" and one.is_recoverable:
-            return Start(recovered_from=one.cluster_id)
-    replaced = {one.recovered_from for one in retained if one.members is not None}
-    current = [one for one in retained if one.cluster_id not in replaced]
+    for earlier in retained:
+        if resource.choice == f"adopt:{earlier.tag}" and earlier.is_adoptable:
+            return Start(earlier.cluster_id, earlier.recovered_from)
+        if resource.choice == f"recover:{earlier.tag}" and earlier.is_recoverable:
+            return Start(recovered_from=earlier.cluster_id)
+    replaced = {earlier.recovered_from for earlier in retained if earlier.members is not None}
+    current = [earlier for earlier in retained if earlier.cluster_id not in replaced]
     if not resource.choice:
         if not (retained or resource.is_restored or resource.answer == WAIT):
             return Start()
@@ -131,10 +135,11 @@ def decide(resource: NewResource, retained: Sequence[Retained]) -> Start | Doubt
     return Doubt(" ".join(_sentences(resource, current)))
 
 
-def _is_beyond_doubt(one: Retained) -> bool:
-    if one.has_lost_history:
+def _is_beyond_doubt(earlier: Retained) -> bool:
+    if earlier.has_lost_history or earlier.has_other_backup:
         return False
-    return one.is_adoptable and one.originals >= {*(one.members or ())} and not one.has_other_backup
+    has_all_originals = earlier.originals.issuperset(earlier.members or ())
+    return earlier.is_adoptable and has_all_originals
 
 
 def _sentences(resource: NewResource, retained: Sequence[Retained]) -> Iterator[str]:
@@ -148,31 +153,34 @@ def _sentences(resource: NewResource, retained: Sequence[Retained]) -> Iterator[
     elif resource.answer not in ("", WAIT):
         yield f"The annotation {BOOTSTRAP_ANNOTATION} is ignored: it is not for this resource."
     how = "from spec.bootstrap.backup, ignoring all volumes" if resource.has_backup else "empty"
-    for one in retained[:DESCRIBED_MAX]:
-        yield from _options(resource, one)
+    for earlier in retained[:DESCRIBED_MAX]:
+        yield from _options(resource, earlier)
     yield f"To start {how}: {resource.command('new')}."
 
 
-def _options(resource: NewResource, one: Retained) -> Iterator[str]:
-    originals = one.last(one.originals)
-    copies = one.last(one.copies)
-    missing = "" if one.members is None else len(one.members) - len(originals) - len(copies)
+def _options(resource: NewResource, earlier: Retained) -> Iterator[str]:
+    originals = earlier.last(earlier.originals)
+    copies = earlier.last(earlier.copies)
+    missing = 0 if earlier.members is None else len(earlier.members) - len(originals) - len(copies)
     counts = f"{len(originals)} original, {len(copies)} copied"
-    yield f"Volumes of cluster {one.tag}: {counts}{f', {missing} missing' if missing else ''}."
-    if one.has_lost_history:
+    if missing:
+        counts += f", {missing} missing"
+    yield f"Volumes of cluster {earlier.tag}: {counts}."
+    if earlier.has_lost_history:
         yield "Its history went back, so adopt it only if the right volumes are in place again."
-    if one.is_adoptable:
-        yield f"To adopt it: {resource.command(f'adopt:{one.tag}')}."
-    elif one.obstacle:
-        yield f"It cannot be adopted: {one.obstacle}."
-    if one.is_recoverable:
+    if earlier.is_adoptable:
+        yield f"To adopt it: {resource.command(f'adopt:{earlier.tag}')}."
+    elif earlier.obstacle:
+        yield f"It cannot be adopted: {earlier.obstacle}."
+    if earlier.is_recoverable:
         yield (
             "To recover its data into a new cluster with new keys: "
-            f"{resource.command(f'recover:{one.tag}')}."
+            f"{resource.command(f'recover:{earlier.tag}')}."
         )
-    if copies and not one.obstacle:
+    if copies and not earlier.obstacle:
         yield (
             "To adopt it if these claims are bound to the original disks, and never for snapshots: "
-            f"`kubectl annotate pvc -n {resource.namespace} -l dwcp.dev/cluster-id={one.cluster_id}"
-            f" --overwrite {ORIGINAL_ANNOTATION}={resource.uid}`."
+            f"`kubectl annotate pvc -n {resource.namespace} "
+            f"-l dwcp.dev/cluster-id={earlier.cluster_id} "
+            f"--overwrite {ORIGINAL_ANNOTATION}={resource.uid}`."
         )

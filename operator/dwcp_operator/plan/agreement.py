@@ -1,4 +1,11 @@
-"""The values on which d+1 verified reports agree. At least one of those members is honest."""
+"""Derives facts about a cluster from its members' reports, although some members may lie.
+
+A signature shows who sent a report, but not that it is true. Let d be the number of members that
+may lie or be down. If d+1 reports agree, at least one of them is from an honest, working member.
+The planner and the status believe only such values.
+
+An *epoch* is a period with fixed members. A *view* is the term of one leader, the *primary*.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +24,12 @@ from dwcp_runtime.cut_links import Ends, cut_links, heard_members
 class Agreement:
     """The values that at least one honest member reports. None if fewer than d+1 agree.
 
-    `final_index` is a log index that some honest member knows to be final. `faulty` maps a
-    member to a sentence: d+1 members hold evidence against it, or its own signed report
-    differs from what d+1 others say of the same checkpoint. `claimed` are sentences of
-    evidence that fewer than d+1 members show: a liar may have made them up. `suspected` maps a
-    member to what d+1 others suspect it of.
-    `round_trip_us`: the median of the members' round trips to a quorum.
+    - `final_index`: a log index that an honest member knows to be final.
+    - `faulty`: the members that are proven faulty, each with an explanation. Either d+1 members
+      hold evidence, or the member's state differs from that of d+1 others at the same checkpoint.
+    - `claimed`: evidence that fewer than d+1 members report. A liar may have made it up.
+    - `suspected`: the members that d+1 others suspect, each with the reason.
+    - `round_trip_us`: the median of the members' round trips to a quorum.
     """
 
     epoch: int | None
@@ -40,7 +47,7 @@ class Agreement:
     heard: frozenset[str] = frozenset()
     """The members that an honest member hears, whether or not they answer us."""
     cuts: Mapping[Ends, list[str]] = field(default_factory=dict)
-    """See `cut_links`."""
+    """The broken links between two members, each with the members that report it."""
 
     def cut_from(self, name: str) -> set[str]:
         """The members to which this member's link is cut."""
@@ -62,18 +69,24 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
 
 
 def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -> Agreement:
-    """The values on which more of these reports agree than these members may have faults."""
-    # Up to f members can sign the same lie. Believing fewer than d+1 would let them get an honest
-    # member replaced. The members of a zone that is cut off also agree: on old values, and that
-    # all others are silent. So f stands for all that may lie or be down here.
-    f = faulty_max(n := len(names), trust)
+    """Find the values on which d+1 reports agree. `names` are all members of the cluster."""
+    # Liars can all sign the same lie, to get an honest member replaced. The members of a zone that
+    # is cut off also agree with each other, on outdated values. So `f` here is the module's d: it
+    # counts all members that may lie or be down.
+    n = len(names)
+    f = faulty_max(n, trust)
     active = [r for r in reports.values() if r.active]
     epoch = max(agreed_values((r.epoch for r in reports.values()), f), default=None)
     views = agreed_values(((r.epoch, r.view, r.primary) for r in active), f)
     modes = agreed_values((r.mode for r in active), f)
     _, view, primary = max(views, default=(None, None, None))
     proven, claimed = _evidence(reports, f)
-    suspicions = (one for by, r in reports.items() for one in r.suspects.items() if one[0] != by)
+    suspicions = (
+        (suspect, reason)
+        for reporter, report in reports.items()
+        for suspect, reason in report.suspects.items()
+        if suspect != reporter
+    )
     faulty = {**_state_mismatches(reports, f), **proven}
     # A member that is in the middle of a view change is not active, and does not vote.
     in_view = (name for name, r in reports.items() if (r.epoch, r.view) == (epoch, view))
@@ -120,7 +133,7 @@ def _median(values: Iterable[int | None], needed: int) -> int | None:
 
 
 def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Describe the evidence: proven if d+1 other members report it, or else only claimed."""
+    """Split the evidence into proven and merely claimed. A proof takes d+1 other members."""
     witnesses: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     place: dict[tuple[str, str], str] = {}
     for witness, report in sorted(reports.items()):
@@ -158,7 +171,7 @@ def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
 
 
 def has_settled(known: ObservedMembership, reports: Mapping[str, Report], trust: str) -> bool:
-    """Whether a quorum of the members has the start of their epoch."""
+    """Whether a quorum of the members has the log up to the start of the current epoch."""
     shown = (reports[name] for name in known.members if name in reports)
     settled = [report for report in shown if report.settled and report.epoch >= known.epoch]
     return known.epoch == 0 or len(settled) >= quorum(len(known.members), trust)

@@ -1,4 +1,8 @@
-"""When to restart a member that stopped, and to repeat a round that failed."""
+"""How long to wait before restarting a stopped member, or before retrying a failed round.
+
+The member's exit code says whether a restart can help. For two exit codes, this module also finds
+the cause in the member's log, so that the cluster's status can show it.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,9 @@ DELAY: Final = Backoff(1_000, 60_000)
 EXIT_DO_NOT_RESTART: Final = 78
 """The replica's exit code (sysexits EX_CONFIG) for a data directory it cannot use."""
 EXIT_MACHINE: Final = 69
-"""The replica's exit code for the wrong code of a state machine. Its volume is intact."""
+"""The replica's exit code if it refuses the user's state machine. Its volume is intact."""
 EXIT_STUCK: Final = 71
-"""The replica's exit code for an entry whose execution does not end."""
+"""The replica's exit code if it hangs while executing a log entry."""
 AFTER_ERROR: Final = Backoff(500, 10_000)
 """The wait after a round of the reconcile loop has failed."""
 

@@ -1,15 +1,17 @@
-"""Changing the members: new ones learn first, then one epoch replaces the whole set.
+"""Plans a change of members: the new ones copy the data, and then all change in one step.
 
-The newest epoch record says who the members are (docs/how-to/members.md). This module decides who
-they are to be: as many as the resource asks for, without those that are lost or proven to lie. New
-members get names that were never used. Their names are written into the status before anything is
-created for them, so that an interrupted change continues with the same ones. departures.py decides
-who leaves.
+The newest *epoch record* names the current members (docs/how-to/members.md). This module decides
+who the next members are, and departures.py tells it who must leave. New members get names that were
+never used. The names are saved in the status before anything is created for them, so that an
+interrupted change continues with the same names.
+
+A new replica is a *learner* until a record names it. The operator *invites* it, and *announces* it
+to the members so that they let it copy the data. Then it *orders* the next epoch:
 
     volumes and processes --> invited --> announced --> caught up --> ordered
       --> a record names them --> former members are stopped
 
-A replacement adds and removes a member in one step, so that nobody waits for the one that is gone.
+A replacement adds and removes a member at once, so that nobody waits for the member that is gone.
 Nothing is ordered unless a quorum of the present members votes, and a quorum of the next members
 works.
 """
@@ -46,8 +48,9 @@ class MembershipChange:
 def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | None:
     """The next change of members; None if they are as they should be."""
     known = observed.membership
-    begun = observed.begun
-    if not begun or known is None or not known.is_current or desired.hibernate or not desired.count:
+    if not observed.begun or known is None or not known.is_current:
+        return None
+    if desired.hibernate or not desired.count:
         return None
     if find_inconsistency(desired, observed) is not None:
         return None
@@ -57,6 +60,7 @@ def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | No
     if not going and not need:
         return None
     joining = _joining(desired, observed, need)
+    # A new member takes the position of a leaving one. Any others go to the end.
     places = iter(joining)
     kept = [name if name not in going else next(places, None) for name in present]
     members = (*(name for name in kept if name is not None), *places)
@@ -66,7 +70,7 @@ def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | No
 def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]:
     """The replicas that are already joining, followed by new names."""
     known = observed.membership
-    assert known is not None, "asked for"
+    assert known is not None, "a change is wanted"
     waiting = [
         m.name
         for m in observed.joining
@@ -74,21 +78,24 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     ][:need]
     prefix = desired.prefix
     taken = {*known.used, *observed.retained, *(m.name for m in observed.joining)}
-    # The thief of a site's former key may have used the highest possible number.
+    # A site counts on from its present members, and not from all names ever used. Somebody who
+    # stole its former key may have used the highest possible number.
     ours = {m.name for m in (*observed.own(known.members), *observed.joining)}
-    below = ours if desired.has_policy else taken
-    numbers = [int(n.removeprefix(prefix)) for n in below if n.removeprefix(prefix).isdecimal()]
+    predecessors = ours if desired.has_policy else taken
+    suffixes = (name.removeprefix(prefix) for name in predecessors)
+    numbers = [int(suffix) for suffix in suffixes if suffix.isdecimal()]
     # A name is never reused: the former member's volume is kept under that name, and the new
     # replica would start on it.
     names = (f"{prefix}{number}" for number in count(max(numbers, default=-1) + 1))
-    return (*waiting, *islice((n for n in names if n not in taken), need - len(waiting)))
+    unused = (name for name in names if name not in taken)
+    return (*waiting, *islice(unused, need - len(waiting)))
 
 
 def never_joined(observed: Observed) -> list[str]:
     """The abandoned learners whose volumes can be deleted, although they have copied data.
 
-    An order that names one of them is valid until its epoch ends. Names rise, so a member with a
-    higher number shows that the epoch has ended.
+    An old order could still make such a learner a member, until the order's epoch ends. Numbers
+    only rise, so that epoch has ended once a member with a higher number exists.
     """
     known = observed.membership
     if known is None or not known.is_current:
@@ -119,7 +126,7 @@ def change(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
 
 
 def next_own_members(desired: Desired, observed: Observed) -> tuple[tuple[str, ...], bool]:
-    """The members for a site's next list, and whether some still learn. Empty if unknown."""
+    """A site's next members (empty if unknown), and whether some still copy the data."""
     names = desired.members
     is_learning = False
     if wanted_change(desired, observed) is not None:
@@ -127,7 +134,9 @@ def next_own_members(desired: Desired, observed: Observed) -> tuple[tuple[str, .
         names = orders[0].members if orders else ()
         is_learning = not any(isinstance(step, steps.OrderMembers) for step in orders)
     own = tuple(member.name for member in observed.own(names))
-    return own if len(own) == desired.count else (), is_learning
+    if len(own) != desired.count:
+        return (), is_learning
+    return own, is_learning
 
 
 def _advance(
@@ -150,8 +159,8 @@ def _advance(
         if not _has_caught_up(member, agreed):
             waits.append(member.name)
     learners = tuple(m.name for m in joining if m.report is not None)
-    # Members forget their learners with each epoch, and after ten minutes.
     behind = waits or _without_documents(desired, wanted, observed)
+    # Announce in every round: members forget their learners with each epoch, and after ten minutes.
     if behind and len(learners) == len(joining):
         yield steps.AnnounceMembers(wanted.members)
     if behind:
@@ -163,14 +172,14 @@ def _advance(
 
 
 def _is_outdated(desired: Desired, member: MemberObserved) -> bool:
-    """True for a learner that does not learn and runs an old revision."""
+    """True for a learner that sends no report and runs an old revision of the Pod template."""
     return member.report is None and member.revision not in ("", desired.revision)
 
 
 def _has_caught_up(member: MemberObserved, agreed: Agreement) -> bool:
     report = member.report
     # In a young restored cluster, a learner without any state would seem to lag only a little.
-    if report is None or report.applied_index == 0 < agreed.final_index:
+    if report is None or (report.applied_index == 0 and agreed.final_index > 0):
         return False
     return agreed.final_index - report.applied_index <= LAG_MAX
 

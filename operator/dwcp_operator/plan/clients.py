@@ -1,8 +1,10 @@
 """Decides which key and which rights each client has in the next epoch.
 
-The genesis, the admin's orders and a site's lists all take their clients from `next_client`. One
-edit of the manifest can change a client's rights and ask for a new key, as after a leak. The old
-key must not gain anything from that edit, even if the operator stops before the new key exists.
+An *epoch* is a period with fixed members and clients, which its *record* lists. Every new record
+takes its clients from `next_client`.
+
+One edit of the manifest can both widen a client's rights and ask for a new key, as after a leak.
+The old key must not get the wider rights, even if the operator stops before the new key exists.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ def next_client(
 def client_changes(
     before: Mapping[str, ClientIdentity], after: Mapping[str, ClientIdentity]
 ) -> Iterator[str]:
-    """What differs between two epochs' clients, a sentence each."""
+    """Describe each difference between two epochs' clients in a sentence."""
     for name in sorted({*before, *after}):
         old = before.get(name)
         new = after.get(name)

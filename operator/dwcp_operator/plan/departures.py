@@ -1,17 +1,17 @@
-"""Decides which members must leave, and why.
+"""Decides which members must leave the cluster, and why. change.py plans their replacement.
 
-A member leaves at once if its volume or log is lost, if it is proven to lie, or if the user asks.
-It leaves after `replace_after_ms` without a vote, or far behind. This needs a
-quorum of the others: without one, a failed member cannot be distinguished from one that is only
-unreachable. If all are healthy, members that have the wrong StorageClass are replaced
-one by one. If there are to be fewer members, those that do not vote leave first, then crowded ones.
+A member leaves:
 
-A member also leaves if its volume ties it to a drained node, or keeps it from a better spread
-(placement.py). If the volume can follow it to another node, the member waits for one.
+- at once, if its volume or log is lost, if it is proven to lie, or if the user asks.
+- after `replace_after_ms`, if it does not vote or is far behind. The others must have a quorum.
+  Without a quorum, we cannot tell a failed member from an unreachable one.
+- if its volume ties it to a drained node. If the volume can move, the member waits for a new node.
+- while all are healthy, one at a time, if its volume has the wrong StorageClass or prevents a
+  better spread over nodes and zones (placement.py).
+- when the cluster scales down. Members that do not vote go first, then those on crowded nodes.
 
-A member stays if it fails while a new revision is rolled out, or has the wrong code of a state
-machine: its successor would fail too. The same holds for a member behind a cut link, and for
-the causes in shared_causes.py.
+A failing member stays if its successor would fail too. That is likely during a rolling update,
+with the wrong code of a state machine, behind a cut link, and for the causes in shared_causes.py.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from dwcp_operator.plan.observation import (
     Observed,
     Volume,
 )
-from dwcp_operator.plan.placement import crowded, crowding
+from dwcp_operator.plan.placement import Crowding, crowded, crowding
 from dwcp_operator.plan.shared_causes import has_shared_cause
 
 LAG_MAX: Final = 100
@@ -70,13 +70,13 @@ def is_failing(member: MemberObserved, agreed: Agreement) -> bool:
 
 
 def is_behind_cut_link(member: MemberObserved, agreed: Agreement) -> bool:
-    """True for a sound member that reaches some members, but not all of them, or not us."""
+    """True for a working member that reaches some members, but misses others or the operator."""
     report = member.report
     if report is None:
         return member.running and member.name in agreed.heard - agreed.suspected.keys()
     if report.mute or report.divergence:
         return False
-    # Only its own word counts. A lying leader could ignore it, and deny that.
+    # Only the member's own report counts. A lying leader could ignore the member, and deny it.
     reports_a_cut = any(member.name in witnesses for witnesses in agreed.cuts.values())
     misses_leader = report.links.get(agreed.primary or "") == "down"
     return (reports_a_cut or misses_leader) and "up" in report.links.values()
@@ -94,7 +94,7 @@ def leaving(
     for member in members:
         if member.volume is Volume.ABSENT:
             reasons[member.name] = DepartureReason.VOLUME_LOST
-        elif may_time_out and member.has_lost_its_log:  # its own word harms only itself
+        elif may_time_out and member.has_lost_its_log:  # if it lies, it harms only itself
             reasons[member.name] = DepartureReason.LOG_DAMAGED
         elif member.name in agreed.faulty:
             reasons[member.name] = DepartureReason.LIES
@@ -120,18 +120,20 @@ def leaving(
 def _surplus(desired: Desired, members: list[MemberObserved], good: frozenset[str]) -> list[str]:
     """The members that leave when scaling down: non-voters, the most crowded, the newest."""
     staying = list(members)
+
+    def rank_for_leaving(position: int) -> tuple[bool, Crowding, int]:
+        nodes = [Node(member.node, member.zone) for member in staying]
+        own_node = nodes.pop(position)
+        is_non_voter = staying[position].name not in good
+        return is_non_voter, crowding(desired, own_node, nodes), position
+
     while len(staying) > desired.count:
-        nodes = [Node(m.node, m.zone) for m in staying]
-        ranks = [
-            (m.name not in good, crowding(desired, nodes[i], nodes[:i] + nodes[i + 1 :]), i)
-            for i, m in enumerate(staying)
-        ]
-        del staying[max(ranks)[-1]]
+        staying.pop(max(range(len(staying)), key=rank_for_leaving))
     return [member.name for member in members if member not in staying]
 
 
 def is_stranded(desired: Desired, member: MemberObserved) -> bool:
-    """True if the member's node was taken away on purpose, and no other is to be expected."""
+    """True if the member's node was taken away on purpose, and it has found no other in time."""
     is_tied = member.reach is not None and member.reach.is_local
     wait_ms = STRANDED_MS if is_tied else desired.replace_after_ms
     is_late = desired.replace_after_ms > 0 and member.failing_for_ms >= wait_ms
@@ -158,7 +160,7 @@ def _may_have_successor(observed: Observed) -> bool:
 
 
 def is_overdue(desired: Desired, member: MemberObserved) -> bool:
-    """True after spec.replaceAfter. A replica that has a node may first finish starting there."""
+    """True if the member has failed for spec.replaceAfter. A starting replica gets extra time."""
     has_no_node = member.cause is not None and member.cause.reason is CauseReason.UNSCHEDULABLE
     allowed_ms = desired.replace_after_ms
     if member.is_starting and not has_no_node and member.node_state is not NodeState.NOT_READY:
@@ -169,7 +171,7 @@ def is_overdue(desired: Desired, member: MemberObserved) -> bool:
 def _outdated(
     desired: Desired, observed: Observed, members: list[MemberObserved], agreed: Agreement
 ) -> dict[str, DepartureReason]:
-    """One member that differs from the spec in a way that no restart changes; the primary last."""
+    """Choose one member that differs from the spec in a way that a restart cannot fix."""
     wanted = desired.storage_class
     known = observed.membership
     other = [m.name for m in members if wanted and m.storage_class not in (None, wanted)]
@@ -178,7 +180,8 @@ def _outdated(
     if desired.has_policy and known is not None:
         reasons |= {m.name: DepartureReason.OLD_KEY for m in members if m.name in known.old_keys}
     is_time = not desired.rolling.opens_in_ms or bool(observed.joining)
-    # A site may change its members only so often, and needs that for repairs.
+    # Sites may change their members only a limited number of times. Save those for repairs.
     if not reasons and is_time and not desired.has_policy:
         reasons = dict.fromkeys(crowded(desired, observed, members), DepartureReason.CROWDED)
-    return dict(sorted(reasons.items(), key=lambda one: one[0] == agreed.primary)[:1])
+    leader_last = sorted(reasons, key=lambda name: name == agreed.primary)
+    return {name: reasons[name] for name in leader_last[:1]}

@@ -1,8 +1,8 @@
-"""The desired state for the planner, and the revision that members should run.
+"""Turns the DWCPCluster resource into the planner's input, and chooses the revision to run.
 
-If a member does not come back with a new revision, the status remembers that revision as failed
-before anything is rolled back. Otherwise the same change would start again. It is tried again when
-the user asks for something else.
+A *revision* identifies one version of the members' Pod template. If a member does not come back
+with a new revision, the status marks that revision as failed before anything is rolled back.
+Otherwise the same update would start again. The mark applies until the user changes the template.
 """
 
 from __future__ import annotations
@@ -25,12 +25,13 @@ _EPOCH_WEEKDAY: Final = 3
 
 
 def opens_in_ms(window: Window, now_ms: int) -> int:
-    """Milliseconds until the window opens, 0 while it is open; `now_ms` is Unix time."""
+    """Milliseconds until the maintenance window opens, or 0 if it is open. Takes Unix time."""
     week_ms = (now_ms + _EPOCH_WEEKDAY * DAY_MS) % WEEK_MS
     waits = []
     hours, minutes = map(int, window.start.split(":"))
     for day in map(DAYS.index, window.days):
-        since_ms = (week_ms - day * DAY_MS - (hours * 60 + minutes) * MINUTE_MS) % WEEK_MS
+        opens_ms = day * DAY_MS + (hours * 60 + minutes) * MINUTE_MS
+        since_ms = (week_ms - opens_ms) % WEEK_MS
         if since_ms < window.duration_minutes * MINUTE_MS:
             return 0
         waits.append(WEEK_MS - since_ms)
@@ -39,8 +40,9 @@ def opens_in_ms(window: Window, now_ms: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Rollout:
-    """`template` is what members should run now, and `stable` what all last ran together.
+    """The state of a rolling update.
 
+    `template` is what the members should run now. `stable` is the last template that all ran.
     `failed` is the requested revision if it was rolled back. Then `template` is the stable one.
     """
 
@@ -55,7 +57,7 @@ class Rollout:
 
 
 def machine_problem(cluster: DWCPCluster, status: ClusterStatus | None) -> str | None:
-    """Why the resource's machine cannot follow the one that the members use, or None."""
+    """Why the members cannot change to the state machine that the resource names, or None."""
     agreed = machine_setting(status.machine if status else None)
     return machine_change_problem(agreed, machine_setting(cluster.template.machine))
 
@@ -119,7 +121,7 @@ class RollReason(StrEnum):
 
 
 def roll_reason(target: Rollout, member: MemberObserved) -> RollReason:
-    """Why this member is restarted: the first difference from what all last ran together."""
+    """Why this member is restarted. If several fields have changed, the first one counts."""
     if member.revision == target.template.revision:
         return RollReason.VOLUME_GROWN if member.needs_restart else RollReason.HAND_OVER
     if target.failed is not None:

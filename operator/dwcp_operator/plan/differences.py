@@ -1,4 +1,8 @@
-"""Puts changes of the settings and of the policy into words, for the status and the audit."""
+"""Puts changes of the settings and of the policy into words, for the status and the audit.
+
+The *policy* is the agreement between the sites that share a cluster. It names the sites, and says
+which of them may write under each key prefix.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from dwcp_runtime.wire.volume import MIB
 
 
 def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
-    """What differs between the settings of two epochs, one phrase each."""
+    """Describe each changed setting in a short phrase."""
     for name, value in msgspec.structs.asdict(after).items():
         if name not in ("modes", "append_only") and value != getattr(before, name):
             yield _phrase(name, value)
@@ -28,7 +32,7 @@ def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
 
 
 def _phrase(name: str, value: Any) -> str:
-    """Such as "request timeout 700 ms". The name of a setting ends with its unit."""
+    """Describe one setting, as in "request timeout 700 ms". Its name ends with its unit."""
     if name == "machine":
         return f"machine {value.name} version {value.version}" if value else "no machine"
     if name == "keep_all":
@@ -43,7 +47,7 @@ def _phrase(name: str, value: Any) -> str:
 
 
 def differences(old: Policy, new: Policy) -> Iterator[str]:
-    """What `new` has instead of `old`, one phrase each."""
+    """Describe each change from the old policy to the new one in a short phrase."""
     for site in new.sites:
         if (before := old.site(site.name)) is None:
             yield f"with {site.name}"
@@ -55,14 +59,16 @@ def differences(old: Policy, new: Policy) -> Iterator[str]:
         if site.members != before.members:
             yield f"{site.members} members at {site.name}"
     yield from (f"without {site.name}" for site in old.sites if new.site(site.name) is None)
-    for one in new.prefixes:
-        if one not in old.prefixes:
-            writers = ", ".join(one.write) or "nobody"
-            yield f"prefix {one.prefix!r} with {one.quota_bytes / 1024**2:g} MiB for {writers}"
-    kept = {one.prefix for one in new.prefixes}
-    yield from (f"without prefix {one.prefix!r}" for one in old.prefixes if one.prefix not in kept)
+    for rule in new.prefixes:
+        if rule not in old.prefixes:
+            writers = ", ".join(rule.write) or "nobody"
+            yield f"prefix {rule.prefix!r} with {rule.quota_bytes / 1024**2:g} MiB for {writers}"
+    kept = {rule.prefix for rule in new.prefixes}
+    yield from (
+        f"without prefix {rule.prefix!r}" for rule in old.prefixes if rule.prefix not in kept
+    )
     yield from (phrase for phrase in _settings(new) if phrase not in _settings(old))
-    # Another site can send any bytes, or have newer code.
+    # The settings may be unreadable, because another site can lie or run a newer version.
     both = old.encoded_settings, new.encoded_settings
     if any(map(settings_problem, both)):
         yield "settings that this version of DWCP does not know"

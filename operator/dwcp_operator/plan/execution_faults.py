@@ -1,6 +1,8 @@
-"""Describes faults in executing the log that stop the whole cluster, and not only one member.
+"""Detects faults in executing the log that stop the whole cluster, for inconsistency.py.
 
-Up to d members with such a fault are only broken members, and are replaced like any other.
+There are two: the members compute different states from the same log, or they hang on one entry.
+If the cluster can tolerate losing the affected members, they are simply replaced, and nothing is
+reported here.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ _GUIDE: Final = "docs/how-to/backup.md"
 
 
 def differing_states(desired: Desired, observed: Observed) -> str | None:
-    """The cause, the entries and the way out, if no quorum of members shares a state."""
+    """A message for the user if no quorum of the members has the same state, otherwise None."""
     n = len(desired.members)
     reports = verified_reports(observed).values()
     found = [report.divergence for report in reports if report.divergence is not None]
@@ -39,7 +41,7 @@ def differing_states(desired: Desired, observed: Observed) -> str | None:
 
 
 def stuck_entry(desired: Desired, observed: Observed) -> str | None:
-    """The entry and the way out, if its execution does not end and so has cost the quorum."""
+    """A message for the user if a hanging entry has cost the cluster its quorum, otherwise None."""
     n = len(desired.members)
     own = observed.own(desired.members)
     causes = [member.cause for member in own if member.cause and member.report is None]
@@ -49,5 +51,5 @@ def stuck_entry(desired: Desired, observed: Observed) -> str | None:
     has_quorum = len(verified_reports(observed)) >= quorum(n, desired.trust)
     if not texts or len(texts) < needed or has_quorum:
         return None
-    ((text, _),) = Counter(texts).most_common(1)
+    text, _count = Counter(texts).most_common(1)[0]
     return f"{text}. The members keep trying. See {_GUIDE}#if-a-request-stops-every-member"

@@ -1,5 +1,7 @@
 """Previews a change: runs the planner round by round, and assumes that each step succeeds.
 
+The web console shows the result before the user confirms an action.
+
 The planner decides everything. This module only knows what a cluster looks like after a step. It
 does not assume that a broken member recovers, so a change that depends on one ends in a wait.
 """
@@ -36,7 +38,7 @@ def forecast(desired: Desired, observed: Observed) -> Forecast:
     good = agreement(reports, desired.members, desired.trust).good
     if len(good) < quorum(len(desired.members), desired.trust):
         return Forecast((), (WaitFor(WaitReason.QUORUM, ()),))
-    newest = max((reports[name] for name in sorted(good)), key=lambda one: one.applied_index)
+    newest = max((reports[name] for name in sorted(good)), key=lambda report: report.applied_index)
     model = _Model(desired, observed, replace(newest, evidence=(), stable_checkpoint=0))
     done: list[PlanStep] = []
     for _ in range(ROUNDS_MAX):
@@ -136,8 +138,11 @@ class _Model:
             self._set({name}, report=replace(report, epoch=known.epoch, settled=settled))
 
     def _set(self, names: Collection[str], **changes: Any) -> None:
-        members, joining = (
-            tuple(replace(m, **changes) if m.name in names else m for m in some)
-            for some in (self.observed.members, self.observed.joining)
-        )
+        """Change these fields of the named members and learners."""
+
+        def changed(member: MemberObserved) -> MemberObserved:
+            return replace(member, **changes) if member.name in names else member
+
+        members = tuple(map(changed, self.observed.members))
+        joining = tuple(map(changed, self.observed.joining))
         self.observed = replace(self.observed, members=members, joining=joining)

@@ -1,8 +1,8 @@
-"""Growing volumes: all at once, whatever state the members are in.
+"""Plans the growth of the members' volumes: all at once, whatever state the members are in.
 
 A member whose disk is full does not vote, and if all disks are full there is no quorum. So growing
-must not wait for either. It stops no member. If a volume shows its new size only after a restart,
-roll.py restarts the member.
+must not wait for healthy members or for a quorum. That is safe, because it stops no member. If a
+volume shows its new size only after a restart, roll.py restarts the member.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ from dwcp_operator.plan.steps import GrowVolume, PlanStep, WaitFor, WaitReason
 
 
 def has_grown(member: MemberObserved, volume_bytes: int) -> bool:
-    """False if the member's volume is known to be smaller than this."""
-    return member.volume_bytes == 0 or (member.volume_bytes >= volume_bytes and not member.growing)
+    """True if the member's volume has reached this size, or if its size is unknown."""
+    if member.volume_bytes == 0:
+        return True
+    return member.volume_bytes >= volume_bytes and not member.growing
 
 
 def grow(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[PlanStep]:

@@ -1,19 +1,21 @@
 """Notices that the members' history went back, as when their volumes are restored from snapshots.
 
-Such members cannot notice it themselves. So the operator remembers a position: the newest certified
-epoch record, and an entry that a quorum has executed. Each round, it asks the members about both.
+Such members cannot notice it themselves. So the operator remembers a *position*, and asks the
+members about it in each round. The position is a log entry that a quorum has executed, and the
+newest *epoch record*, which is the signed list of the current members.
 
-The history went back if one of these holds. With at most f liars, none can:
+Up to f members may lie. They cannot cause any of these signs, so each proves that history was lost:
 
-1. A quorum has a log that ends before the entry. It shares an honest member with the quorum that
-   executed the entry. Fewer are not enough: d members may lag, and f more may lie. The end of the
-   log counts, because after a power failure members forget which entries were final.
-2. A quorum votes in an epoch before the record. A quorum has sealed that epoch on disk.
+1. A quorum has a log that ends before the entry. That quorum shares an honest member with the
+   quorum that executed the entry. Fewer members prove nothing, because some may lag and others
+   may lie. We compare the end of the log, because a power failure can make members forget which
+   entries were final.
+2. A quorum votes in an epoch before the record, although a quorum has stored that the epoch ended.
 3. More than f members have another entry at that index, or another record for that epoch.
 4. A later certified record starts before the entry.
 
-The members soon write new entries, and delete those that show the difference. So a finding lasts,
-and the position stays, until a quorum shows the remembered entry and record again.
+The signs soon vanish, because the members write new entries and delete old ones. So the operator
+keeps the finding and the position until a quorum shows the remembered entry and record again.
 """
 
 from __future__ import annotations
@@ -40,8 +42,8 @@ class VerifiedHistory(Struct, frozen=True, kw_only=True, rename="camel"):
     - `epoch`, `record_hash`: the newest certified record
     - `index`, `entry_hash`: an entry that a quorum of the epoch `witness_epoch` has executed
     - `went_back`: the members contradict this position
-    - `lacking`: the members that have been seen without it since then
-    - `protected`: the others, once they must not run
+    - `lacking`: the members that have been seen without this position since the finding
+    - `protected`: the members that are kept stopped, because they may have the only good copy
     """
 
     epoch: int
@@ -107,7 +109,7 @@ def loss_message(known: VerifiedHistory, members: Collection[str]) -> str:
 def _advanced(
     known: VerifiedHistory, record: EpochRecord, reports: Mapping[str, Report]
 ) -> VerifiedHistory:
-    """Move on to this record, and to the highest entry that a quorum of it has executed."""
+    """Advance to this record, and to the highest entry that a quorum of its members executed."""
     if record.epoch > known.epoch:
         known = replace(known, epoch=record.epoch, record_hash=record.hash().hex())
     witnesses = [report for report in reports.values() if report.epoch == record.epoch]
@@ -126,8 +128,8 @@ def _protected(
 ) -> tuple[str, ...]:
     """The members that must not run, because they might copy the wrong state over their own.
 
-    That is possible once the wrong history is the longer one. Until then, the others may still
-    catch up from them.
+    That can happen once the wrong history is the longer one. Until then they keep running, so that
+    the members who lost data can catch up from them.
     """
     if not _is_quorum(known.lacking, record):
         return ()
@@ -139,7 +141,7 @@ def _protected(
 
 
 def _is_shorter(known: VerifiedHistory, report: Report) -> bool:
-    # A member that knows of its own loss is not ready: it is mute, or copies the state.
+    # Skip a member that knows of its own loss. It does not vote, so it is not ready.
     return report.ready and max(report.last_index, report.applied_index) < known.index
 
 

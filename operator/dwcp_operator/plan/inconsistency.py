@@ -1,10 +1,10 @@
-"""Faults beyond what the protocol tolerates, after which the members' data cannot be trusted.
+"""Detects faults beyond what the protocol tolerates, after which the data cannot be trusted.
 
 Every repair assumes that the majority is right. In an inconsistent cluster, the member that looks
 broken may have the only good copy. So the operator changes no members, and deletes no volume or
-key. It still starts, restarts and hibernates members, because a person needs that for the way out.
+key. It still starts, restarts and hibernates members, because a manual recovery needs that.
 
-This stops all repairs, so the members that may lie must never be enough to cause a finding.
+A finding stops all repairs. So the few members that may lie must never be able to cause one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class InconsistencyReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Inconsistency:
-    """What is wrong: `summary` says it in a few words, and `message` also names the way out."""
+    """A finding. `summary` has only a few words, and `message` also says how to recover."""
 
     reason: InconsistencyReason
     summary: str

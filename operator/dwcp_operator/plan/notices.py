@@ -1,7 +1,11 @@
-"""What follows from the sites' notices: a genesis, a cluster to join, or a change of the policy.
+"""Evaluates the sites' notices, to found a cluster, to join one, or to change its policy.
 
-A notice is signed by its site, and that is all that is known about it. A site that is not needed
-for a step cannot hold it up, whatever its notice contains.
+A *site* runs some of a cluster's members. The *policy* names the sites and their rights. Each site
+publishes a signed *notice* with the policy that it wants, its *approval* of that policy, and the
+*list* of its members and clients. The policy that our own site wants is the *pending* one.
+
+cluster/site.py fetches the notices and acts on the results. A site can sign any lie, so everything
+is checked here. A site that is not needed for a step cannot hold it up, whatever its notice says.
 """
 
 from __future__ import annotations
@@ -24,14 +28,15 @@ from dwcp_runtime.wire import site_rules
 from dwcp_runtime.wire.notices import Notice
 
 SKEW_MS_MAX: Final = 60_000
-"""This includes the age of a notice."""
+"""How far the time in a notice may differ from our clock. The notice's age counts too."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
-    """A site's notice and where it was found. `problem` continues "SITE ...".
+    """A site's notice and the URL where it was found.
 
-    `records` are unverified, and follow our newest one.
+    `problem` is a phrase to follow the site's name, such as "does not answer". `records` are the
+    site's epoch records after our newest one. They are not verified yet.
     """
 
     notice: Notice | None = None
@@ -42,7 +47,7 @@ class Heard:
 
 @dataclass(frozen=True, slots=True)
 class Notices:
-    """The notices by site key. `clock_ms` is the cluster's clock, if a quorum has told it."""
+    """The notices by site key. `clock_ms` is the cluster's clock, if a quorum has reported it."""
 
     standing: Standing
     heard: Mapping[bytes, Heard]
@@ -55,7 +60,7 @@ class Notices:
         return self.heard.get(site.key, Heard()).notice
 
     def problem(self, site: Site) -> str | None:
-        """Why a site cannot take part in what this one wants. The text continues "SITE ..."."""
+        """Why a site cannot take part in our policy, as a phrase to follow its name, or None."""
         standing = self.standing
         heard = self.heard.get(site.key, Heard())
         notice = heard.notice
@@ -71,7 +76,8 @@ class Notices:
             if notice.policy.version != policy.version or not what:
                 what.insert(0, f"version {notice.policy.version}")
             return f"has another policy ({'; '.join(what)})"
-        if abs(skew_ms := notice.wall_ms - self.wall_ms) > SKEW_MS_MAX:
+        skew_ms = notice.wall_ms - self.wall_ms
+        if abs(skew_ms) > SKEW_MS_MAX:
             way = "ahead of" if skew_ms > 0 else "behind"
             return f"has a clock that is {round(abs(skew_ms) / 60_000)} min {way} ours: set both"
         if standing.genesis and notice.genesis not in (None, standing.genesis):
@@ -83,25 +89,25 @@ class Notices:
     def _list_fault(self, site: Site) -> str | None:
         standing = self.standing
         notice = self.of(site)
-        listed = notice and notice.listed
+        listed = notice.listed if notice else None
         policy = standing.pending
         if not listed or policy is None or listed.site != site.name:
             return "it is not its own"
         if standing.genesis is None and not is_founding(policy):
-            return None  # a site that joins can check it only later, and does not use it before
+            return None  # we are joining, and neither check nor use lists until we have the genesis
         if not standing.is_founded and (listed.is_learning or listed.expires_ms):
             return "it is for a running cluster"
         genesis = standing.genesis if standing.is_founded and standing.genesis else ZERO_HASH
         return site_rules.list_problem(genesis, standing.cluster, policy, listed, self.verifier)
 
     def obstacles(self) -> Iterator[str]:
-        """The problems of the sites that the pending policy cannot do without."""
+        """The problems of the sites that must sign a list for the pending policy."""
         for site in self.standing.signers:
             if problem := self.problem(site):
                 yield f"{site.name} {problem}"
 
     def reports(self) -> dict[str, list[str]]:
-        """The obstacles to the next policy that sites report, each with the names of these."""
+        """Map each reported obstacle to the next policy to the sites that report it."""
         policy = self.next_policy()
         names = defaultdict(list)
         for site in self.standing.everybody:
@@ -112,11 +118,11 @@ class Notices:
     def lists(self) -> tuple[SiteList, ...] | None:
         """The valid lists that the pending policy needs. None until all are there."""
         notices = [self.of(site) for site in self.standing.signers]
-        lists = tuple(one.listed for one in notices if one and one.listed)
+        lists = tuple(notice.listed for notice in notices if notice and notice.listed)
         return lists if len(lists) == len(notices) and not any(self.obstacles()) else None
 
     def proposal(self) -> EpochRecord | None:
-        """The genesis that follows from the lists of all sites."""
+        """The first record of a new cluster (its genesis), computed from the lists of all sites."""
         policy = self.standing.pending
         lists = self.lists()
         if policy is None or lists is None or not is_founding(policy):
@@ -126,7 +132,10 @@ class Notices:
         return founding_record(self.standing.cluster, policy, lists)
 
     def anchor(self) -> tuple[bytes, bytes, list[str]] | None:
-        """The genesis hash and a configuration of the cluster to join, and who has its records."""
+        """Identify the cluster to join, if enough sites vouch for it.
+
+        Returns the hashes of its genesis and its configuration, and URLs that serve its records.
+        """
         if (policy := self.standing.pending) is None:
             return None
         groups: defaultdict[tuple[bytes, bytes], list[Site]] = defaultdict(list)
@@ -135,7 +144,7 @@ class Notices:
             if notice and notice.genesis and notice.configuration and not self.problem(site):
                 groups[notice.genesis, notice.configuration].append(site)
         for (genesis, configuration), sites in groups.items():
-            # The founder's word counts only while the cluster is its own anyway.
+            # Before the first policy, the founder controls the cluster alone, so we can trust it.
             has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
             if has_founder or sum(site.members for site in sites) > faults(policy.size):
                 return genesis, configuration, [self.heard[site.key].url for site in sites]
@@ -149,35 +158,42 @@ class Notices:
         if sites is None or policy is None:
             return True
         lists = (sites.list_of(site.name) for site in policy.sites if site not in signers)
-        staying = sum(m.member.name in ready for one in lists if one for m in one.members)
+        entries = (entry for listed in lists if listed for entry in listed.members)
+        staying = sum(entry.member.name in ready for entry in entries)
         return staying + sum(site.members for site in signers) >= quorum(policy.size)
 
     def supporters(self, policy: Policy) -> list[Site]:
-        """The sites of the agreed policy that have applied this one."""
+        """The current sites whose notices ask for this policy."""
         sites = self.standing.agreed.sites if self.standing.agreed else ()
         return [site for site in sites if (notice := self.of(site)) and notice.policy == policy]
 
     def approvals(self, policy: Policy) -> tuple[Approval, ...]:
-        """The valid approvals of a policy. A single bad one would spoil the order."""
+        """The valid approvals of a policy. With one invalid approval, members would refuse all."""
         agreed = self.standing.agreed
         genesis = self.standing.genesis
         if agreed is None or genesis is None or self.clock_ms is None:
             return ()
-        return tuple(
-            one
-            for site in self.supporters(policy)
-            if (notice := self.of(site)) and (one := notice.approval)
-            if (one.site, one.current, one.policy) == (site.name, agreed.hash(), policy.hash())
-            and one.expires_ms > self.clock_ms + VALID_MS // 2
-            and one.is_signed(genesis, site.key, self.verifier)
-        )
+        valid = []
+        for site in self.supporters(policy):
+            notice = self.of(site)
+            if notice is None or notice.approval is None:
+                continue
+            approval = notice.approval
+            expected = (site.name, agreed.hash(), policy.hash())
+            fits = (approval.site, approval.current, approval.policy) == expected
+            is_fresh = approval.expires_ms > self.clock_ms + VALID_MS // 2
+            if fits and is_fresh and approval.is_signed(genesis, site.key, self.verifier):
+                valid.append(approval)
+        return tuple(valid)
 
     def next_policy(self) -> Policy | None:
-        """The pending policy, or else the one that most other sites have applied."""
+        """Our pending policy. If we have none, the newer policy that most other sites want."""
         agreed = self.standing.agreed
         if self.standing.pending is not None or agreed is None:
             return self.standing.pending
-        applied = (one.policy for one in map(self.of, agreed.sites) if one and one.policy)
+        applied = (
+            notice.policy for notice in map(self.of, agreed.sites) if notice and notice.policy
+        )
         newer = (policy for policy in applied if policy.version > agreed.version)
         return max(newer, key=lambda policy: len(self.supporters(policy)), default=None)
 

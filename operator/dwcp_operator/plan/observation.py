@@ -1,4 +1,12 @@
-"""The desired and the observed state, for both Kubernetes and local processes."""
+"""The planner's two inputs: the `Desired` and the `Observed` state of a cluster.
+
+They are plain data, and are the same for both *platforms*: Kubernetes and local processes.
+
+- An *epoch* is a period with fixed members. A signed *record* lists them, and the first record is
+  the *genesis*. A *view* is the term of one leader within an epoch.
+- A *revision* identifies one version of the members' Pod template.
+- A *site* is one of several operators that share a cluster.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +44,7 @@ class NodeState(StrEnum):
     GONE = "gone"
     TAINTED = "tainted"
     EXCLUDED = "not allowed by spec.podTemplate"
-    """Only if another node is allowed. A template that allows none is probably a mistake."""
+    """Set only if another node is allowed. A template that allows none is probably a mistake."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +59,8 @@ class Node:
 class Reach:
     """Where a volume can be used.
 
-    Unless it is local to one node, `zones` are those with a node that could attach it, and `nodes`
-    are those to which its member could move now.
+    A local volume is tied to one node. For other volumes, `zones` are the zones where a node could
+    attach the volume, and `nodes` are the nodes to which its member could move now.
     """
 
     volume: str
@@ -62,7 +70,7 @@ class Reach:
 
 
 class CauseReason(StrEnum):
-    """Why the platform cannot run a process. These are reasons of conditions."""
+    """Why the platform cannot run a process. The status shows these values in its conditions."""
 
     IMAGE = "ImageUnavailable"
     UNSCHEDULABLE = "Unschedulable"
@@ -82,7 +90,7 @@ class Cause:
     reason: CauseReason
     text: str
     may_pass: bool = False
-    """It is a wait for a node, a disk or an address, and has not taken too long yet."""
+    """True if the process only waits for a node, a disk or an address, and not for too long yet."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,8 +115,8 @@ class Rolling:
 class SiteRule:
     """The site for which the planner acts, and the URLs that its members can have.
 
-    `has_policy`: members change by the site's signed list, and not with the admin key. `turn` is
-    its position among the sites, and their number.
+    - `has_policy`: members change by the site's signed list, and not with the admin key.
+    - `turn`: the site's position and the number of sites. Sites restart members in this order.
     """
 
     name: str
@@ -119,7 +127,7 @@ class SiteRule:
 
 @dataclass(frozen=True, slots=True)
 class Desired:
-    """What the resource asks for: members by name, in the order of their numbers.
+    """What the resource asks for.
 
     - `adopt`: start from the volumes and genesis of an earlier cluster.
     - `revision`: the revision that members should run; "" disables rolling updates.
@@ -135,7 +143,7 @@ class Desired:
     - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
     - `mode`: the inputs that decide which mode runs.
-    - `site`: with it, `count` is the number of this site's own members.
+    - `site`: set if the operator is a site. `count` then covers only the site's own members.
     """
 
     cluster: str
@@ -167,7 +175,7 @@ class Desired:
 
     @property
     def has_policy(self) -> bool:
-        """True if the members do not change with the admin key."""
+        """True if the sites' policy governs the members, and not the admin key."""
         return self.site is not None and self.site.has_policy
 
     def is_misplaced(self, member: MemberObserved) -> bool:
@@ -179,7 +187,7 @@ class Desired:
 
 @dataclass(frozen=True, slots=True)
 class ObservedMembership:
-    """The members according to the newest verified epoch record, or else to the last status.
+    """The members according to the newest verified epoch record, or to a newer stored status.
 
     `used` are the names in any record, which are never reused. `is_current` is false if the members
     come only from the status. `old_keys` are the members whose identity key must be rotated.
@@ -196,7 +204,7 @@ class ObservedMembership:
 
 @dataclass(frozen=True, slots=True)
 class EvidenceSeen:
-    """Evidence that one member reports against another. It counts once d+1 report it."""
+    """Evidence that one member reports against another. It counts only if enough others agree."""
 
     member: str
     kind: str
@@ -208,14 +216,20 @@ class EvidenceSeen:
 class Report:
     """A member's status, signed together with a fresh nonce.
 
-    The signature shows that the member sent it, not that it is true. `seen_at` is RFC 3339.
-    `illness` is the member's reason for not committing. `suspects` maps suspected members to a
-    reason. `round_trip_us` is its measured round trip to a quorum. `clock_skew_ms` is how far its
-    wall clock is ahead of those of most members. `clock_ms` is its reading of the cluster's clock.
-    `age_ms` is the time since another site's member was asked. `activity` is its revision, and
-    whether requests wait although nothing was committed for a second. `entry_hashes` and
-    `record_hashes` are its answer to `query`. `silences_ms` has the time since it last heard each
-    of the other members. The other fields are those of StatusView.
+    The signature shows that the member sent it, not that it is true.
+
+    - `seen_at`: when the operator asked, in RFC 3339.
+    - `illness`: the member's reason for not committing.
+    - `suspects`: the members that it suspects, each with a reason.
+    - `round_trip_us`: its measured round trip to a quorum.
+    - `clock_skew_ms`: how far its wall clock is ahead of those of most members.
+    - `clock_ms`: its reading of the cluster's clock.
+    - `age_ms`: the time since it was asked. Only set for a member of another site.
+    - `activity`: its store's revision, and whether requests wait after a second without a commit.
+    - `entry_hashes`, `record_hashes`: its answer to `query`.
+    - `silences_ms`: the time since it last heard each of the other members.
+
+    The other fields are those of StatusView.
     """
 
     epoch: int
@@ -366,8 +380,9 @@ class MemberObserved:
 class RequestResult:
     """What became of a request that the operator sent through the log.
 
-    `problem` says why it did not get through. Without a usable key, it was not even sent.
-    `proves_quorum`: it got through while too few members were seen to vote.
+    - `problem`: why it did not get through.
+    - `was_sent`: false if there was no usable client key.
+    - `proves_quorum`: it got through while too few members were seen to vote.
     """
 
     problem: str | None = None
@@ -379,15 +394,17 @@ class RequestResult:
 class Observed:
     """The observed state of a cluster. Members that are not listed do not exist yet.
 
-    `source` is the state of the backup server during a restore. `joining` are future members, whose
-    reports count only for themselves. `former` are removed members that still have a process.
-    `retained` are replicas that are no longer wanted, and still have a volume.
-    `request` is None until the operator's first request since the quorum formed has a result.
-    `nodes` are those that may have room for a new member.
-    `dns_problem` says that the operator can resolve none of the members' names.
-    `resting_zones` are those where a move was undone, and the next one is not due.
-    `lost_history` says how the members contradict what the operator has verified, and what to do.
-    `protected` are the members that must not run then, because they may have the only good copy.
+    - `keys`: no keys or tokens have to be created for the genesis.
+    - `source`: the state of the backup server during a restore.
+    - `joining`: future members. Their reports say nothing about the rest of the cluster.
+    - `former`: removed members that still have a process.
+    - `retained`: replicas that are no longer wanted, but still have a volume.
+    - `request`: the result of the operator's test request, if any since the quorum formed.
+    - `nodes`: the nodes that may have room for a new member.
+    - `dns_problem`: set if the operator can resolve none of the members' names.
+    - `resting_zones`: zones where members must not move for now, because a move was undone.
+    - `lost_history`: how the members contradict what the operator has verified, and what to do.
+    - `protected`: members that must not run, because they may have the only good copy.
     """
 
     keys: bool = False
@@ -415,5 +432,5 @@ class Observed:
         return tuple(member for member in map(self.member, names) if not member.is_remote)
 
     def member(self, name: str) -> MemberObserved:
-        """The member with this name; one without volume and process when it is not listed."""
+        """The member with this name. An unknown name gives a member without volume or process."""
         return next((m for m in self.members if m.name == name), MemberObserved(name=name))

@@ -1,13 +1,13 @@
-"""Decides where a new member runs, and which member moves or leaves for the sake of the spread.
+"""Spreads members over nodes and zones: where new ones start, and which ones move or are replaced.
 
 One measure decides all three: how crowded a node is, given where the other members are. A new
 member takes the least crowded node. A member gives up its node only for one that is strictly less
-crowded. Each change thus lowers a sum over all nodes and zones, and the changes end. If somebody
-undoes them, the platform lets that zone rest (kube/moves.py).
+crowded. Every change improves the spread, so members cannot move in circles. If somebody undoes a
+move, the platform pauses the moves in that zone (kube/moves.py).
 
 If the volume can follow, the member moves: it restarts on the other node (roll.py). Otherwise it is
-replaced, which copies all data. A zonal volume is given up only to even out the zones, and never
-for an emptier node: its own zone may soon have one again.
+replaced, which copies all data. A volume that is tied to a zone is given up only to even out the
+zones. An emptier node elsewhere is no reason, because its own zone may soon have one too.
 
 Only the scheduler knows whether a node has room and a volume. If it refuses a place, the platform
 hides those nodes for a while (kube/placement.py). A replacement for the spread is then given up.
@@ -50,13 +50,17 @@ def crowding(desired: Desired, node: Node, others: Sequence[Node]) -> Crowding:
     """How bad this node is for one more member. `others` has the node of each other member."""
     on_node = others.count(node) if node.name else 0
     in_zone = sum(other.zone == node.zone for other in others)
-    # Nodes fail more often than zones, so even zones are not worth a node whose loss stops writes.
+    # `excess` counts the members on this node beyond what the cluster can lose. It weighs more than
+    # even zones, because nodes fail more often than zones.
     excess = max(0, on_node + 1 - down_max(desired.count, desired.trust))
     return Crowding(desired.has_zones and node.zone is None, excess, in_zone, on_node)
 
 
 def place(desired: Desired, observed: Observed, voters: tuple[str, ...], name: str) -> Place | None:
-    """Where one of the next `voters` must start. None leaves the choice to the scheduler."""
+    """Where the member `name` must start. None leaves the choice to the scheduler.
+
+    `voters` are all members after the present change.
+    """
     is_founding = observed.genesis is None and not desired.adopt
     new = observed.own(voters) if is_founding else observed.joining
     members = [m for m in (*observed.members, *observed.joining) if m.name in voters]
@@ -93,10 +97,10 @@ def moves(
 
 
 def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserved]) -> list[str]:
-    """Of the members whose volumes keep them from a better place, those with the worst one."""
+    """The worst-placed members among those that need a new volume to reach a better node."""
     nodes = observed.nodes
     learner = next(iter(observed.joining), None)
-    # A running member's node is only missing from a list that is out of date.
+    # If a running member's node seems gone, our list of nodes is out of date.
     if any(not m.node or m.node_state is NodeState.GONE for m in members):
         return []
     if learner and (learner.was_refused or (learner.cause and not learner.node)):
@@ -108,7 +112,7 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
         return []
     ranks = {}
     for member in members:
-        # No autoscaler can take a zonal volume back to its old zone, so that change needs no rest.
+        # An autoscaler cannot take a zonal volume back to its old zone, so no pause is needed.
         may_be_undone = member.reach is None or member.reach.is_local
         if not learner and may_be_undone and member.zone in observed.resting_zones:
             continue
@@ -128,7 +132,7 @@ def _better_nodes(
     """The least crowded of these nodes, if they are better than the member's own."""
     # This runs in every round, and in a large pool most nodes differ only in their name.
     used = {m.node for m in members}
-    distinct = {(n.zone, n.name in used and n.name): n for n in nodes}.values()
+    distinct = {(n.zone, n.name if n.name in used else False): n for n in nodes}.values()
     others = [_node_of(m) for m in members if m is not member]
     ranks = {node: crowding(desired, node, others) for node in distinct}
     present = crowding(desired, _node_of(member), others)
@@ -139,7 +143,7 @@ def _better_nodes(
 def _needs_new_volume(
     desired: Desired, member: MemberObserved, node: Node, others: Sequence[Node]
 ) -> bool:
-    """True if the member's volume cannot follow to this better node, and the node is worth that."""
+    """True if moving to this node needs a new volume, and is worth copying the data."""
     present = crowding(desired, _node_of(member), others)
     evens_zones = crowding(desired, node, others).of_zone < present.of_zone
     if member.reach is None:
@@ -148,5 +152,5 @@ def _needs_new_volume(
 
 
 def _node_of(member: MemberObserved) -> Node:
-    """Without a list of nodes only zones count, since nobody knows of a node that is emptier."""
+    """The member's node. If we cannot list the nodes, it has no name, so only its zone counts."""
     return Node(member.node if member.node_state else None, member.zone)

@@ -1,16 +1,19 @@
 """The planner: it compares what is wanted with what is observed, and returns the next safe steps.
 
-It is level-triggered: each call looks at everything and remembers nothing, and the steps may be
-interrupted after any of them. A new cluster starts like this: keys, volumes, processes; each
-process creates its key on its volume and waits; the genesis record is created once from all
-identities, and stored before any member gets it; each member adds its signature; when all have
-signed, each gets the complete genesis and starts.
+The reconciler calls `plan` in each round. A call does no I/O and remembers nothing, so the operator
+may be interrupted after any step. A new cluster starts like this:
 
-After that, members are restarted for a new revision (roll.py), volumes grow (growth.py), and
-members are replaced (change.py) or get new keys (rekey.py), one change at a time.
+1. The operator creates its keys, the volumes and the processes.
+2. Each process creates its own key on its volume, and waits.
+3. The operator creates the *genesis*, the record that names all members and their keys. It stores
+   the genesis before any member gets it.
+4. Each member signs the genesis. When all have signed, each gets the complete one and starts.
 
-Never: a second genesis; a member that lost its volume under its old name (it would have forgotten
-its votes, which is a Byzantine fault); two processes of one member.
+After that, members are restarted for a new *revision* of their Pod template (roll.py), volumes grow
+(growth.py), and members are replaced (change.py) or get new keys (rekey.py), one change at a time.
+
+The planner never creates a second genesis, and never runs two processes of one member. Nor does it
+restart a member on an empty volume, because the member would have forgotten its votes.
 """
 
 from __future__ import annotations
@@ -67,23 +70,24 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
         restarts = dict.fromkeys((*roll(desired, observed), *_unstick(desired, members)))
         return (*planned, *grow(desired, members), *restarts)
     changing = tuple(change(desired, observed))
-    # one change at a time: members are not restarted while others take their places
-    rolling = () if any(map(is_under_way, changing)) else tuple(roll(desired, observed))
+    # One change at a time: members are not restarted while others take their places.
+    is_changing = any(map(is_under_way, changing))
+    rolling = () if is_changing else tuple(roll(desired, observed))
     rolling = tuple(dict.fromkeys((*rolling, *_unstick(desired, members))))
-    idle = all(isinstance(s, WaitFor) and s.reason is WaitReason.WINDOW for s in rolling)
-    keys = tuple(rekey(desired, observed)) if idle and not any(map(is_under_way, changing)) else ()
+    idle = all(isinstance(step, WaitFor) and step.reason is WaitReason.WINDOW for step in rolling)
+    keys = tuple(rekey(desired, observed)) if idle and not is_changing else ()
     if desired.settings and observed.begun:
         planned.append(WaitFor(WaitReason.SETTINGS, desired.settings))  # see cluster/clients.py
     if desired.has_policy and any(isinstance(step, steps.ORDERS) for step in changing):
-        # The site signs a list instead, and says what that waits for.
+        # A site has no admin key. cluster/site.py orders the change, and reports its own waits.
         changing = tuple(s for s in changing if not isinstance(s, (*steps.ORDERS, WaitFor)))
     return (*planned, *grow(desired, members), *changing, *rolling, *keys)
 
 
 def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[PlanStep]:
-    """Restart those whom an earlier revision keeps from starting. A change may need their votes."""
+    """Restart members that cannot start with their old revision. A change may need their votes."""
     causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
-    # A member that has crashed may come back by itself, but not on a revision that fails.
+    # If the new revision fails too, leave crashed members on the old one, where they may recover.
     fails = not desired.rolling.settled and any(m.revision == desired.revision for m, _ in causes)
     spared = (CauseReason.MEMORY, CauseReason.CRASH) if fails else ()
     for member, reason in causes:
@@ -152,13 +156,13 @@ def _begin(
     elif hashes:
         yield steps.AdoptGenesis(holders[0].name, hashes.pop())
     elif unknown := tuple(m.name for m in members if not m.running or m.identity is None):
-        # Any of them may hold a genesis that was made before: none is made until all are seen.
+        # Any of them may hold an earlier genesis, so wait until all have answered.
         yield WaitFor(WaitReason.IDENTITY, unknown)
     elif desired.adopt or observed.retained:  # these may have a genesis, too
         yield WaitFor(WaitReason.ADOPTED_VOLUME, observed.retained or desired.members)
     elif desired.restore and observed.source is not Source.SERVING:
         yield WaitFor(WaitReason.BACKUP, ())
-    elif not any(is_outdated(desired, m) for m in members):  # their successors may never start
+    elif not any(is_outdated(desired, m) for m in members):  # the new revision may fail to start
         yield steps.CreateGenesis()
 
 

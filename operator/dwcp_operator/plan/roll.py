@@ -1,15 +1,20 @@
-"""Rolling restarts: members get another revision one at a time.
+"""Plans rolling restarts, which give the members a new *revision* of their Pod template.
 
 No member is stopped unless signed reports show that the others have a quorum without it. Members
 that do not vote come first: they have no vote to lose, and the new revision may repair them. The
-primary comes last and hands over, so that the lead moves only once. The next member waits until the
-last one is back: it votes, has caught up, and has been ready for a while, since clients may
-remember its old address for this long. If a member does not come back in time, the restarts stop
-there.
+leader (or *primary*) comes last, so that the lead moves only once.
 
-A leader that is asked to hand over is restarted under the same rules. The request names a view, so
-it ends with that view and is never carried out twice. So is a member that moves to a better node
-(placement.py), but only while the cluster is healthy and calm.
+Only one member restarts at a time. It must vote again and catch up before the next one stops. It
+must also have been ready for a while, because clients may still remember its old address. If it
+does not come back in time, the restarts stop there.
+
+The same rules apply to two other restarts:
+
+- A leader is asked to hand over. The request names the leader's term (its *view*), so it is never
+  carried out twice.
+- A member moves to a better node (placement.py). This waits until the cluster is healthy and calm.
+
+If several operators (*sites*) share the cluster, they take turns.
 """
 
 from __future__ import annotations
@@ -61,12 +66,12 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
     has_quorum = len(agreed.good) >= quorum(len(desired.members), desired.trust)
     if (observed.protected or not has_quorum) and find_inconsistency(desired, observed):
-        # No quorum is worth keeping, and the members that are missing may never come back.
+        # There is no healthy quorum to protect, and the missing members may never come back.
         yield from (RollMember(m.name) for m in outdated)
         return
     others = tuple(m for m in members if m not in outdated)
     busy = tuple(m for m in others if _is_returning(m, agreed))
-    # A member that votes is late too, if a failing sidecar keeps clients away from its Pod.
+    # Even a voting member can be late, as when a failing sidecar keeps its Pod unready.
     expected = (m for m in others if m in busy or not (m.report and m.report.mute is not None))
     late = [m for m in expected if m.running and m.unready_for_ms >= desired.rolling.deadline_ms]
     if late and (outdated or not desired.rolling.settled):
@@ -85,7 +90,7 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
 
 
 def _move(desired: Desired, observed: Observed, agreed: Agreement) -> Iterator[PlanStep]:
-    """Move one member for a better spread. The status shows no long wait: nobody asked for it."""
+    """Move one member for a better spread. Nobody has asked for it, so long waits stay silent."""
     members = observed.own(desired.members)
     calm_ms = max(CALM_MS, desired.rolling.steady_ms)
     is_calm = all(member.steady_for_ms >= calm_ms for member in members)
@@ -131,19 +136,19 @@ def _next(
 
 
 def _has_turn(desired: Desired, observed: Observed, staying: frozenset[str]) -> bool:
-    """Sites take turns by the cluster's clock. A hostile site could keep a lock forever."""
+    """True during this site's turn. Turns follow the clock, as a hostile site could keep a lock."""
     if desired.site is None or desired.site.turn is None:
         return True
     reports = verified_reports(observed)
     n = len(desired.members)
     clock_ms = cluster_clock_ms(reports, n)
-    (position, sites) = desired.site.turn
-    # An older report may be of a member that its site has stopped in the turn before.
+    position, sites = desired.site.turn
+    # An older report may come from a member that another site has stopped since.
     fresh = [name for name in staying if reports[name].age_ms <= REPORT_AGE_MS_MAX]
     if clock_ms is None or len(fresh) < quorum(n):
         return False
     cycle_ms = sites * TURN_MS
-    if cycle_ms % DRAIN_RETRY_MS == 0:  # each retry would miss the turn by the same time
+    if cycle_ms % DRAIN_RETRY_MS == 0:  # a drain that misses one turn would miss them all
         cycle_ms += OPEN_MS
     return (clock_ms - position * TURN_MS) % cycle_ms < OPEN_MS
 
@@ -166,7 +171,7 @@ def _is_stuck(member: MemberObserved) -> bool:
 
 
 def _recently_ready(desired: Desired, members: tuple[MemberObserved, ...]) -> tuple[str, ...]:
-    """The members that have been ready for too short a time, except for mute ones."""
+    """The members that have not been ready for long enough. Mute members never vote: skip them."""
     mute = {m.name for m in members if m.report is not None and m.report.mute is not None}
     steady_ms = desired.rolling.steady_ms
     fresh = (m.name for m in members if m.running and m.steady_for_ms < steady_ms)
@@ -188,7 +193,7 @@ def _is_returning(member: MemberObserved, agreed: Agreement) -> bool:
     if report is None:
         return True
     if report.mute is not None:
-        return False  # it learns and answers, and no restart gives it its votes back
+        return False  # a mute member has given up voting, so waiting would not help
     if agreed.view is None:
         return not report.ready
     behind = agreed.final_index - report.applied_index > LAG_MAX

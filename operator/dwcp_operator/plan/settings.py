@@ -1,7 +1,8 @@
-"""Converts the resource's mode and other settings to the settings of an epoch record.
+"""Decides which of the resource's settings the cluster can use next, and whether a backup fits.
 
-All members must change these at the same log entry, so each change is an order signed with the
-admin key, and begins a new epoch.
+All members must change their settings at the same log entry. So each change begins a new *epoch*,
+whose signed record contains the settings. Some settings have to wait: a larger quota for larger
+volumes, and a new *machine* (the user's state machine) until all members have its code.
 """
 
 from __future__ import annotations
@@ -40,14 +41,18 @@ def machine_obstacle(
 ) -> str | None:
     """Why the next epoch cannot have the wanted machine yet, or None.
 
-    All members have voted with `template`, so those that still run it have its machine's code.
+    `template` is a Pod template that is known to work. Members that run it have its machine's code.
     """
     old = record.settings.machine
     new = wanted.machine
+    if old == new:
+        return None
+    if problem := machine_change_problem(old, new):
+        return problem
+    without_code = members
     if template and machine_setting(template.machine) == new:
-        members = [member for member in members if member.revision != template.revision]
-    waits = LACKS_CODE if members else None
-    return None if old == new else machine_change_problem(old, new) or waits
+        without_code = [member for member in members if member.revision != template.revision]
+    return LACKS_CODE if without_code else None
 
 
 def settings_of(
@@ -58,8 +63,8 @@ def settings_of(
 ) -> Settings:
     """The settings for the epoch after `record`.
 
-    A setting waits for its cluster version. The quota does not rise while one of `members` has a
-    smaller volume than the spec asks for. For `template`, see `machine_obstacle`.
+    Settings that the cluster's version does not support are left out. The quota does not rise until
+    the volumes of all `members` have grown. For `template`, see `machine_obstacle`.
     """
     if spec.policy is not None:
         return record.settings  # only the policy changes them
@@ -89,16 +94,18 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
         ("data and history", origin.size_bytes, volume_bytes),
     ):
         if size_bytes > bytes_max:
+            size_mib = (size_bytes + MIB - 1) // MIB
             return (
-                f"the backup has {-(-size_bytes // MIB)} MiB of {what}, and the cluster has room "
+                f"the backup has {size_mib} MiB of {what}, and the cluster has room "
                 f"for {bytes_max // MIB} MiB: use the spec.storage.size and spec.quota of the "
                 "cluster that was backed up, or larger ones"
             )
     if spec.site and not spec.policy:
         return None  # its first policy will name the machine and the append-only prefixes
-    shared, path = (spec.policy, "spec.policy") if spec.policy else (spec, "spec")
+    shared = spec.policy or spec
+    path = "spec.policy" if spec.policy else "spec"
     kept = shared.append_only or ()
-    if lifted := [one for one in origin.append_only if not one.startswith(kept)]:
+    if lifted := [prefix for prefix in origin.append_only if not prefix.startswith(kept)]:
         return (
             f"the backup has append-only prefixes: add {lifted} to {path}.appendOnly. "
             "You can remove them once the new cluster runs"
@@ -109,8 +116,8 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
 def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
     """The protocol of the next epoch, once `wanted` are its settings.
 
-    The present one stays if the members choose by measuring, and if the mode was not changed:
-    Raft may just have given way to PBFT after a failure.
+    The protocol stays in mode Auto, where the members choose it. It also stays if the user has not
+    changed the mode, because the members may just have switched from Raft to PBFT after a failure.
     """
     policy = wanted.modes
     if policy.detect or policy == record.settings.modes:
@@ -130,6 +137,5 @@ def with_settings(
         return desired
     wanted = settings_of(spec, record, members, template)
     due = () if desired.has_policy else tuple(setting_changes(record.settings, wanted))
-    return replace(
-        desired, settings=due, mode=(record.settings if record.has_sites else wanted).modes
-    )
+    governing = record.settings if record.has_sites else wanted
+    return replace(desired, settings=due, mode=governing.modes)

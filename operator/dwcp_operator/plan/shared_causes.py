@@ -1,14 +1,16 @@
 """Recognizes failures that a new member would have too, so that replacing a member cannot help.
 
+departures.py keeps a failing member in these cases, where f is the number of members that may lie:
+
 - DNS fails for the operator, or more than f members cannot resolve a member that answers us.
 - The platform refuses to create the member's process, as with a quota or a broken webhook.
 - The member gets no image, disk or address. Its node or its disk may be to blame, or the registry
   or a driver. No message tells those apart, so a successor is tried after spec.replaceAfter. If
-  that is stuck too, on another node, the cause is shared. The successor and its empty volume are
-  removed, and the next try comes after another spec.replaceAfter.
+  the successor is stuck on another node too, the cause is shared. The successor and its empty
+  volume are removed, and the next try comes after another spec.replaceAfter.
 
 A member with such a cause does not count as failing, so spec.replaceAfter starts again when the
-cause ends. None of these rules believes the member itself, or any f members.
+cause ends. No rule relies on the member's own report, or on the reports of only f members.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ def has_shared_cause(desired: Desired, observed: Observed, member: MemberObserve
         return True
     if _is_stuck(member):
         return any(_is_stuck(new) and new.node != member.node for new in observed.joining)
-    # Otherwise a brief DNS failure now and then would keep a broken member forever.
+    # DNS is no excuse for a broken member. Occasional DNS failures would keep it forever.
     if _is_broken(member):
         return False
     return observed.dns_problem is not None or _is_unresolved(desired, observed, member)

@@ -1,4 +1,11 @@
-"""Where one site stands in its cluster: which members it manages, and which policy it asks for."""
+"""Works out one site's role in its cluster: which members it runs, and which policy it asks for.
+
+A *site* is one of several operators that share a cluster. The *policy* has a *line* for each site,
+with its name, key and address. Each site signs a *list* of its own members and clients. The newest
+*record* of the cluster contains the agreed policy and all lists. The first record is the *genesis*.
+
+The user changes the policy in the site's manifest. It is then *pending* until enough sites agree.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +25,9 @@ from dwcp_runtime.wire.site_rules import lists_needed
 class Standing:
     """A site's manifest and key, and the newest record that it has verified.
 
-    `is_founded`: all members have signed the genesis. `is_creator`: this site's operator has
-    created the cluster alone.
+    - `wanted`: the policy in the manifest.
+    - `is_founded`: all members have signed the genesis.
+    - `is_creator`: this site's operator has created the cluster alone.
     """
 
     cluster: str
@@ -48,7 +56,7 @@ class Standing:
         return self.is_creator and self.sites is None
 
     def line_in(self, policy: Policy | None) -> Site | None:
-        """This site in a policy. With another key, it is another site."""
+        """This site's line in a policy, or None. Both the name and the key must match."""
         site = None if policy is None else policy.site(self.name)
         return site if site is not None and site.key == self.key else None
 
@@ -74,10 +82,11 @@ class Standing:
         if agreed is not None and not self.is_founded:
             return agreed
         if self.is_admin and self.record is not None:
-            # The others cannot reach the members from before `site` was added.
+            # Other sites cannot reach members that were created before spec.site was set.
             is_reachable = all(self._has_named(member.name) for member in self.record.members)
             return wanted if is_reachable and wanted and wanted.founder == self.name else None
-        return wanted if wanted and wanted.version > (agreed.version if agreed else 0) else None
+        agreed_version = agreed.version if agreed else 0
+        return wanted if wanted and wanted.version > agreed_version else None
 
     @property
     def signers(self) -> list[Site]:
@@ -119,9 +128,10 @@ class ListContent(NamedTuple):
 
 
 def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, ListContent]]:
-    """The steps towards the wanted list, with their names. The site takes the first allowed one.
+    """Yield the possible next lists, each with a description. The site uses the first allowed one.
 
-    So a new client that has to wait delays neither a revocation nor a repair.
+    Members limit how often a site changes its list. The alternatives keep a new client that has to
+    wait from delaying a revocation or the replacement of a member.
     """
     keys = {client.key for client in wanted.clients}
     staying = tuple(client for client in before.clients if client.key in keys)
@@ -145,13 +155,18 @@ def first_policy_problem(
     line = policy.site(site.name)
     is_founder = (policy.version, policy.founder) == (1, site.name)
     if line is None or (line.key, line.address) != (key, site.address):
-        what = "no line" if not line else "another key" if line.key != key else "another address"
+        if line is None:
+            what = "no line"
+        elif line.key != key:
+            what = "another key"
+        else:
+            what = "another address"
         own = policy_line(site, key)
         return f"spec.policy.sites has {what} for {site.name}. Its line is:\n{own}"
     if is_creator and not is_founder:
         return f"this cluster exists: give its first policy version: 1 and founder: {site.name}"
     before = record.settings.append_only if record else ()
-    if lifted := [one for one in before if not one.startswith(spec.policy.append_only)]:
+    if lifted := [prefix for prefix in before if not prefix.startswith(spec.policy.append_only)]:
         return f"add {lifted} to spec.policy.appendOnly, or these keys would lose their protection"
     if record is None and is_founder:
         return f"{site.name} has no cluster: remove spec.policy.founder"

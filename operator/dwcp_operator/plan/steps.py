@@ -1,4 +1,10 @@
-"""What the planner can ask for: actions, reports of faults, and waits."""
+"""The steps that the planner can return: actions, reports of faults, and waits.
+
+cluster/executor.py carries out the actions. Faults and waits appear in the cluster's status.
+
+The *genesis* is the first signed record of the cluster's members and their keys. An *order* asks
+the members to change that record, which begins a new *epoch*.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +15,7 @@ from dwcp_operator.plan.placement import Place
 
 
 class WaitReason(StrEnum):
-    """What is being waited for; the reason of the condition Progressing."""
+    """Why the operator waits. The status shows it as the reason of the condition Progressing."""
 
     ADOPTED_VOLUME = "WaitingForAdoptedVolume"
     BACK_OFF = "BackingOff"
@@ -57,7 +63,7 @@ class ReportFault(PlanStep):
 
 @dataclass(frozen=True, slots=True)
 class EnsureKeys(PlanAction):
-    """Create if missing: cluster id, admin key, clients' keys, members' tokens."""
+    """Create the admin key, the clients' keys and the members' tokens, if they are missing."""
 
 
 class CreateVolume(MemberAction):
@@ -123,7 +129,7 @@ class InviteMember(MemberAction):
 
 @dataclass(frozen=True, slots=True)
 class AnnounceMembers(PlanAction):
-    """Announce the joining replicas, so that members let them copy data. Not persisted."""
+    """Announce the joining replicas, so that members let them copy data. Members don't store it."""
 
     members: tuple[str, ...]
 
@@ -136,7 +142,7 @@ class OrderMembers(PlanAction):
 
 
 class ChangeKey(MemberAction):
-    """Have the member make a new identity key, and order an epoch that swaps it."""
+    """Have the member create a new identity key, and order an epoch that uses it."""
 
 
 class RemoveMember(MemberAction):
