@@ -1,12 +1,18 @@
 """Takes one backup: downloads it, verifies it, stores it, and only then deletes old ones.
 
-A full backup is tested: it is restored into a temporary file. Most incremental backups only check
-what is new (increment.py), starting from the chain's tip (chain_tip.py). The others are tested
-together with their chain, as read from the storage: the first, the last, one at regular intervals,
-the first of each epoch, and any for which the shortcut fails. If the chain cannot be continued, or
-is no longer proven because its signers have left, a full backup starts a new one.
+A *chain* is a full backup and the incremental backups that continue it. To *test* a backup means to
+restore it into a temporary file. An attempt takes the first of these ways that works:
 
-Only an attempt that has tested its backup deletes old ones.
+1. An untested incremental backup checks only the new data (increment.py). It starts from the
+   chain's *tip*, a small file that says where the chain ends (chain_tip.py).
+2. A tested incremental backup is restored together with its stored chain. This applies to the
+   first and the last one of a chain, at regular intervals, and in each new *epoch* (a period with
+   fixed members and settings).
+3. A full backup, which is always tested, starts a new chain. This is also necessary if the members
+   that signed the old chain have left.
+
+Members may lie, so a download that fails its checks is repeated from another member. Only an
+attempt that has tested its backup deletes old ones.
 """
 
 from __future__ import annotations
@@ -59,7 +65,7 @@ OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 """Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
-"""A chain gets this time, and 1 s for each MiB of the quota. A Pod then has time for a full one."""
+"""The time limit for testing a chain, plus 1 s per MiB of quota. A full backup may yet follow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,9 +111,9 @@ class Attempt:
 
     @property
     def _permit(self) -> bytes:
-        """A new one for each request: a download can outlast it. The operator renews the file."""
+        """A fresh permit to download. An earlier one may have expired during a long download."""
         if self._permit_file is not None:
-            return self._permit_file.read_bytes()
+            return self._permit_file.read_bytes()  # the operator keeps renewing this file
         key = load_admin_key(self._data_dir, self._record)
         sites = sites_of(self._record)
         return download.make_permit(self._genesis, key, sites.policy.version if sites else 0)
@@ -144,7 +150,7 @@ class Attempt:
         return row
 
     def _note_for_console(self, row: dict[str, object]) -> None:
-        """Only a local cluster needs a note: on Kubernetes, the DWCPBackup has a status."""
+        """Note the backup for a local cluster's console. Kubernetes has the DWCPBackup's status."""
         note = {"time": time_text(time.time()), "revision": row.get("revision")}
         with suppress(OSError):  # the backup is good without it
             if (self._data_dir / "status.json").exists():
@@ -156,7 +162,8 @@ class Attempt:
         if not incremental or (tip := self._tip_file.load()) is None:
             return None
         if tip.number < incremental and not tip.is_test_due(time.time()):
-            with suppress(BackupError, NotTakenError, OSError):  # the test reports lasting ones
+            # The caller then takes a tested backup, which reports any lasting error.
+            with suppress(BackupError, NotTakenError, OSError):
                 if tip.matches(self._catalog):
                     return self._store_untested(self._fetch_increment(tip))
         return None
@@ -193,7 +200,10 @@ class Attempt:
         raise NotTakenError("no member sent the newest entries")
 
     def _confirmed(self, marks: ResultMarks, others: list[Member], after: int) -> ResultMarks:
-        """The marks that f other members have too. A site trusts its own member."""
+        """Keep only the unsigned marks of results that enough other members confirm.
+
+        A site downloads from its own member, and trusts it.
+        """
         record = self._record
         needed = 0 if record.has_sites else liars(len(record.members), record.trust)
         for member in others:
@@ -228,7 +238,8 @@ class Attempt:
     def _take_tested(self, incremental: int, timeout_s: float) -> dict[str, object]:
         chains = self._catalog.chains(self._name)
         self._tip_file.discard()  # no later attempt may continue a chain that fails its test
-        if not chains or not (incremental or max(chains[-1].files)):
+        has_increments = bool(chains) and max(chains[-1].files) > 0
+        if not chains or not (incremental or has_increments):
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
             with suppress(BackupError, NotTakenError, OSError):  # tried again and reported below
@@ -239,7 +250,7 @@ class Attempt:
                     return row
         row = self._full(timeout_s)
         try:
-            # The old chain then covers the time until the new one.
+            # Extend the old chain once more, so that it covers the time up to the new full backup.
             self._extend(chains[-1], self._fetch(chains[-1]))
         except (BackupError, NotTakenError, BadCluster, OSError) as error:
             self._warnings.append(f"the log archive has a gap before this backup: {error}")
@@ -288,9 +299,10 @@ class Attempt:
         return self._fetch_once(chain) if lacks_documents else verified
 
     def _fetch_once(self, chain: Chain | None) -> Verified:
-        """Get the documents from all members, and then the state from one after the other.
+        """Get the documents from all members. Then ask them in turn until one sends a valid state.
 
-        In this order, the state has the frontier of each image, and the epoch of each edit.
+        The state comes last, because it must be new enough to prove every compaction and edit in
+        the documents.
         """
         if chain is not None:  # the stored files are checked against the newest records too
             asyncio.run(self._follow())
@@ -338,7 +350,8 @@ class Attempt:
         if self._is_padded(replay.importer.used_bytes - used_bytes):
             raise BackupError(f"{sender.name}: it is much larger than its content")
         verified = self._add_documents(replay, files)
-        # One member can pass on a former client's edit, which must not prevent all backups.
+        # Judge only the members' signatures. Otherwise one member could prevent all backups by
+        # passing on an edit of a former client.
         finding = replay.importer.signers.judge_members(self._trusted)
         # A site gets the state only from its own member, which is as safe as this process.
         if is_full and not self._record.has_sites and not finding.is_proven:
@@ -377,17 +390,23 @@ class Attempt:
     async def _members(
         self, versions: dict[bytes, Versions] | None = None
     ) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
+        """Download the members' documents, except for the `versions` that the chain has.
+
+        Returns the newest record, the downloaded files by member key, the members to ask for the
+        state, and the log index that the backup must reach.
+        """
         records = await self._follow()
         record = records.current
         async with http_session() as http:
             folder = self.file.parent
             sources = self._sources(record)
-            # They are asked first, so that our own members have their edits by then.
+            # Ask the other sites first, so that our own members have their edits by the time we ask.
             others = [member for member in record.members if member not in sources]
             down = down_max(len(record.members), record.trust)
             self._other_sites = await self._downloader(http).witnesses(others, folder, down)
-            # A site that answers late must not delay the state once we have the documents. It could
-            # have one compacted meanwhile, and our members alone cannot vouch for the older image.
+            # With other sites, get the statuses before the documents. A site could otherwise answer
+            # late, and have a document compacted between our downloads of documents and state. Our
+            # own members are too few to vouch for the document's older form.
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:
@@ -401,7 +420,7 @@ class Attempt:
             return record, files, [sources[m] for m in members if m in sources], index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:
-        """The members that accept our permit, and where."""
+        """Map each member that accepts our permit to a copy with the URL that we should use."""
         if not record.has_sites:
             return {member: member for member in record.members}
         permit = msgspec.msgpack.decode(self._permit, type=Permit)

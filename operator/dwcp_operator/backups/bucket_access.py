@@ -1,9 +1,10 @@
 """Checks a bucket's credentials before they are used, and explains why a request has failed.
 
-obstore takes the first credentials that it finds: static keys, then a ServiceAccount's token, then
-the identity of the machine. That suits the command line. In a Pod, it would lend the node's
-identity to the resource's author, or send a token to an endpoint that was meant for a Secret's
-keys. So the operator names one source, and the Pod makes no request unless that source is complete.
+obstore, the library for buckets, takes the first credentials that it finds: static keys, then a
+ServiceAccount's token, then the identity of the machine. That suits the command line, but is unsafe
+in a Pod. Whoever writes a DWCPBackup could use the node's identity, or a token could go to the
+wrong endpoint. So the operator names one source of credentials in the Pod's environment, and the
+Pod makes no request unless that source is complete.
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def check_credentials(cloud: Cloud) -> None:
     if cloud is GOOGLE:
         return  # its key is a JSON document
     for name in (*cloud.keys, *cloud.optional_keys):
-        # `echo KEY | base64` adds one, and the store would only say that the key is wrong.
+        # `echo KEY | base64` adds a line break, and the store would only say that the key is wrong.
         if not os.environ.get(name, "").isprintable():
             raise ValueError(f"{name} has a line break or another control character: remove it")
 
@@ -69,7 +70,7 @@ def _check_identity(cloud: Cloud) -> None:
         has_identity = _are_set(_AZURE_IDENTITY)
         advice = "enable Workload Identity, and annotate it with azure.workload.identity/client-id"
     else:
-        # Both answer at the same address. The node's own server would give us the node's token.
+        # GKE's metadata server has the same address as the node's, which gives out the node's token.
         has_identity = _metadata_server_name() == "GKE Metadata Server"
         advice = "enable Workload Identity on the node pool"
     if not has_identity:
@@ -80,7 +81,7 @@ def _check_identity(cloud: Cloud) -> None:
 
 
 def _metadata_server_name() -> str | None:
-    # No host name: a Pod template could point it at another server.
+    # Use an IP address, because a Pod template could point a host name at another server.
     address = os.environ.get("GCE_METADATA_IP", "169.254.169.254")
     ends_s = time.monotonic() + METADATA_WAIT_S
     while time.monotonic() < ends_s:
@@ -97,8 +98,9 @@ def _metadata_server_name() -> str | None:
 
 
 def reason_of(error: BaseException) -> str:
-    """An error's text without the parts that can contain credentials: it ends up in a status."""
-    text = " ".join(str(error).partition("Debug source:")[0].split())
+    """An error's text without anything that may contain credentials, for use in a status."""
+    message, _, _ = str(error).partition("Debug source:")
+    text = " ".join(message.split())
     # Amazon's XML repeats the request with its session token, and a query can have a signature.
     request, _, document = text.partition("<")
     request = re.sub(r"\?\S+", "", request)

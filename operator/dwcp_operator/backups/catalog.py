@@ -1,4 +1,4 @@
-"""The backups in one location: their names, their chains, and which of them to keep.
+"""Lists and names the backups in one directory or bucket, and decides which of them to keep.
 
 A chain is a full backup and the incremental backups that continue it:
 
@@ -60,7 +60,7 @@ class Chain:
         return f"{self.stem}.{number:04d}{SUFFIX}" if number else self.stem + SUFFIX
 
     def began_s(self, cluster: str) -> float:
-        """The time in the name; 0 if `create` did not name the chain for this cluster."""
+        """The Unix time in the chain's name. 0 unless the name has the form CLUSTER-TIME."""
         try:
             return datetime.strptime(self.stem, f"{cluster}-{_TIME}%z").timestamp()
         except ValueError:
@@ -110,7 +110,9 @@ class Catalog:
         by_stem: dict[str, dict[int, StoredFile]] = {}
         for file in self.storage.files():
             if match := _NAME.fullmatch(file.name):
-                by_stem.setdefault(match[1], {})[int(match[2] or 0)] = file
+                stem = match[1]
+                number = int(match[2] or 0)
+                by_stem.setdefault(stem, {})[number] = file
         chains = [Chain(stem, dict(sorted(by_stem[stem].items()))) for stem in sorted(by_stem)]
         return [chain for chain in chains if cluster is None or chain.began_s(cluster)]
 
@@ -124,7 +126,7 @@ class Catalog:
         return decrypt(self.storage.read(name), self.key)
 
     def genesis(self, chain: Chain) -> EpochRecord | None:
-        """The genesis of a chain's cluster. None if it is damaged or cannot be read."""
+        """The record that identifies a chain's cluster. None if it is damaged or unreadable."""
         with suppress(BackupError, BackupDamagedError, OSError):
             head = next(parts_of(self.read(chain.name(0))), None)
             if isinstance(head, BackupHead) and not check_genesis(head.genesis, Ed25519Verifier()):
@@ -140,7 +142,7 @@ class Catalog:
             intact = False
         except OSError:
             with suppress(OSError):
-                self.storage.delete(name)  # or each retry would push out an older backup
+                self.storage.delete(name)  # if it stayed, each retry would displace an old backup
             raise
         if not intact:
             self.storage.delete(name)  # it must not count as a backup to keep
@@ -158,9 +160,9 @@ class Catalog:
         whole = [chain for chain in chains if 0 in chain.files]
         starts = [chain.began_s(cluster) for chain in whole]
         oldest_s = min(starts[-keep:], default=0)
-        if days:  # the chain that began last before the period covers its start
-            # A name is later than its file if the clock was ahead at an earlier backup.
-            times = [min(one.began_s(cluster), one.files[0].written_s) for one in whole]
+        if days:  # also keep the last chain from before the period, which covers its start
+            # The time in a name can be too late, if the clock was ahead at an earlier backup.
+            times = [min(chain.began_s(cluster), chain.files[0].written_s) for chain in whole]
             ages = _ages_s(times, now_s)
             before = [
                 at_s for at_s, age_s in zip(starts, ages, strict=True) if age_s >= days * DAY_S
@@ -186,10 +188,10 @@ def _is_etcd_snapshot(path: Path) -> bool:
 
 
 def _ages_s(times: list[float], now_s: float) -> list[float]:
-    """How old each chain is at least, even if the clock has jumped or is wrong now.
+    """A lower bound for the age of each chain, so that a wrong clock cannot expire them all.
 
-    An age must also be confirmed by the intervals between the later chains. The newest interval
-    does not count yet, and an unusually long one counts like a usual one.
+    The age is at most the sum of the intervals between the backups since. A jump of the clock looks
+    like a long interval. So we skip the newest interval, and replace very long ones by the median.
     """
     gaps = [max(0.0, later - earlier) for earlier, later in pairwise(times)]
     usual_s = median_low(gaps or [0.0])

@@ -1,4 +1,7 @@
-"""A small file that says where the newest chain ends, so that a backup need not read the chain.
+"""The *tip*: a small file that says where the newest chain of backups ends.
+
+A *chain* is a full backup and the incremental backups that continue it. With the tip, attempt.py
+can add a backup without reading the chain. Now and then it still *tests* the chain by restoring it.
 
 The tip is only a shortcut. No restore reads it. If it is missing, damaged or out of date, the next
 backup lists the storage, tests the whole chain, and writes a new tip.
@@ -42,7 +45,7 @@ class ChainTip(Struct, frozen=True, array_like=True):
     record_hash: bytes
     log: LogEnd
     versions: dict[bytes, Versions]
-    """By a member's key, its documents as far as the chain has them."""
+    """For each member's key, the versions of its documents that the chain already contains."""
     tested_number: int
     tested_s: float
 
@@ -61,12 +64,12 @@ class ChainTip(Struct, frozen=True, array_like=True):
         return Chain(self.stem, {}).name(number)
 
     def is_test_due(self, now_s: float) -> bool:
-        """True if the next backup must test the whole chain, also if the clock has gone back."""
+        """True if the next backup must test the whole chain, or if the clock has gone back."""
         is_recent = 0 <= now_s - self.tested_s < TEST_EVERY_S
         return not is_recent or self.number + 1 - self.tested_number >= TEST_EVERY_BACKUPS
 
     def matches(self, catalog: Catalog) -> bool:
-        """True if its file is intact, and is the last one. Raises BackupError, OSError."""
+        """True if the tip names the last file, and that is intact. Raises BackupError, OSError."""
         try:
             next(catalog.storage.read(self.name(self.number + 1)), None)
         except FileNotFoundError:
@@ -91,7 +94,7 @@ def _stored_versions(verified: Verified) -> dict[bytes, Versions]:
 
 
 class TipFile:
-    """The stored tip of the series whose files begin with `series`. It is encrypted like them."""
+    """Stores the tip of the backups whose names begin with `series`, encrypted with their key."""
 
     def __init__(self, catalog: Catalog, series: str) -> None:
         self._catalog = catalog
@@ -109,7 +112,7 @@ class TipFile:
             body = data[_DIGEST_BYTES:]
             if data.startswith(digest_of([body])):
                 tip = msgspec.msgpack.decode(body, type=ChainTip)
-                # The storage must not choose the path that we write to.
+                # Check the name, or a forged tip could choose the path of our next backup.
                 return tip if Chain(tip.stem, {}).began_s(self._series) else None
         return None
 

@@ -1,5 +1,13 @@
 """Joins the documents of several members into the documents of one backup.
 
+Edits of shared documents bypass the log, so each member may have different ones. The terms are:
+
+- A *holding* is one member's copy of a document: an *image* (a snapshot from the last compaction)
+  and the signed *operations* (edits) since.
+- A *frontier* is a compaction that was agreed in the log. It names the hash of the image.
+- A *witness* is a member's signature over the versions of all its documents.
+- An image is *attested* if so many members have it that one of them is honest.
+
 No member is trusted. The result is the union of all valid operations, so a liar can neither remove
 an edit that another member has, nor add anything that a client has not signed.
 """
@@ -50,7 +58,7 @@ Source = Callable[[], Iterable[Holding]]
 Files = Collection[tuple[bytes, Path]]
 """Members' keys, each with a file of documents as a member sends them. Keys may be repeated."""
 FORGED: Final = frozenset({"signature", "author", "document", "malformed", "budget"})
-"""No honest member has an operation that is refused for these reasons, whatever its image."""
+"""If an operation is refused for one of these reasons, the member that sent it has lied."""
 
 
 def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> DocumentStore:
@@ -63,7 +71,7 @@ def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Document
     images = _Images(store, replay)
     # A liar's image can take any time and memory, so one without a proof is the last resort.
     steps = images.take_agreed, images.compute_from_proven, images.take_attested, images.compute
-    # Twice, because a member with a newer image has operations that follow those of the others.
+    # Merge twice. One member's operations may depend on those of a member that is read later.
     merge = partial(_merge, store)
     for take in (*steps, merge, merge):
         for key, source in sources:
@@ -110,7 +118,7 @@ class _Images:
             self.compute(key, holding)
 
     def take_attested(self, _key: bytes, holding: Holding) -> None:
-        """Members may compact during the backup. Then only the newer image has all edits."""
+        """Take a newer, attested image. After a compaction during the backup, it has all edits."""
         known = self._store.find(holding.name)
         image = holding.image
         if image is not None and image != known.image and self._is_attested(holding):
@@ -128,7 +136,9 @@ def _receive(document: Document, holding: Holding) -> None:
     for operation in holding.operations:
         if document.receive(operation).reason in FORGED:
             if not any(holding.versions):
-                return  # from `split`, without an incarnation: it may have been deleted since
+                # `split` wrote this holding. Its document may have been deleted and created again,
+                # so a refused edit does not prove a lie.
+                return
             raise BackupFaultError("an edit is forged")
 
 
@@ -155,9 +165,11 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
     witnessed: dict[Witness, Versions] = {}
     for key, file in (*sorted(other_sites), *sorted(files)):
         with suppress(BackupDamagedError, BackupFaultError):
-            witness, versions = read_witness(file), Versions()
+            witness = read_witness(file)
+            versions = Versions()
             for holding in read_holdings(file):
-                name, (held,) = holding.name, holding.versions
+                name = holding.name
+                (held,) = holding.versions
                 if held is not None and not covers(store.find(name), held):
                     raise BackupFaultError("it names a version that nobody has")
                 versions[name] = held
@@ -165,7 +177,7 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
             if is_signed and inventory_of(versions.items()) == witness.inventory:
                 witnessed[witness] = versions
     # A witness's signature also covers the documents that were deleted after it had answered.
-    holdings = {name: Holding(name, (), None, ()) for one in witnessed.values() for name in one}
+    holdings = {name: Holding(name, (), None, ()) for names in witnessed.values() for name in names}
     holdings |= {holding.name: holding for holding in holdings_of(store)}
     follow_log(documents.store, replay.importer.frontiers)
     lacking = (
@@ -182,7 +194,7 @@ def split(documents: DocumentImporter, folder: Path) -> Iterator[tuple[bytes, Pa
     for key, (witness, versions) in documents.witnessed.items():
         names = sorted({*holdings, *versions})
         whole = (holdings.get(name, Holding(name, (), None, ())) for name in names)
-        held = (replace(one, versions=(versions.get(one.name),)) for one in whole)
+        held = (replace(holding, versions=(versions.get(holding.name),)) for holding in whole)
         with NamedTemporaryFile(dir=folder, delete=False) as file:
             file.writelines(map(framed, (*document_parts([witness], held), BackupEnd(None))))
         yield key, Path(file.name)
@@ -199,8 +211,9 @@ def read_witness(file: Path) -> Witness:
 
 def read_holdings(file: Path) -> Iterator[Holding]:
     """The documents in one member's file, not verified."""
+    after_witness = islice(parts_of(pieces_of(file)), 1, None)
     # A liar could list millions of names, and each takes memory.
-    return islice(holdings_in(islice(parts_of(pieces_of(file)), 1, None), 1), DOCUMENTS_MAX)
+    return islice(holdings_in(after_witness, 1), DOCUMENTS_MAX)
 
 
 def _without(holding: Holding, known: Document, witnessed: Iterable[Versions]) -> Holding:
@@ -209,7 +222,7 @@ def _without(holding: Holding, known: Document, witnessed: Iterable[Versions]) -
         holding,
         versions=tuple(versions.get(holding.name) for versions in witnessed),
         image=None if holding.image == known.image else holding.image,
-        operations=[one for one in holding.operations if not known.has(one)],
+        operations=[operation for operation in holding.operations if not known.has(operation)],
     )
 
 

@@ -1,4 +1,8 @@
-"""Downloads backups from replicas, which are not trusted. backups/replay.py verifies them."""
+"""Downloads the data for a backup from the members, for attempt.py.
+
+Each request carries a *permit*, a short-lived signature by the admin's or the site's key. Members
+are not trusted, so downloads have limits of size and time. replay.py verifies their content.
+"""
 
 from __future__ import annotations
 
@@ -57,9 +61,9 @@ class Downloader:
     trust: Trust
     stragglers_s: float = 5.0
     extra_bytes_max: int = 320 * 1024**2
-    """Room beside the state: the log after the checkpoint, epoch records and certificates."""
+    """Allowed in addition to the state, for the recent log, epoch records and certificates."""
     all_s_max: float = 3600.0
-    """Ends the downloads from all members even if too many of them keep sending slowly."""
+    """The time limit for asking all members, in case many of them keep sending slowly."""
 
     async def backup(
         self,
@@ -69,19 +73,21 @@ class Downloader:
         quota_bytes: int = QUOTA_BYTES_MAX,
     ) -> None:
         """Save a member's backup, or only its log above `after`, unchecked."""
-        # The retained log may be longer than the quota. If it is too long, a full backup follows.
-        what, size_bytes = (
-            ("", quota_bytes) if after is None else (f"?after={after}", QUOTA_BYTES_MAX)
-        )
-        await self._save(member, what, path, 2 * size_bytes + self.extra_bytes_max)
+        query = ""
+        size_bytes = quota_bytes
+        if after is not None:
+            query = f"?after={after}"
+            # The log may exceed the quota. If it exceeds this too, a full backup follows.
+            size_bytes = QUOTA_BYTES_MAX
+        await self._save(member, query, path, 2 * size_bytes + self.extra_bytes_max)
 
     async def documents(
         self, record: EpochRecord, folder: Path, known: Mapping[bytes, Versions] | None = None
     ) -> dict[bytes, Path]:
         """Save the documents of every member that answers, by its key.
 
-        A quorum is not enough: an edit may be confirmed by liars and slow members.
-        Each member leaves out the content of its `known` versions.
+        Asking only a quorum is not enough, because an edit may be held only by liars and slow
+        members. Each member leaves out the content of the versions in `known`.
         """
         down = down_max(len(record.members), record.trust)
         files, problems = await self._save_all(
@@ -94,11 +100,12 @@ class Downloader:
     async def witnesses(
         self, members: list[Member], folder: Path, down: int = 0
     ) -> dict[bytes, Path]:
-        """Save which versions of the documents these members of other sites have, by their keys.
+        """Save the lists of document versions that other sites' members have, by member key.
 
-        `down` of them may be down. The backup warns if too few answer.
+        Up to `down` of these members may be down. The backup warns if too few answer.
         """
         whole = msgspec.msgpack.decode(self.permit, type=Permit)
+        # Blank the main signature, or other sites could use it to download from our members.
         shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
         files, _ = await replace(self, permit=shown)._save_all(members, down, "witness", folder, {})
         return files
@@ -111,7 +118,10 @@ class Downloader:
         folder: Path,
         known: Mapping[bytes, Versions],
     ) -> tuple[dict[bytes, Path], list[str]]:
-        """Ask all at once. The last `down` get three times as long again as the others."""
+        """Download from all members at once. Returns the files by member key, and the problems.
+
+        Once all but `down` are done, the rest get `stragglers_s` plus three times the time so far.
+        """
         began_s = time.monotonic()
         bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX
         files: dict[bytes, Path] = {}
@@ -166,12 +176,13 @@ class Downloader:
 async def members_of(
     http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
 ) -> tuple[list[Member], int, int, bool]:
-    """Whom to ask, silent ones last, the index that a backup must reach, and the store's size.
+    """Ask the members for their statuses, and return four values:
 
-    The index is the highest that f+1 members have executed. Liars cannot raise it above that of
-    all honest members. The order is random, so that a liar cannot stall every attempt.
-
-    The last value is whether a quorum has answered. If not, the index may be far too low.
+    1. The members to download from. Silent ones come last. The order is otherwise random, so that a
+       liar cannot stall every attempt.
+    2. The log index that a backup must reach. At least one honest member has executed it.
+    3. The store's size in bytes.
+    4. Whether a quorum has answered. If not, the index may be far too low.
     """
     record = chain.current
     clients = clients_of(http, record.members, trust)

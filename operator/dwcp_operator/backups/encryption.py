@@ -1,5 +1,7 @@
 """Encrypts backups with libsodium's secretstream (XChaCha20-Poly1305).
 
+An encrypted file has this layout, with sizes in bytes:
+
     magic 8 | key id 8 | stream header 24 | chunks of 64 KiB + 17 ... | a shorter, final chunk
 
 The stream detects chunks that are changed, reordered or missing. The key id only serves to tell a
@@ -80,7 +82,8 @@ def decrypt(pieces: Iterable[bytes], key: bytes | None) -> Iterator[bytes]:
     sodium.crypto_secretstream_xchacha20poly1305_init_pull(state, head[16:], key)
     for chunk in chunks:  # only the final chunk is short, so a stream that was cut fails here
         try:
-            yield sodium.crypto_secretstream_xchacha20poly1305_pull(state, chunk)[0]
+            plain, _tag = sodium.crypto_secretstream_xchacha20poly1305_pull(state, chunk)
+            yield plain
         except CryptoError:
             raise BackupError("it is damaged or incomplete") from None
 

@@ -23,7 +23,7 @@ class RefutedBackupError(BackupError):
 
 
 class UnprovenBackupError(BackupError):
-    """A backup rests on former members' keys, and the user has not accepted that."""
+    """A backup relies on keys of former members, which may have leaked. It needs user consent."""
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"Unproven: {reason}")

@@ -1,11 +1,12 @@
 """Chooses the first revision of a restored cluster.
 
-The old cluster went on after the backup, and the same backup may have been restored before. The
-backup cannot say which revisions were used since, but the clock can: a restored cluster starts at
-a number that grows by 50,000 each second, which is several times what a cluster can sustain.
+The *revision* is the store's counter of writes. Clients remember revisions, so a restored cluster
+must not reuse any. But the old cluster went on after the backup, and the same backup may have been
+restored before. So the first revision comes from the clock. It grows by 50,000 each second, which
+is several times faster than a cluster can write.
 
-The number cannot grow much faster. Lua's JSON keeps 14 digits, so with a longer revision, every
-compare-and-put from Lua would fail.
+It must not grow much faster. Lua's JSON library keeps only 14 digits, so a longer revision would
+make every compare-and-put of a Lua client fail.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ EARLIEST_S: Final = 1_735_689_600
 EARLIEST_REVISION: Final = 10**12
 """Far above the revisions of a cluster that was never restored."""
 LATEST_REVISION: Final = 9 * 10**13
-"""The clock reaches this in 2081. The rest is left for writes, and for the steps below."""
+"""`revision_at` reaches this in 2081. Higher ones are left for writes and for random steps."""
 STEP_MIN: Final = 86_400 * REVISIONS_PER_S
 STEP_SPREAD: Final = 10 * STEP_MIN
 
@@ -40,6 +41,6 @@ def first_revision(last: int, proposed: int | None = None) -> int:
     floor = max(last, EARLIEST_REVISION)
     if floor < proposed <= LATEST_REVISION:
         return proposed
-    # This clock is wrong, or that of an earlier restore was. A fixed step would give two restores
-    # of one backup the same revisions.
+    # Our clock is wrong, or the clock of an earlier restore was. Take a random step, because a
+    # fixed step would give two restores of one backup the same revisions.
     return floor + STEP_MIN + secrets.randbelow(STEP_SPREAD)

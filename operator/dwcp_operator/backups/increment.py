@@ -1,14 +1,16 @@
 """Builds an incremental backup from members' downloads, without reading its chain.
 
-Nothing is executed, so nothing that one member sends may be able to break a restore:
+A *chain* is a full backup and the incremental backups after it. This shortcut does not try a
+restore, so its checks must keep the f members that may lie from breaking a later restore:
 
-- Entries must continue the chain's last hash, and end with a certificate.
-- The marks of a machine's results have no signature. Only those that f+1 members send are kept.
-- A document's new image needs f+1 witnesses.
-- Edits need a current client's signature. Whether they fit their document shows only in a restore,
-  which ignores those that don't (BackupWitnesses.is_unmerged).
+- Log entries must continue the chain's last hash, and end with a certificate of a quorum.
+- *Marks*, which record results of the user's state machine, have no signature. The caller keeps
+  only those that f+1 members send.
+- A document's new *image* (its compacted form) needs f+1 *witnesses*: members that sign for it.
+- Edits need a current client's signature. Only a restore can tell whether an edit fits its
+  document, and it ignores those that don't (BackupWitnesses.is_unmerged).
 
-All functions raise BackupError if they cannot decide. The caller then tests the whole chain. So a
+All functions raise BackupError if they cannot decide. attempt.py then tests the whole chain. So a
 liar can make a backup more expensive, but cannot prevent or spoil it.
 """
 
@@ -52,7 +54,7 @@ from dwcp_runtime.wire.backup import (
 )
 
 NEW_DOCUMENTS_BYTES_MAX: Final = 16 * 1024**2
-"""From one member. They are kept in memory."""
+"""The limit for one member's new edits, because they are kept in memory."""
 
 
 @contextmanager
@@ -65,7 +67,7 @@ def _as_backup_error() -> Iterator[None]:
 
 @_as_backup_error()
 def check_log(file: Path, after: LogEnd, genesis: EpochRecord, record: EpochRecord) -> LogEnd:
-    """Check that a download has final entries of one epoch that follow `after`. Returns its end."""
+    """Check that a download continues the log after `after`, with final entries. Return its end."""
     index = after.index
     top = after.hash
     end = BackupEnd(None)
@@ -77,7 +79,7 @@ def check_log(file: Path, after: LogEnd, genesis: EpochRecord, record: EpochReco
                 header = entry.header
                 if (header.epoch, header.index, header.prev) != (record.epoch, index + 1, top):
                     raise BackupError(f"entry {header.index} does not follow entry {index}")
-                batch_of(entry)
+                batch_of(entry)  # raises if the entry's body is not valid
                 index = header.index
                 top = header.hash()
     if index == after.index:
@@ -98,7 +100,7 @@ def marks_in(file: Path) -> ResultMarks:
 def write(
     path: Path, log_file: Path, marks: ResultMarks, documents: Sequence[BackupPart], end: LogEnd
 ) -> None:
-    """Write the backup. Of a checked download, only the entries are copied. Raises OSError."""
+    """Write the backup, copying only the entries from the checked `log_file`. Raises OSError."""
     with path.open("wb") as out:
         out.write(framed(BackupEpochs(PackedRecords(), marks)))
         for part in parts_of(pieces_of(log_file)):
@@ -122,7 +124,7 @@ def _lamport_of(operation: Operation) -> int:
 
 
 class NewDocuments:
-    """What members have added to their documents. `other_sites` count only as witnesses."""
+    """The members' new edits of documents. The files in `other_sites` only serve as witnesses."""
 
     def __init__(
         self,
@@ -141,7 +143,7 @@ class NewDocuments:
 
     @property
     def versions(self) -> dict[bytes, Versions]:
-        """By a member's key, the versions that the chain has with this backup."""
+        """For each member's key, the document versions that the chain has after this backup."""
         return {source.witness.key: source.versions for source in self._sources}
 
     def parts(self) -> list[BackupPart]:
@@ -191,7 +193,8 @@ class NewDocuments:
             holders = max(claims.values(), default=0)
             if len(images) > 1 or holders <= liars(len(self._record.members), self._record.trust):
                 raise BackupError(f"the members have different images of {name!r}")
-        # A restore drops edits if too many wait for earlier ones, so a liar must not order them.
+        # Sort the edits. A liar could send them out of order, and a restore drops edits if too many
+        # wait for earlier ones.
         return Holding(name, versions, image, sorted(operations, key=_lamport_of))
 
     def _check_author(self, operation: Operation, incarnation: int) -> None:

@@ -1,4 +1,8 @@
-"""Prepares the directory of a new local cluster that starts from a backup."""
+"""Prepares the directory of a new local cluster that starts from a backup (`dwcp backup restore`).
+
+`claim` locks the directory and provides a draft file, into which the backup is verified. `commit`
+then renames the draft, and writes a manifest that starts from it. recovery.py uses both too.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +42,10 @@ _SCRATCH: Final = f"{BACKUP_FILE}.partial"
 def prepare_restore(
     sources: Sources, name: str, new_dir: Path, wanted: DWCPCluster | None
 ) -> Verified:
-    """Verify a backup, and write it and `manifest.yaml` to `new_dir`, or else change nothing.
+    """Verify a backup, and write it and `manifest.yaml` to `new_dir`. A refusal changes nothing.
 
-    Without `wanted`, the manifest follows the backup. Raises AdminError, BackupError, OSError.
+    `wanted` is the user's manifest. Without it, the settings come from the backup.
+    Raises AdminError, BackupError, OSError.
     """
     if wanted is not None and wanted.spec.policy is not None:
         raise BackupError(
@@ -58,9 +63,10 @@ def prepare_restore(
         spec = spec_of(record)
         spec = spec.model_copy(update={"append_only": verified.origin.append_only or None})
         if sources.at is not None and (machine := verified.origin.machine):
-            # The record may be newer, and would repeat the migration that the user wants to undo.
+            # Use the state machine's version at that time. The record may name a newer version,
+            # which would repeat the migration that the user wants to undo.
             spec = spec.model_copy(update={"machine": MachineSpec(**asdict(machine))})
-        if wanted is not None:  # its annotations are left out: they are orders to another cluster
+        if wanted is not None:  # skip its annotations, which were requests to another cluster
             cluster = wanted.metadata.name
             namespace = wanted.metadata.namespace
             spec = wanted.spec
@@ -70,7 +76,8 @@ def prepare_restore(
         if wanted is None:
             sources.warn(missing_settings(record))
         elif spec.bootstrap is not None:
-            # `commit` replaces this field. The user's file must not look like a change of it.
+            # `commit` overwrites spec.bootstrap. Remember the user's value, so that applying the
+            # same file again does not look like a change.
             metadata["annotations"] = {APPLIED_ANNOTATION: json.dumps(spec.manifest())}
         tree = {"metadata": metadata, "spec": spec.manifest()}
         commit(draft, verified, sources.trusted, tree, new_dir / "manifest.yaml")
@@ -78,7 +85,7 @@ def prepare_restore(
 
 
 def _check_manifest(wanted: DWCPCluster, warn: Callable[[str], None]) -> None:
-    """Refuse what `dwcp up` would refuse only after the restore, and name what it will not see."""
+    """Refuse early what `dwcp up` would refuse later, and warn of the fields that are ignored."""
     spec = wanted.spec.model_copy(update={"bootstrap": None})
     if refused := applicability.refusals(spec, Environment.LOCAL):
         raise BackupError("\n".join(refused))
@@ -109,7 +116,8 @@ def commit(
 
 
 def _machine_of(verified: Verified, trusted: TrustedHistory) -> str | None:
-    """The backup's state machine. Members import what their manifest names. Raises BackupError."""
+    """The name of the backup's state machine. Raises BackupError unless the user trusts it."""
+    # Members import the code that their manifest names, so a backup must not choose it freely.
     settings = (verified.origin.machine, verified.record.settings.machine)
     names = [machine.name for machine in settings if machine is not None]
     for name in names:

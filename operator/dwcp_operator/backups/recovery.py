@@ -1,11 +1,12 @@
 """Prepares a new local cluster from the volumes of one that has permanently lost its quorum.
 
-Fewer than a quorum cannot decide the next epoch (epochs.md), because the missing members may have
-decided otherwise. The old chain of records therefore ends. A new cluster starts from the newest
-entry that a volume can prove, or from an earlier one that the user names. Its genesis, signed by
-the admin, names the old chain's last record, the last entry, and what may be lost.
+Members that lack a quorum cannot replace the missing ones, because those may have decided otherwise
+(epochs.md). So the old cluster ends. A new cluster starts from the newest log entry that a volume
+can prove, or from an earlier entry that the user names. The first signed record of the new cluster
+(its *genesis*) names the old cluster's last record, the last entry, and what may be lost.
 
-Sites must all start from the same backup. Each compares it with its own volumes first.
+If several *sites* share the cluster, all must start from the same backup. Each site first compares
+that backup with its own volumes.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ def prepare_recovery(
 ) -> tuple[Verified, Path]:
     """Write a backup and the old keys to `new_dir`. Returns the backup and the new manifest.
 
-    `shared` is the backup that the sites have chosen. `volumes.until` accepts the loss.
+    `shared` is the backup that the sites have chosen. With `volumes.until`, the user accepts the
+    loss of all later entries.
     `client_keys` are the key files to keep, relative to `data_dir`.
     Raises AdminError, BackupError, OSError, QuorumAliveError.
     """
@@ -71,7 +73,7 @@ def prepare_recovery(
         raise BackupError("--backup is only for sites: leave it out, or use `dwcp backup restore`")
     load_admin_key(data_dir, chain.current)  # the new cluster needs it
     asyncio.run(_check_no_quorum(chain))
-    # A site adds the policy to its manifest, so that must not be the stored one.
+    # At a site, the user must still add the policy. So the file goes beside the directory.
     manifest = (
         Path(f"{new_dir.absolute()}.recovered.yaml") if has_sites else new_dir / "manifest.yaml"
     )
@@ -118,7 +120,7 @@ def _compare(
 def _copy_client_keys(
     data_dir: Path, new_dir: Path, key_files: Iterable[Path], chain: RecordChain
 ) -> None:
-    """The new cluster lacks the old records, so it would trust a key that they have revoked."""
+    """Copy the keys that are not revoked. The new cluster knows nothing of old revocations."""
     for key_file in key_files:
         try:
             key = Ed25519Signer.load(data_dir / key_file).public_key
@@ -139,8 +141,8 @@ def _copy_owner_key(data_dir: Path, new_dir: Path, owner_key: str) -> None:
 
 def _manifest(data_dir: Path, *, has_sites: bool) -> dict[str, Any]:
     tree: dict[str, Any] = yaml.safe_load((data_dir / "manifest.yaml").read_text())
-    # Our annotations are orders to the old cluster, such as to replace a member or a key.
-    # Without the last applied file, `dwcp up -f` would revoke the clients that commands added.
+    # Our annotations are requests to the old cluster, such as to replace a member, so drop them.
+    # Keep the last applied manifest, or `dwcp up -f` would revoke the clients that commands added.
     annotations = tree["metadata"].get("annotations", {}).items()
     tree["metadata"]["annotations"] = {
         k: v for k, v in annotations if "dwcp.dev/" not in k or k == APPLIED_ANNOTATION
@@ -148,13 +150,13 @@ def _manifest(data_dir: Path, *, has_sites: bool) -> dict[str, Any]:
     tree["spec"].pop("policy", None)
     if has_sites:  # this file replaces the one that the user has applied
         tree["metadata"]["annotations"].pop(APPLIED_ANNOTATION, None)
-    else:  # a cluster that has begun to grow starts again with one operator
+    else:  # a cluster that was about to add sites starts again with one operator
         tree["spec"].pop("site", None)
     return tree
 
 
 async def _check_no_quorum(chain: RecordChain) -> None:
-    chain = deepcopy(chain)  # members may have new keys, but only the volumes are recovered
+    chain = deepcopy(chain)  # we fetch newer records, which must not change the caller's chain
     async with http_session() as http:
         await follow_chain(chain, partial(clients_of, http, trust=pinned))
         statuses, _ = await ask_statuses(chain, clients_of(http, chain.current.members, pinned))

@@ -1,12 +1,14 @@
 """Verifies a chain of backups by restoring it into a temporary file, and joins it into one backup.
 
-To restore a point in time, entries are executed up to the first one with a later time. From there
-to the end of that file, only the headers are kept: they lead to a certificate, which proves the
-executed entries. That first later entry must exist. Without it, nothing shows that no write before
-the point in time is missing.
+A *chain* is a full backup and the incremental backups after it. Each file is a sequence of *parts*,
+such as state, log entries and documents. Taking, verifying and restoring backups all use `Replay`.
 
-Edits of documents have no time. A point in time has the documents that the members had at the last
-backup before it, and the edits that came through the log since.
+To restore a point in time, entries are executed until one has a later time. Such an entry must
+exist, because otherwise earlier writes could be missing. From there to the end of the file, only
+the entries' headers are kept. Their hashes link the executed entries to the members' certificate.
+
+Edits of documents have no time. So a restored point in time has the documents from the last backup
+before that point, plus the edits that came through the log since.
 """
 
 from __future__ import annotations
@@ -56,10 +58,12 @@ LINKS_PER_PART: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """What a backup restores. `wall_ms` is the leader's clock in its last entry.
+    """What a verified backup restores.
 
-    The members read the documents at `documents_ms`. `losses` says what may be missing.
-    `finding` says whether the user's records prove the backup.
+    - `wall_ms`: the leader's clock in the last entry.
+    - `documents_ms`: when the members read the documents.
+    - `losses`: what may be missing.
+    - `finding`: whether the records that the user trusts prove the backup.
     """
 
     origin: Origin
@@ -86,12 +90,12 @@ class Verified:
 
     @property
     def accepted_loss(self) -> str:
-        """The same for the new genesis. Sites compare its hash, so it has no sentences."""
+        """The loss in a fixed notation. All sites must put the same bytes into the new genesis."""
         others = (f"{loss.reason}={loss.value}" for loss in self.losses)
         return " ".join((f"writes-after={self.origin.index}", *others))
 
     def check_consent(self, warn: Callable[[str], None], *, accepts_unproven: bool) -> None:
-        """Call this before the data is used. Raises UnprovenBackupError."""
+        """Check that the backup is proven or accepted by the user. Raises UnprovenBackupError."""
         if self.finding.needs_consent and not accepts_unproven:
             raise UnprovenBackupError(
                 f"{self.finding.reason}. If you are sure that nobody has replaced the backup, add "
@@ -103,7 +107,10 @@ class Verified:
     def lacking(
         self, other: Origin, chain: RecordChain, checkpoint: Certificate | None
     ) -> str | None:
-        """Why this backup does not contain another one's log. The arguments describe that one."""
+        """Why this backup does not contain the log of the `other` backup, or None if it does.
+
+        `chain` and `checkpoint` belong to the other backup.
+        """
         ours = self.origin
         theirs = TrustedHistory.of(chain)
         try:
@@ -142,7 +149,7 @@ class Verified:
         return not theirs.judge("the log", keys).needs_consent
 
     def check_contains(self, own: Verified, known: RecordChain | None = None) -> None:
-        """Raise BackupError unless this backup has all writes and edits of a site's own.
+        """Raise BackupError unless this backup has all writes and edits of the site's `own` backup.
 
         `known` are the site's records, which may be newer than those of its members.
         """
@@ -177,11 +184,11 @@ class Verified:
 class Replay:
     """Restores files, up to the time `at_ms`, and writes what it uses to `out`.
 
-    With `starts_cluster`, the origin has a first revision that was never used: `revision`, if
-    that is given and high enough. The files are checked against `trusted`.
+    The files are checked against `trusted`. With `starts_cluster`, the restored store gets a first
+    revision that no cluster has used. That is `revision`, if it is given and high enough.
 
-    Methods raise BackupError, also once the monotonic clock passes `ends_s`. After an error the
-    object cannot be used again.
+    Methods raise BackupError for invalid data, and once the monotonic clock passes `ends_s`. After
+    an error, the object cannot be used again.
     """
 
     def __init__(
@@ -194,7 +201,7 @@ class Replay:
         starts_cluster: bool = False,
         revision: int | None = None,
     ) -> None:
-        records = LmdbRecords.temporary()  # because the state is not encrypted
+        records = LmdbRecords.temporary()  # the state is not encrypted, so it must not stay on disk
         weakref.finalize(self, records.close)
 
         def jump(last: int) -> int:
@@ -304,11 +311,14 @@ class Replay:
 
     def _is_too_late(self, part: BackupWitnesses) -> bool:
         """True if these documents may have edits after `at_ms`."""
-        if self._at_ms is None or not (self._reached or time_of(part.sources) > self._at_ms):
+        if self._at_ms is None:
+            return False
+        if not self._reached and time_of(part.sources) <= self._at_ms:
             return False
         if self.document_lists > 1:
             return True
-        if any(one.inventory != ZERO_HASH for one in part.witnesses) or self.importer.frontiers:
+        has_documents = any(witness.inventory != ZERO_HASH for witness in part.witnesses)
+        if has_documents or self.importer.frontiers:
             raise BackupError("it begins after that time")
         return False  # no document existed at that time either
 
@@ -336,7 +346,9 @@ class Replay:
     def _leave_out(self, entries: list[Entry]) -> Iterator[BackupPart]:
         for start in range(0, len(entries), LINKS_PER_PART):
             self._reached = True
-            yield BackupLinks(tuple(one.header for one in entries[start : start + LINKS_PER_PART]))
+            yield BackupLinks(
+                tuple(entry.header for entry in entries[start : start + LINKS_PER_PART])
+            )
 
     def _use(self, part: BackupPart) -> None:
         self.importer.take(part)
@@ -349,18 +361,20 @@ class Replay:
 def keep_newest(
     backups: Iterable[tuple[str, Verified]], draft: Path, file: Path
 ) -> Verified | None:
-    """Move the backup with the longest log to `file`. Each is in `draft` while it is yielded.
+    """Move the backup with the longest log to `file`.
 
-    Raises BackupError if that log does not continue all others, and OSError.
+    `backups` writes each backup to `draft` before it yields it. Raises BackupError if the longest
+    log does not continue all others, and OSError.
     """
     best = None
     best_name = ""
     highest = (-1, -1)
     logs = {}
-    for name, one in backups:
-        logs[name] = one.origin, one.importer.documents.chain, one.importer.checkpoint
-        if (position := (one.origin.index, one.origin.epoch)) > highest:
-            best = one
+    for name, backup in backups:
+        logs[name] = backup.origin, backup.importer.documents.chain, backup.importer.checkpoint
+        position = (backup.origin.index, backup.origin.epoch)
+        if position > highest:
+            best = backup
             best_name = name
             highest = position
             draft.replace(file)

@@ -1,4 +1,7 @@
-"""Rebuilds a cluster's spec from the last epoch record of its backup."""
+"""Rebuilds a cluster's spec from its backup, for a restore in which the user gives no manifest.
+
+The source is the backup's last *epoch record*, which lists the members, clients and settings.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_runtime.wire.volume import MIB, VOLUME_PER_QUOTA
 
 NOT_IN_A_BACKUP: Final = ("gateway", "replaceAfter", "storage", "tls", "tracing")
-"""The fields that no record has, apart from those that only Kubernetes uses."""
+"""The fields of the spec that a record lacks. Fields that only Kubernetes uses are not listed."""
 _OWNED_BY_SITES: Final = ("clients", "logRetention")
 _DEFAULT_VOLUME_MIB: Final = 1024
 
@@ -25,11 +28,12 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     log_mib = math.ceil(settings.log_retention_bytes / MIB)
     volume_mib = max(_DEFAULT_VOLUME_MIB, VOLUME_PER_QUOTA * quota_mib) + log_mib
     fields: dict[str, Any] = {
-        "replicas": max(len(record.members), SIZES[record.trust][0]),  # sites can have three
+        # A cluster of several sites can have fewer members than a spec allows.
+        "replicas": max(len(record.members), SIZES[record.trust][0]),
         "trust": record.trust,
         # The order counts: commands and the gateway use the key of the first client.
         "clients": [{"name": client.name, **asdict(client.rights)} for client in record.clients],
-        "machine": settings.machine and asdict(settings.machine),
+        "machine": asdict(settings.machine) if settings.machine else None,
         "quota": _size(quota_mib),
         "storage": {"size": _size(volume_mib)},
         "logRetention": _size(log_mib) if log_mib else None,
@@ -81,7 +85,7 @@ def _duration(duration_ms: int) -> str:
 
 
 def _size(size_mib: int) -> str:
-    """A size has at most six digits, so a very large one is rounded up to Gi."""
+    """Format a size for the spec. That allows six digits, so a huge size is rounded up to Gi."""
     if size_mib % 1024 == 0 or size_mib >= 10**6:
         return f"{math.ceil(size_mib / 1024)}Gi"
     return f"{size_mib}Mi"

@@ -31,8 +31,11 @@ async def serve_backup(
     async def get_backup(_request: web.Request) -> web.FileResponse:
         return web.FileResponse(file)
 
-    ports = [(port, web.get("/backup", get_backup), tls)]
-    ports += [(origin_port, web.get("/origin", get_origin), TlsFiles(tls.certificate, tls.key))]
+    tls_for_anybody = TlsFiles(tls.certificate, tls.key)
+    ports = [
+        (port, web.get("/backup", get_backup), tls),
+        (origin_port, web.get("/origin", get_origin), tls_for_anybody),
+    ]
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
     async with AsyncExitStack() as running:

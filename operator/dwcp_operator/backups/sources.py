@@ -1,9 +1,9 @@
-"""Turns any sources into the one backup from which a cluster starts.
+"""Combines one or more sources of data into the single backup from which a new cluster starts.
 
-A source is a stored backup, a location with a point in time, the volume of a stopped member, or the
-URL of a server of one of these. Each yields an ordinary backup, which replay.py verifies. Several
-are joined: the result has the longest log, and the edits of documents from all. A source can
-therefore add valid data, but cannot take away what another one has.
+A source is a stored backup, a location with a point in time, or the volume of a stopped member. It
+can also be the URL of a server that offers one of these. Each source yields an ordinary backup,
+which replay.py verifies. The combined backup has the longest log, and the document edits of all
+sources. So a source can add valid data, but cannot take away what another source has.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Sources:
 
     `key` and `at` apply to stored backups, and the certificates in `tls` to URLs. `revision` is the
     first revision, if sites have agreed on one. `accepts_unproven` is the user's consent to data
-    that rests on former members' keys.
+    that only former members have signed.
     """
 
     trusted: TrustedHistory
@@ -60,7 +60,7 @@ class Sources:
         return verified
 
     def _join(self, names: Sequence[str], path: Path) -> Verified:
-        files: list[tuple[bytes, Path]] = []  # the documents of all would not fit into memory
+        files: list[tuple[bytes, Path]] = []  # all sources' documents would not fit into memory
 
         def read_all(draft: Path) -> Iterator[tuple[str, Verified]]:
             for name in names:
@@ -76,15 +76,15 @@ class Sources:
             parts = (*documents.joined_parts(files, replay), replay.end)
             replay.take("the joined documents", map(framed, parts))
             joined = replay.finish()
-            # An edit cannot be joined if it follows an image that the longest log does not prove.
-            held = (one for _, file in files for one in documents.read_holdings(file))
+            # An edit is lost if it follows a compaction that the longest log does not prove.
+            held = (holding for _, file in files for holding in documents.read_holdings(file))
             if problem := replay.importer.documents.lacking(held):
                 loss = Loss("unmerged-backup", 1, f"the result {problem}")
                 return replace(joined, losses=(loss, *joined.losses))
             return joined
 
     def read_keys(self, name: str, prefixes: Sequence[bytes]) -> Iterator[KeyValue]:
-        """Verify a stored backup, then yield the keys of prefixes. Raises BackupError, OSError."""
+        """Verify a backup, and yield its keys under these prefixes. Raises BackupError, OSError."""
         replay, verified = self._read_stored(name, None)  # the state lasts as long as `replay` does
         verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
         keys = replay.importer.flush().key_store.keys
@@ -122,7 +122,8 @@ class Sources:
 
     def _read_stored(self, name: str, path: Path | None) -> tuple[Replay, Verified]:
         catalog, chains, is_named = Catalog.find(name, self.key)
-        if (at := self.at) is None and not is_named:
+        at = self.at
+        if at is None and not is_named:
             newest = shlex.quote(catalog.storage.url(chains[-1].last.name))
             raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
         at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000

@@ -1,6 +1,7 @@
-"""Stores files in a directory or in a bucket. All methods raise OSError.
+"""Stores the files of backups and audit archives, in a directory or in a cloud bucket.
 
-A file appears under its name only when it is complete.
+Both kinds of storage have the same methods, which raise OSError. A file appears under its name only
+when it is complete.
 """
 
 from __future__ import annotations
@@ -88,11 +89,12 @@ class Bucket:
 
     @cached_property
     def _store(self) -> ObjectStore:
-        """Opened on first use, so that an attempt reports wrong credentials like other errors."""
+        """The bucket's client. It opens on first use, so bad credentials fail like any request."""
         from obstore.store import from_url
 
         bucket_access.check_credentials(self._cloud)
-        # HTTP is used only if the endpoint says so. A download lasts as long as its verification.
+        # Plain HTTP is used only for an http:// endpoint. The timeout is long, because a backup is
+        # verified while it is being downloaded.
         options: ClientConfig = {"allow_http": True, "timeout": "6h", "read_timeout": SILENCE_MAX}
         if authority := os.environ.get(AUTHORITY_VARIABLE):
             options["root_certificate"] = authority
@@ -110,7 +112,10 @@ class Bucket:
         """All objects directly below the prefix."""
         with self._errors():
             listed = self._store.list_with_delimiter()["objects"]
-        return [StoredFile(o["path"], o["size"], o["last_modified"].timestamp()) for o in listed]
+        return [
+            StoredFile(meta["path"], meta["size"], meta["last_modified"].timestamp())
+            for meta in listed
+        ]
 
     def read(self, name: str) -> Iterator[bytes]:
         """Read an object in pieces."""
@@ -140,13 +145,14 @@ class Bucket:
             raise OSError(f"cannot use {self._url}: {bucket_access.reason_of(error)}") from None
         except (BaseError, OSError) as error:
             reason = bucket_access.reason_of(error)
-            # Callers take a missing file for a new archive, or for damage.
+            # A missing bucket must not look like a missing file. Callers would start a new archive,
+            # or report damage.
             if isinstance(error, FileNotFoundError) and not bucket_access.NO_BUCKET.search(reason):
                 raise FileNotFoundError(f"cannot use {self._url}: {reason}") from None
             advice = bucket_access.advice_for(self._cloud, error)
             raise OSError(f"cannot use {self._url}: {advice} ({reason})") from None
         except BaseException as error:
-            if type(error).__name__ != "PanicException":  # it cannot be imported
+            if type(error).__name__ != "PanicException":  # a Rust panic has no importable class
                 raise
             raise OSError(
                 f"cannot use {self._url}: the request is not valid: check that the endpoint is a "

@@ -1,9 +1,14 @@
 """Finds the entry at which a restore to a point in time ends.
 
-Entries carry the leader's wall clock, which may have been wrong. The restore ends before the first
-entry that is later than the point, with one exception. If the wall clock has leapt there, while the
-agreed time has not, then the cluster was down or the clock was wrong. The following entries decide:
-if the clock comes back before the agreed time reaches the point, it was wrong.
+Each log entry has two times. `wall_ms` is the leader's wall clock, which may have been wrong.
+`stamp_ms` is the *agreed time*, a clock that advances only while the cluster runs.
+
+Normally, replay.py stops before the first entry whose wall clock is later than the point. But the
+wall clock may have jumped past the point while the agreed time has hardly moved. Then either the
+cluster was down, or the leader's clock was wrong. Such entries stay *undecided* for a while:
+
+- If the wall clock returns to before the point, it was wrong, and the entries are restored.
+- If the agreed time passes the point first, the entries are left out.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ from dwcp_runtime.wire.log import Batch, Entry
 
 UNDECIDED_BYTES_MAX: Final = 64 * 1024 * 1024
 ENTRY_BYTES: Final = 512
-"""The memory of an entry without its body."""
+"""The memory that an entry takes in addition to its body."""
 
 
 class TimeCut:
@@ -24,7 +29,7 @@ class TimeCut:
     def __init__(self, at_ms: int) -> None:
         self._at_ms = at_ms
         self._until_ms = -1
-        """The agreed time of the point, counted from the last entry before it."""
+        """The point in time as an agreed time, estimated from the last entry before the point."""
         self._undecided: list[Entry] = []
         self._bytes = 0
 
@@ -42,10 +47,12 @@ class TimeCut:
                 before += self.take_undecided()
                 self.follow(batch)
             elif batch.stamp_ms > self._until_ms or self._bytes > UNDECIDED_BYTES_MAX:
-                return before, self.take_undecided() + [one for one, _ in entries[place + 1 :]]
+                return before, self.take_undecided() + [later for later, _ in entries[place + 1 :]]
         return before, []
 
     def take_undecided(self) -> list[Entry]:
-        """Remove and return the undecided entries. At a file's end, they are after the point."""
-        entries, self._undecided, self._bytes = self._undecided, [], 0
+        """Remove and return the undecided entries."""
+        entries = self._undecided
+        self._undecided = []
+        self._bytes = 0
         return entries

@@ -1,4 +1,8 @@
-"""Verifies all chains in a location, once or as a regular check that a recent backup exists."""
+"""Verifies all backups in a directory or bucket, for `dwcp backup verify`.
+
+Each *chain* (a full backup and its incremental backups) is restored into a temporary file. The
+result also says when each chain was last written, so that a monitor can check for a recent backup.
+"""
 
 from __future__ import annotations
 
@@ -17,13 +21,14 @@ CLOCK_SKEW_S_MAX: Final = 300
 
 @dataclass(frozen=True, slots=True)
 class RestorableChain:
-    """A chain that is not refuted, and when its last file was written, in Unix seconds."""
+    """A chain that shows no damage or forgery, with the Unix time of its last file."""
 
     finding: Finding
     written_s: float
 
     def is_recent(self, max_age_s: float) -> bool:
-        """False also for a time in the future, or the chain would stay recent for long."""
+        """True if the last file is at most this old."""
+        # Refuse a time in the future too, or such a chain would count as recent for too long.
         return -CLOCK_SKEW_S_MAX <= time.time() - self.written_s <= max_age_s
 
 

@@ -1,7 +1,8 @@
 """Takes a backup from the volumes of stopped members, up to an entry that the user names.
 
-This saves the data if an entry stops every member that executes it. Volumes are not trusted: each
-is verified like a backup that a running member sends.
+This rescues the data when the members cannot run, as when a log entry hangs each one that executes
+it. Volumes are not trusted: each is verified like a backup that a running member sends. The result
+has the longest valid log of any volume, and the documents of all volumes.
 """
 
 from __future__ import annotations
@@ -34,11 +35,11 @@ ENTRY_S_MAX: Final = 60.0
 
 
 class _TimeLimitExceeded(BaseException):
-    """An entry took too long. The store would catch an Exception, answer `Internal`, and go on."""
+    """An entry took too long. This is no Exception, because the store would catch that."""
 
 
 class _StuckError(Exception):
-    """An entry cannot be executed. `has_machine`: a command that is not skipped may be why."""
+    """An entry cannot be executed. With `has_machine`, the user's state machine may be at fault."""
 
     def __init__(self, index: int, reason: str, *, has_machine: bool) -> None:
         super().__init__(f"entry {index} {reason}")
@@ -130,7 +131,8 @@ class Volumes:
             try:
                 with replacing(draft) as out:
                     verified = self._read(volume, genesis, trusted, out)
-                # With skipped commands, each volume's own marks say when the store was full.
+                # With skipped commands, the result depends on what each volume has noted about a
+                # full store. So equal logs can end at different revisions.
                 revision = revisions.setdefault(verified.origin.index, verified.revision)
                 if revision != verified.revision:
                     self.warn(
@@ -178,8 +180,8 @@ class Volumes:
         joined = holdings_of(union(sources, replay))
         voters = replay.importer.signers.state
         if voters and not self._states and not trusted.judge("the state", voters).is_proven:
-            self._read_states(documents.chain.genesis)  # only then, because it copies each volume
-        # The members do not run, so we sign for them, and only what could be verified.
+            self._read_states(documents.chain.genesis)  # this is costly: it copies each volume
+        # The members do not run, so we sign the verified documents with the keys on their volumes.
         genesis = documents.rules.genesis
         now_ms = int(time.time() * 1000)
         signed = (
@@ -187,11 +189,13 @@ class Volumes:
             for _, signer in self._held
         )
         witnesses = list(filter(documents.is_witness, signed))
-        for_all = (replace(one, versions=one.versions * len(witnesses)) for one in joined)
+        for_all = (
+            replace(holding, versions=holding.versions * len(witnesses)) for holding in joined
+        )
         return document_parts(witnesses, for_all)
 
     def _read_states(self, genesis: EpochRecord) -> None:
-        """Note each volume's checkpoint by its key. A key must confirm no other state."""
+        """Note each volume's checkpoint, so that its key signs only for the state that it holds."""
         for key, volume in self._volumes.items():
             # `_read_all` reports a volume that cannot be read.
             with suppress(Exception), closing(backup_of(volume, genesis, None)) as parts:
@@ -216,7 +220,7 @@ class Volumes:
         index = entry.header.index
         if self.until is not None and index > self.until:
             replay.take_part(BackupLinks((entry.header,)))
-        elif index == replay.index + 1:  # this verifies the state first, without a time limit
+        elif index == replay.index + 1:  # reading `index` verifies the state, outside the limit
             machine = replay.importer.record(entry.header.epoch).settings.machine
             is_skipped = self.skip_commands_from is not None and index >= self.skip_commands_from
             stuck = partial(_StuckError, index, has_machine=machine is not None and not is_skipped)
