@@ -1,4 +1,8 @@
-"""Reads the genesis, the admin key and the epoch records in a cluster's directory."""
+"""Reads the genesis, the admin key and the epoch records in a cluster's directory, for commands.
+
+The *genesis* is the first signed record of the cluster's members. Each later *epoch record* is
+verified against the earlier ones, so together they form a *chain*.
+"""
 
 from __future__ import annotations
 
@@ -37,17 +41,16 @@ def load_genesis(data_dir: Path) -> SignedGenesis:
 def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519Signer:
     """Load the admin key. Raises NoClusterError.
 
-    If `record` names the next key of a rotation that is not finished, load that one. If it has
-    sites, load the site's key.
+    During an unfinished rotation, load the next key if `record` already names it. If several sites
+    share the cluster, there is no admin key, so load this site's key.
     """
     with suppress(KeyFileError):
         successor = Ed25519Signer.load(data_dir / "admin.next.key")
         if record is not None and record.admin == successor.public_key:
             return successor
+    name = "site.key" if record and record.has_sites else "admin.key"
     try:
-        return Ed25519Signer.load(
-            data_dir / ("site.key" if record and record.has_sites else "admin.key")
-        )
+        return Ed25519Signer.load(data_dir / name)
     except KeyFileError as error:
         raise NoClusterError(str(error)) from None
 

@@ -1,7 +1,7 @@
-"""Fetches and verifies a cluster's epoch records.
+"""Fetches and verifies a cluster's epoch records, so that a command knows the current members.
 
-No replica is trusted. A record is accepted only with a valid certificate, and only a record proves
-that an epoch has begun.
+An *epoch* is a period with fixed members, settings and protocol. The first record is the *genesis*.
+No replica is trusted: a later record counts only if a quorum of the previous members has signed it.
 """
 
 from __future__ import annotations
@@ -35,13 +35,17 @@ async def newest_chain(
 ) -> RecordChain:
     """Like `fetch_chain`, starting from the records in a directory. Raises AdminError.
 
-    `with_recent` also fetches the recent records that the directory has skipped.
+    A directory skips records that only switch the protocol. `with_recent` fetches the recent ones.
     """
     known = load_records(data_dir, warn)
     trust = load_trust(data_dir)
     if with_recent:
-        pairs = zip([genesis, *(one.record for one in known)], known, strict=False)
-        known = tuple(one for last, one in pairs if one.record.configuration != last.configuration)
+        predecessors = [genesis, *(certified.record for certified in known)]
+        known = tuple(
+            certified
+            for previous, certified in zip(predecessors, known, strict=False)
+            if certified.record.configuration != previous.configuration
+        )
     async with http_session() as http:
         return await fetch_chain(http, genesis, known, trust, warn)
 

@@ -1,4 +1,12 @@
-"""Copies the new rows of a running cluster's trail into an archive."""
+"""Copies the new rows of a running cluster's audit trail into an archive (`dwcp archive create`).
+
+The members keep the trail only for a limited time, but they remember the hashes of each archive.
+A run repeats these steps until it has all rows:
+
+1. *Prepare*: the members pack the next rows into a *part*, and we store it.
+2. *Commit*: the members add the part to their hashes of the archive.
+3. We store the members' signed answer, the *receipt*. It proves the archive without a cluster.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +24,7 @@ from dwcp_runtime.trail import PAGES_MAX
 
 
 async def find_archives(client: Client, archive_id: bytes | None = None) -> tuple[Archive, ...]:
-    """What today's members know of one archive, or of all. Raises DWCPError."""
+    """Ask the members for the state of one archive, or of all archives. Raises DWCPError."""
     _, found = await driver_of(client).ask(audit.ArchiveListRequest(archive_id), audit.ArchiveList)
     return found.archives
 
@@ -27,7 +35,7 @@ async def forget_archive(client: Client, archive_id: bytes) -> None:
 
 
 class Archiver:
-    """One run. It can be interrupted at any point, and the next run continues."""
+    """One run of archiving. It can be interrupted at any point, and the next run continues."""
 
     def __init__(self, location: Location) -> None:
         self._location = location
@@ -40,19 +48,20 @@ class Archiver:
         genesis = client.genesis.hash()
         trusted = TrustedHistory.of(driver.chain)
         archive_id, stored_parts = await to_thread(self._open, genesis, trusted)
-        before = next(iter(await find_archives(client, archive_id)), None)
+        found = await find_archives(client, archive_id)
+        before = found[0] if found else None
         await to_thread(self._check_location, genesis, before)
         for _ in range(PAGES_MAX):
             request = audit.ArchivePrepareRequest(archive_id)
             _, prepared = await driver.ask(request, audit.ArchivePrepared)
             archive = prepared.archive
             committed_parts = archive.parts - 1 if prepared.part else archive.parts
-            if committed_parts < stored_parts:  # it was forgotten, and its id was used again
+            if committed_parts < stored_parts:  # the members forgot it, and restarted under its id
                 raise self._forgotten()
             stored_parts = archive.parts
             if prepared.part:
                 await to_thread(self._location.write_part, archive.trees[-1], prepared.part)
-            # Also without new rows, so that the receipt is always signed by today's members.
+            # Commit even without new rows, so that the current members sign the receipt.
             commit = audit.ArchiveCommitRequest(archive_id, archive.hash())
             header, _ = await driver.ask(commit, audit.ArchiveCommitted, receipt=True)
             await to_thread(self._location.write_receipt, genesis, header.receipt)
@@ -71,12 +80,12 @@ class Archiver:
             return self._location.archive_id(create=True), 0
         ((_, committed),) = checked.content.executed
         assert isinstance(committed, audit.ArchiveCommitted), "no other kind is accepted"
-        # The id may be lost, or replaced by another first run at the same time.
+        # The file with the id may be lost, or two first runs may have raced to write it.
         self._location.repair_id(committed.archive.id)
         return committed.archive.id, committed.archive.parts
 
     def _forgotten(self) -> ArchiveError:
-        """The run must stop, because a new receipt would replace the only proof of old parts."""
+        """The error for a forgotten archive. Going on would overwrite its only valid receipt."""
         return ArchiveError(
             f"the members have forgotten the archive in {self._location.url}: name a new "
             "location. You can still read this one with --offline"

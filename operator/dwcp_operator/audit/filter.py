@@ -1,4 +1,4 @@
-"""An auditor's question."""
+"""Selects the rows of the audit trail that `dwcp audit` shows: by key, author, revision or time."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ class Filter:
     until_ms: int | None = None
 
     def takes(self, request: Request, change: TrailChange) -> bool:
-        """True for a row to show. One about a range matches all keys in that range."""
+        """True if the row matches. A row about a range of keys matches each key in that range."""
         prefix = self.prefix
+        # A revision or time of 0 is unknown, so it must not pass an upper bound.
         return (
             (self.key is None or change.concerns(self.key))
             and (prefix is None or change.key.startswith(prefix) or change.concerns(prefix))

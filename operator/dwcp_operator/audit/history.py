@@ -1,8 +1,12 @@
-"""Finds out who vouches for the rows of an audit, and reads those rows.
+"""Reads the rows of the audit trail for `dwcp audit`, and finds out who vouches for them.
 
-With a running cluster, today's members name the archive's hashes in an ordinary verified read. No
-file has a say in that, so former members' keys are useless, and missing parts show even at the end.
-Without a cluster, the archive's newest receipt names the hashes, and TrustedHistory judges it.
+Recent rows come from the members. Older rows are in an *archive*, whose files (*parts*) are checked
+against hashes. There are two sources for those hashes:
+
+- If the cluster runs, its current members name them. Then even stolen keys of former members cannot
+  forge the archive, and we notice if its newest parts are missing.
+- Otherwise they come from the archive's *receipt*, the members' signed answer at its last update.
+  `TrustedHistory` judges whether those signers can still be trusted.
 """
 
 from __future__ import annotations
@@ -40,7 +44,7 @@ _Item = TypeVar("_Item")
 
 
 class Spool(Generic[_Item]):
-    """A list in an empty temporary file. Add all items before you read any."""
+    """A list that is kept in a temporary file, which must start empty. Add first, then read."""
 
     def __init__(self, file: IO[bytes], shape: type[_Item]) -> None:
         self._file = file
@@ -59,7 +63,7 @@ class Spool(Generic[_Item]):
 
 @dataclass(slots=True)
 class History:
-    """The rows that a question needs, from an archive, from the running cluster, or from both.
+    """The rows that an audit needs, from an archive, from the running cluster, or from both.
 
     Call `ask_members` or `read_receipt`, and then `rows`. All raise ArchiveError, RefutedError and
     OSError.
@@ -71,16 +75,16 @@ class History:
     records: Sequence[EpochRecord] = ()
     archive: Archive | None = None
     revision: int = 0
-    """Each change of a key up to this revision is in the rows, or in a gap."""
+    """Every change up to this revision is in the rows, unless `gaps` reports it as missing."""
     is_offline: bool = False
     gaps: dict[Log, Span] = field(default_factory=dict)
-    """Those within the question's times and revisions. The gaps of one log are joined."""
+    """The missing rows within the wanted times and revisions, as one span for each log."""
     progress: str = "asking the members"
-    """Another thread may read this."""
+    """What is being done now, for the user. Another thread may read it."""
     _pages: Iterable[TrailPage] = ()
 
     async def ask_members(self, client: Client, pages: Spool[TrailPage] | None) -> None:
-        """Get the archive's hashes, and with `pages` the rows after it. Also raises DWCPError."""
+        """Get the archive's hashes. Save the newer rows in `pages`, if given. Raises DWCPError."""
         position = TrailPosition()
         if self.location is not None:
             found = await find_archives(client, self.location.archive_id())
@@ -107,7 +111,7 @@ class History:
         """Get the archive's hashes without a cluster."""
         assert self.location is not None, "only an archive has a receipt"
         assert trusted.genesis is not None, "the user has named a cluster"
-        self.location.archive_id()  # explains a wrong location or key
+        self.location.archive_id()  # raises a clear error if the location or the key is wrong
         receipt = self.location.receipt(trusted.genesis)
         if receipt is None:
             raise ArchiveError(
@@ -127,7 +131,7 @@ class History:
         self.is_offline = True
 
     def rows(self) -> Iterator[Row]:
-        """At least the wanted rows, oldest first. Afterwards, `gaps` is complete."""
+        """Yield the wanted rows and maybe others, oldest first. Afterwards, `gaps` is complete."""
         for page in self._parts_and_pages():
             for gap in page.gaps:
                 self._add_gap(gap)

@@ -1,8 +1,11 @@
-"""The files of an archive, in a directory or a bucket. Nothing in them is trusted.
+"""Reads and writes the files of an audit archive, in a directory or a bucket.
 
     id.dwcpaudit                        the id under which the members know this archive
-    parts/000/000001-HASH.dwcpaudit     a Part. Each folder has a thousand
-    receipt-GENESIS.dwcpaudit           the receipt of that cluster's newest commit
+    parts/000/000001-HASH.dwcpaudit     a *part*: some rows of the audit trail, 1,000 per folder
+    receipt-GENESIS.dwcpaudit           a cluster's signed confirmation of its last update
+
+The files are not trusted. The parts form binary trees, in which a part names the hashes of its two
+children. The caller gets the hashes of the roots from the members or from a verified receipt.
 
 A reader knows each name that it needs, so nothing is ever listed. The hash in a part's name keeps
 two writers, or a restored cluster and its predecessor, from overwriting each other's parts.
@@ -65,11 +68,11 @@ class Location:
         self._write(ID_FILE, _ID_PREFIX + archive_id)
 
     def receipt(self, genesis: bytes) -> bytes | None:
-        """The unverified receipt of this cluster's newest commit, if it has made one."""
+        """The unverified receipt of the cluster with this genesis hash, or None."""
         return self._read(receipt_name(genesis))
 
     def write_receipt(self, genesis: bytes, receipt: bytes) -> None:
-        """Replace that receipt."""
+        """Replace the receipt of the cluster with this genesis hash."""
         self._write(receipt_name(genesis), receipt)
 
     def part(self, tree: PartTree) -> Part:
@@ -77,7 +80,7 @@ class Location:
         name = part_name(tree)
         try:
             data = self._read(name)
-        except ArchiveError as error:  # the key is right, because it has opened the id
+        except ArchiveError as error:  # the key has decrypted the id, so the part is at fault
             raise RefutedError(str(error)) from None
         if data is None or part_hash(data) != tree.hash:
             fault = "is missing" if data is None else "is not the part that the members vouch for"

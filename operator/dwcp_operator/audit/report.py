@@ -1,7 +1,9 @@
-"""What `dwcp audit` shows: the rows of the trail, and between them changes of the configuration.
+"""Builds the output of `dwcp audit`: the rows of the audit trail, and changes of the configuration.
 
-Those are the differences between epoch records. A chain has every record that changed something, so
-they are complete since the genesis. The trail adds their time and revision, while it has them.
+Each change of the members, clients or settings begins an *epoch* with a new signed record. The rows
+for these changes come from comparing consecutive records. Such records are never deleted, so these
+rows are complete since the cluster began. Their time and revision come from the trail's "switch"
+rows, and are unknown if the trail no longer has those.
 """
 
 from __future__ import annotations
@@ -98,7 +100,8 @@ def rows(history: History) -> Iterator[Fields]:
     wanted = history.wanted
     restores = history.archive.restores if history.archive else ()
     first_revision = restores[-1].first_revision if restores else 0
-    # A rule that the cluster had from the start gets a row too: auditors ask since when it holds.
+    # Compare the first record with a copy that has no append-only prefixes. The initial prefixes
+    # then get a row too, which tells auditors since when they apply.
     no_rule = replace(records[0].settings, append_only=()).encoded()
     steps = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records)))
     revision = 0
@@ -123,7 +126,10 @@ def rows(history: History) -> Iterator[Fields]:
     for request, change in history.rows():
         # Rows from before a restore name the old cluster's epochs.
         if change.revision >= first_revision:
-            while steps and steps[0][1].epoch <= request.epoch:
+            while steps:
+                _, upcoming = steps[0]
+                if upcoming.epoch > request.epoch:
+                    break
                 yield from configuration(*steps.popleft())
             revision = change.revision
             if change.operation == "switch":
@@ -164,12 +170,12 @@ def _time(wall_ms: int) -> str | None:
 
 
 def _text(data: bytes) -> str | None:
-    """Different bytes never get the same text."""
+    """Decode bytes with escapes, so that different bytes never get the same text."""
     return data.replace(b"\\", b"\\\\").decode(errors="backslashreplace") if data else None
 
 
 def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
-    """What has changed from one record to the next: phrases, by the operation to show."""
+    """Describe what has changed between two records, grouped by the operation to show."""
     before = sites_of(old)
     after = sites_of(new)
     policy = []
@@ -192,9 +198,9 @@ def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
 def _changed(
     old: Sequence[Member | ClientIdentity], new: Sequence[Member | ClientIdentity]
 ) -> list[str]:
-    before = {one.name for one in old}
-    after = {one.name for one in new}
-    added = (one.name for one in new if one not in old)
+    before = {party.name for party in old}
+    after = {party.name for party in new}
+    added = (party.name for party in new if party not in old)
     phrases = [f"{'changed' if name in before else 'with'} {name}" for name in added]
     return phrases + [f"without {name}" for name in sorted(before - after)]
 
@@ -211,11 +217,11 @@ def _rights(record: EpochRecord) -> list[str]:
 
 
 def _approvers(old: EpochRecord, new: EpochRecord) -> list[str]:
-    """Who has signed the order. Honest members certify a record only after checking that."""
+    """Who has authorized the change. Honest members check these signatures before they agree."""
     before = sites_of(old)
     after = sites_of(new)
     if before is None or after is None:
         return ["the admin"]  # no site can have this name
     if before.policy != after.policy:
         return sorted({approval.site for approval in after.approvals})
-    return [one.site for one in after.lists if one not in before.lists]
+    return [listed.site for listed in after.lists if listed not in before.lists]

@@ -1,1 +1,1 @@
-"""The work of `dwcp status`, `top` and `report`."""
+"""Collects the data that `dwcp status`, `dwcp top` and `dwcp report` show."""

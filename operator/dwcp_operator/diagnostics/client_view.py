@@ -1,8 +1,8 @@
-"""A cluster's status for someone who has only a client's directory.
+"""Computes a cluster's status for `dwcp status`, if the user has only a client's directory.
 
-The members sign their reports, and the operator's rules decide what d+1 of them agree on. A client
-sees no processes and no manifest, and cannot tell a stopped member from a broken link to it. The
-status leaves out what depends on those, or calls it unknown.
+It asks the members for their signed reports, and evaluates them with the operator's rules. But a
+client sees no processes and no manifest, and cannot tell a stopped member from a broken link. So
+the status omits some fields, and shows some conditions as unknown.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ from dwcp_operator.status.conditions import (
 from dwcp_operator.status.sites import site_status
 
 CHECK_EVERY_S: Final = 10.0
-"""How long a request that got through counts. Each one opens a session and adds log entries."""
+"""How long a successful test request counts. Each one opens a session and adds log entries."""
 _UNKNOWN_CONDITIONS: Final = ("Progressing", "ZonesSpread", "NodesSpread")
 _UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "clients")
 
@@ -103,7 +103,7 @@ class ClientView:
         return {member.name: answers[member.name] for member in self._chain.current.members}
 
     async def _current_answers(self) -> dict[str, Report | str]:
-        """The answers of the newest record's members. Fetches records only if some may be new."""
+        """Ask the current members. First fetch newer epoch records, if there may be any."""
         if not self._has_followed:
             await self._follow()
             return await self._answers()
@@ -160,13 +160,14 @@ def situation_of(
     answers: Mapping[str, Report | str],
     request: RequestResult | None,
 ) -> Situation:
-    """The inputs of the conditions. A text in `answers` says why a member gave no report."""
+    """Turn the answers into the operator's view. A string says why a member gave no report."""
+    reports = {name: answer for name, answer in answers.items() if isinstance(answer, Report)}
     members = tuple(
         MemberObserved(
             name=member.name,
             running=True,
             endpoint=member.client,
-            report=answer if isinstance(answer := answers.get(member.name), Report) else None,
+            report=reports.get(member.name),
         )
         for member in record.members
     )
@@ -201,6 +202,7 @@ def status_of(
         summary = "Unknown"
     elif silent and summary.endswith(ABOUT_MISSING_MEMBERS):
         summary = f"{len(answers) - len(silent)} of {len(answers)} members answer"
+    machine = record.settings.machine
     return {
         "cluster": record.cluster,
         "namespace": record.namespace,
@@ -208,7 +210,7 @@ def status_of(
         **known,
         "summary": summary,
         "clusterVersion": record.version,
-        "machine": record.settings.machine and msgspec.structs.asdict(record.settings.machine),
+        "machine": msgspec.structs.asdict(machine) if machine else None,
         "seenByClient": True,
         "members": [
             member.model_dump(mode="json", by_alias=True)
@@ -217,10 +219,10 @@ def status_of(
             for member in status.members
         ],
         "conditions": [
-            {key: getattr(one, key) for key in ("type", "status", "reason", "message")}
-            | doubts.get(one.type, {})
-            for one in status.conditions
-            if one.type not in _UNKNOWN_CONDITIONS
+            {key: getattr(condition, key) for key in ("type", "status", "reason", "message")}
+            | doubts.get(condition.type, {})
+            for condition in status.conditions
+            if condition.type not in _UNKNOWN_CONDITIONS
         ],
     }
 
@@ -228,12 +230,13 @@ def status_of(
 def _doubts(
     seen: Situation, silent: Mapping[str, str], request: RequestResult | None
 ) -> dict[str, dict[str, str]]:
-    """What differs in the conditions that a client cannot decide, by their type."""
+    """For each condition that a client cannot decide, the fields to overwrite."""
     need = seen.quorum
     votes = f"{len(seen.good)} of {seen.n} members are seen to vote"
     why = {}
-    could_vote = len(seen.good) + len(silent) >= need or seen.n - len(silent) < need
-    if silent and len(seen.good) <= need and could_vote:
+    could_have_quorum = len(seen.good) + len(silent) >= need
+    too_few_answer = seen.n - len(silent) < need
+    if silent and len(seen.good) <= need and (could_have_quorum or too_few_answer):
         maybe = f"{', '.join(silent)} may be down, or not reachable from this machine"
         why["QuorumAtRisk"] = f"{votes}, and {need} are needed: {maybe}"
         if not seen.has_quorum:

@@ -1,4 +1,4 @@
-"""Collects logs and versions in one archive for a bug report, without secrets."""
+"""Collects logs and versions in one archive for `dwcp report`, and removes secrets from them."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ COMMAND_S_MAX: Final = 60
 LOG_BYTES_MAX: Final = 20 * 1024 * 1024
 """The size limit for each member's log."""
 LOG_LINES_MAX: Final = 50_000
-"""kubectl's limit in bytes would keep the beginning of a log. This one keeps the end."""
+"""Limits a log to its last lines. kubectl's limit in bytes alone would keep the beginning."""
 SECRET: Final = re.compile(
     r"(?i)((?:passw|secret|token|private.?key)[\w.-]{0,64}[\"']?\s*[:=]\s*)"
     r"(\"[^\"\n]*\"|'[^'\n]*'|[^\s,}]+)"
 )
-"""A field whose name says that its value is a secret. A liar's log must not make it slow."""
+"""Matches a field whose name suggests a secret. Names are bounded, so hostile logs stay fast."""
 URL_USER: Final = re.compile(r"(://)[^\s/@]{1,256}(?=@)")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 REMOVED: Final = "(removed)"
@@ -126,7 +126,7 @@ def _versions() -> str:
 
 
 def _without_values(node: object) -> object:
-    """Objects of Kubernetes without the texts that users put into a pod template.
+    """Remove the free text that users put into Pod templates from Kubernetes objects.
 
     A variable's name does not tell whether its value is a secret, so no value is kept.
     """
@@ -162,6 +162,7 @@ def write_archive(target: Path, files: Mapping[str, str]) -> int:
         for name, text in {"README.txt": ABOUT + listed, **clean}.items():
             data = text.encode()
             entry = tarfile.TarInfo(f"dwcp-report/{name}")
-            entry.size, entry.mtime = len(data), int(time.time())
+            entry.size = len(data)
+            entry.mtime = int(time.time())
             archive.addfile(entry, io.BytesIO(data))
     return target.stat().st_size

@@ -16,7 +16,7 @@ from dwcp.wire.quorum import agreed_highest, liars
 from dwcp.wire.status import StatusView
 
 PATIENCE_S: Final = 0.5
-"""For the members beyond a quorum. Giving up on one closes its connection."""
+"""How long to wait for the rest after a quorum has answered. Giving up closes their connections."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,8 @@ async def ask_speed(
 ) -> Speed | None:
     """Ask the members for their figures; None if no quorum answers.
 
-    `reachable` gives the URL at which this machine reaches a member's endpoint. Extends `chain`.
+    `reachable` gives the URL at which this machine reaches a member's endpoint. `chain` has the
+    records with the members' keys, and gets the newer ones that `status` calls for.
     """
     leader = status["leader"]
     members = (m for m in status["members"] if m.get("endpoint"))
@@ -55,8 +56,8 @@ async def ask_speed(
     reports, _ = await ask_statuses(chain, clients, is_enough=is_enough, patience_s=PATIENCE_S)
     if not is_quorum(record, reports):
         return None
-    # Among a quorum, this lies between the revisions of two honest members.
-    revisions = (one.revision for one in reports.values())
+    # Skip as many of the highest revisions as members may lie. The result is between honest ones.
+    revisions = (report.revision for report in reports.values())
     revision = agreed_highest(revisions, liars(len(record.members), record.trust), 0)
     modes = reports[leader].modes if leader in reports else None
     return Speed(at_s, revision, None if modes is None else modes.commit_ms)

@@ -1,4 +1,9 @@
-"""Reads the status of a local cluster, or of one on Kubernetes, as `dwcp status` prints it."""
+"""Reads the status of a local cluster, or of one on Kubernetes, as `dwcp status` prints it.
+
+A local cluster is run by a *supervisor*, the process that `dwcp up` starts. It saves the status in
+the cluster's directory. If that file is stale, or we have only a client's directory, we ask the
+members. The modules for that are imported late, so that the usual case starts quickly.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +33,13 @@ def is_available(status: dict[str, Any]) -> bool:
 
 
 def is_clients_directory(data_dir: Path) -> bool:
-    """True for a directory that names a cluster, but is not the one in which it runs."""
+    """True for a directory with a client's files, and False for the one where the cluster runs."""
     return (data_dir / "genesis.msgpack").exists() and not (data_dir / "cluster.json").exists()
 
 
 @contextmanager
 def status_reader(data_dir: Path) -> Iterator[Callable[[], dict[str, Any]]]:
-    """A function that reads the status, from either kind of directory. Both raise AdminError."""
+    """Yield a function that reads the status. Entering and reading can raise AdminError."""
     if not is_clients_directory(data_dir):
         yield lambda: local_status(data_dir)
         return
@@ -89,10 +94,11 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
         age_s = abs(time.time() - (data_dir / "status.json").stat().st_mtime)
     except (OSError, ValueError, KeyError):
         return None
-    if state_format != STATE_FORMAT:  # it would look healthy, while all other commands refuse it
+    if state_format != STATE_FORMAT:  # don't show a cluster as healthy that other commands refuse
         return None
     is_current = age_s <= LOCAL_AGE_S_MAX and psutil.pid_exists(supervisor["pid"])
-    return status if is_current and status["conditions"] and not supervisor.get("problem") else None
+    is_working = is_current and status["conditions"] and not supervisor.get("problem")
+    return status if is_working else None
 
 
 def resource_status(resource: dict[str, Any], now_s: float) -> dict[str, Any]:

@@ -1,10 +1,13 @@
-"""Compares a plan with the cluster, and writes its keys.
+"""Carries out `dwcp undo`: compares a plan with the cluster, and writes the old values back.
 
-`compare` reads each key's newest change. That also finds a key that was created and deleted again,
-unless the deletion is compacted. A transaction's conditions cannot check this.
+The *plan* is a local file with a row for each key and its old value (plan.py).
 
-`write` sends a transaction for each batch of keys. If some have changed meanwhile, it sends the
-others again. A refusal does not name its key, so the keys of a refused batch are sent one by one.
+`compare` reads each key's newest change, to find the keys that were changed after the mistake.
+Unlike a transaction's condition, this also finds a key that was created and deleted again, unless
+the deletion is compacted.
+
+`write` sends a transaction for each batch of keys. If some keys have changed meanwhile, it sends
+the rest again. A refusal does not name its key, so the keys of a refused batch are sent one by one.
 """
 
 from __future__ import annotations
@@ -38,14 +41,14 @@ IN_FLIGHT_MAX: Final = 16
 FREEING_POLL_S: Final = 0.25
 FREEING_POLLS_MAX: Final = 1200
 _ABOUT_ONE_KEY: Final = (Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION, Code.NOT_FOUND)
-"""A missing right, an append-only prefix, and a lease that has just ended."""
+"""Refusals that one key can cause: a missing right, an append-only prefix, or an ended lease."""
 
 
 class Undo:
     """One run of a complete plan. Methods raise DWCPError and UndoError.
 
-    With `overwrite`, it also undoes keys that have changed since. With `without_lease`, it also
-    puts back keys whose lease has ended.
+    With `overwrite`, it also undoes keys that have changed after the mistake. With `without_lease`,
+    it also puts back keys whose lease has ended.
     """
 
     def __init__(self, plan: Plan, *, overwrite: bool, without_lease: bool) -> None:
@@ -59,7 +62,7 @@ class Undo:
         """The first and the last revision that this run has created."""
 
     def progress(self) -> str:
-        """How far `compare` or `write` is. Another thread may ask."""
+        """The progress of `compare` or `write`. Another thread may call this."""
         return f"{self._done_rows:,} of {self._all_rows:,} keys"
 
     # --- comparing -------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""The error of an undo."""
+"""The error that `dwcp undo` reports when it cannot put old values back."""
 
 
 class UndoError(Exception):

@@ -1,4 +1,9 @@
-"""The plan of an undo: a private SQLite file with the old values, and the state of each key."""
+"""The *plan* of `dwcp undo`: a private SQLite file with the old values, and the state of each key.
+
+The cluster may compact its history while an undo writes. So sources.py first saves all old values
+here, and apply.py then writes them back. The file stays until every key is undone, so that the same
+command can continue after a crash.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +53,10 @@ class State(StrEnum):
     PUT = "put"
     DELETE = "delete"
     OVERWRITE = "overwrite"
-    """It has changed since, and the user wants it undone anyway."""
+    """The key has changed after the mistake, and the user wants it undone anyway."""
     UNDONE = "undone"
     SAME = "same"
-    """It needs no write, perhaps because an earlier run has undone it."""
+    """The key has its old value already, perhaps because an earlier run has undone it."""
     CHANGED = "changed"
     LEASE_ENDED = "lease_ended"
     REFUSED = "refused"
@@ -60,15 +65,16 @@ class State(StrEnum):
 TO_WRITE: Final = (State.PUT, State.DELETE, State.OVERWRITE)
 LEFT_ALONE: Final = (State.CHANGED, State.LEASE_ENDED, State.REFUSED)
 NO_REVISION: Final = -1
-"""No key has this `mod_revision`, so a row with it counts as changed since."""
+"""No key has this `mod_revision`, so a row with it always counts as changed after the mistake."""
 
 
 @dataclass(slots=True)
 class Row:
     """A key with its old value, which is None if the key did not exist.
 
-    `mod_revision` is the one that the key has unless it has changed since: 0 for a missing key.
-    `seen_revision` is the one that it had in the last comparison. `reason` explains a refusal.
+    - `mod_revision`: the key's expected revision, or 0 if it is expected to be missing.
+    - `seen_revision`: the key's actual revision at the last comparison with the cluster.
+    - `reason`: why the cluster has refused the write.
     """
 
     key: bytes
@@ -90,9 +96,9 @@ class Plan:
         self.added_rows = 0
         saved = database.execute("SELECT revision, source_version FROM complete").fetchone()
         self.revision: int = saved[0] if saved else 0
-        """A key has *changed since* if it has changed after this revision."""
+        """The last revision to undo. Later changes are only overwritten if the user asks."""
         self.source_version: str = saved[1] if saved else ""
-        """Tells the file with the old values from a later one of the same name."""
+        """Identifies the backup file with the old values, in case it is replaced later."""
 
     @property
     def is_complete(self) -> bool:
@@ -101,7 +107,7 @@ class Plan:
 
     @property
     def is_needed(self) -> bool:
-        """True if it is complete, and has keys that are not undone."""
+        """True if the plan is complete, and has keys that are not undone."""
         return self.is_complete and self.count(*TO_WRITE, *LEFT_ALONE) > 0
 
     def add(self, changes: Iterable[KeyChange]) -> None:
@@ -150,7 +156,7 @@ class Plan:
             yield from batch
 
     def batches(self, *states: State) -> Iterator[list[Row]]:
-        """The same rows, in groups that fit a transaction. They may be updated meanwhile."""
+        """Like `rows`, in groups that fit a transaction. The caller may update rows meanwhile."""
         last_key = b""
         while batch := self._batch_after(last_key, states):
             last_key = batch[-1].key
@@ -160,9 +166,8 @@ class Plan:
         batch: list[Row] = []
         size_bytes = 0
         query = _ROWS_AFTER.format(states=", ".join("?" for _ in states))
-        with closing(
-            self._database.execute(query, (last_key, *states, MAX_TXN_OPERATIONS))
-        ) as found:
+        cursor = self._database.execute(query, (last_key, *states, MAX_TXN_OPERATIONS))
+        with closing(cursor) as found:
             for key, value, lease, mod_revision, seen_revision, state, reason in found:
                 size_bytes += len(key) + len(value or b"")
                 if batch and size_bytes > BATCH_BYTES_MAX:
@@ -202,7 +207,7 @@ def open_plan(name: str) -> Iterator[Plan]:
 
 
 def _create_file(name: str) -> Path:
-    # Not in the cluster's directory: a client's may be read-only, and the kubectl plugin has none.
+    # We cannot use the cluster's directory. It may be read-only, and the kubectl plugin has none.
     state_home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
     folder = Path(state_home, "dwcp", "undo")
     path = folder / f"{name}.plan"

@@ -1,4 +1,7 @@
-"""Saves old values in a plan: from the running cluster's history, or from a backup."""
+"""Finds the old values that `dwcp undo` puts back, and saves them in its *plan*, a local file.
+
+`Revisions` takes them from the running cluster's history, and `Backup` from a backup.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ WithClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The cluster and the prefixes that an undo may change. `revision` was current at its start."""
+    """The cluster and the prefixes that an undo may change, and the revision when it began."""
 
     trusted: TrustedHistory
     prefixes: tuple[bytes, ...]
@@ -40,7 +43,7 @@ class Target:
         return " and ".join(keys_text(*key_range(None, b"", prefix)) for prefix in self.prefixes)
 
     def plan_name(self, source: Revisions | Backup) -> str:
-        """A name that only the same request to the same cluster gets."""
+        """The plan's file name. Repeating the same undo on the same cluster gives the same name."""
         request = msgspec.msgpack.encode((self.trusted.genesis, self.prefixes, str(source)))
         return digest("undo", request)[:16].hex()
 
@@ -73,7 +76,8 @@ class Revisions:
     def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
         """Complete the plan with the values that these revisions replaced. Raises UndoError."""
         last = self.last or target.revision
-        if (highest := max(self.first, last)) > target.revision:
+        highest = max(self.first, last)
+        if highest > target.revision:
             raise UndoError(f"there is no revision {highest}: the newest is {target.revision}")
 
         async def add_changes(client: Client) -> None:
@@ -124,8 +128,8 @@ class Backup:
     def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
         """Complete the plan with the backup's keys. Raises BackupError, OSError, UndoError.
 
-        Nothing says which of the later changes was the mistake. So the plan expects every key to be
-        missing, and a key that exists and differs from the backup counts as changed since.
+        A backup does not say which of the later changes was the mistake. So by default only missing
+        keys are put back. A key that exists and differs from the backup needs --overwrite.
         """
         from dwcp_operator.backups.sources import Sources  # it imports most of a replica
 
@@ -157,7 +161,7 @@ class Backup:
         with_client(partial(_add_newer_keys, plan, target))
 
     def _file_version(self) -> str:
-        """Empty unless it is a file. Other backups have their time in their names."""
+        """The size and time of a local file. Empty for other backups, whose names are unique."""
         path = Path(self.name)
         if not path.is_file():
             return ""
