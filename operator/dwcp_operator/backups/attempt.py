@@ -65,7 +65,7 @@ OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 """Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
-"""The time limit for testing a chain, plus 1 s per MiB of quota. A full backup may yet follow."""
+"""Testing a chain may take this long, plus 1 s per MiB of quota. Then we take a full backup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -400,7 +400,7 @@ class Attempt:
         async with http_session() as http:
             folder = self.file.parent
             sources = self._sources(record)
-            # Ask the other sites first, so that our own members have their edits by the time we ask.
+            # Ask the other sites first, so that our own members have their edits by then.
             others = [member for member in record.members if member not in sources]
             down = down_max(len(record.members), record.trust)
             self._other_sites = await self._downloader(http).witnesses(others, folder, down)
@@ -413,11 +413,12 @@ class Attempt:
                 files = await self._downloader(http).documents(asked, folder, versions)
             except NotTakenError as error:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
-            known = early or await download.members_of(http, records, self._trust)
-            members, index_min, size_bytes, self._has_quorum = known
+            survey = early or await download.members_of(http, records, self._trust)
+            self._has_quorum = survey.has_quorum
             # Lowering the quota deletes no data.
-            self._quota_bytes = max(record.settings.quota_bytes, size_bytes)
-            return record, files, [sources[m] for m in members if m in sources], index_min
+            self._quota_bytes = max(record.settings.quota_bytes, survey.size_bytes)
+            senders = [sources[member] for member in survey.members if member in sources]
+            return record, files, senders, survey.index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:
         """Map each member that accepts our permit to a copy with the URL that we should use."""

@@ -70,7 +70,7 @@ def _check_identity(cloud: Cloud) -> None:
         has_identity = _are_set(_AZURE_IDENTITY)
         advice = "enable Workload Identity, and annotate it with azure.workload.identity/client-id"
     else:
-        # GKE's metadata server has the same address as the node's, which gives out the node's token.
+        # GKE's metadata server has the same address as the node's, which has the node's token.
         has_identity = _metadata_server_name() == "GKE Metadata Server"
         advice = "enable Workload Identity on the node pool"
     if not has_identity:

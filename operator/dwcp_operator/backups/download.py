@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import aiohttp
 import msgspec
@@ -173,17 +173,23 @@ class Downloader:
             system.sync_file(file.fileno())
 
 
+class Survey(NamedTuple):
+    """What the members' statuses say about the backup to take."""
+
+    members: list[Member]
+    """Whom to ask, silent ones last. The order is random, so a liar cannot stall every attempt."""
+    index_min: int
+    """The log index that the backup must reach. At least one honest member has executed it."""
+    size_bytes: int
+    """The size of the store."""
+    has_quorum: bool
+    """Whether a quorum has answered. If not, `index_min` may be far too low."""
+
+
 async def members_of(
     http: aiohttp.ClientSession, chain: RecordChain, trust: Trust = pinned
-) -> tuple[list[Member], int, int, bool]:
-    """Ask the members for their statuses, and return four values:
-
-    1. The members to download from. Silent ones come last. The order is otherwise random, so that a
-       liar cannot stall every attempt.
-    2. The log index that a backup must reach. At least one honest member has executed it.
-    3. The store's size in bytes.
-    4. Whether a quorum has answered. If not, the index may be far too low.
-    """
+) -> Survey:
+    """Ask the members for their statuses, to prepare a download."""
     record = chain.current
     clients = clients_of(http, record.members, trust)
     enough = partial(is_quorum, record)
@@ -195,4 +201,9 @@ async def members_of(
     indexes = (status.applied_index for status in statuses.values())
     sizes = (status.store.size_bytes for status in statuses.values() if status.store)
     f = liars(len(record.members), record.trust)
-    return members, agreed_highest(indexes, f, -1), agreed_highest(sizes, f, 0), enough(statuses)
+    return Survey(
+        members=members,
+        index_min=agreed_highest(indexes, f, -1),
+        size_bytes=agreed_highest(sizes, f, 0),
+        has_quorum=enough(statuses),
+    )

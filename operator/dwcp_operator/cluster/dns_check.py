@@ -31,7 +31,9 @@ class DnsCheck:
 
     def problem(self, members: Iterable[MemberObserved], now_s: float) -> str | None:
         """A message for the user if all lookups have failed for PATIENCE_S, otherwise None."""
-        hosts = [host_of(m.endpoint) for m in members if m.report and not m.is_remote]
+        hosts = [
+            host_of(member.endpoint) for member in members if member.report and not member.is_remote
+        ]
         if not hosts or not all(map(lookup_problem, hosts)):
             self._failing_since_s = None
             return None

@@ -172,13 +172,13 @@ class Genesis:
             return None
         members = self.chain.current.members
         if self.chain.current.epoch > 0:  # later members were invited, and sign no genesis
-            signed = frozenset(m.name for m in members)
+            signed = frozenset(member.name for member in members)
         else:
             places = zip(members, self.signed.member_sigs, strict=True)
-            signed = frozenset(m.name for m, sig in places if sig)
+            signed = frozenset(member.name for member, sig in places if sig)
         return GenesisHeld(
             hash=self.signed.record.hash(),
-            identities={m.name: m.identity for m in members},
+            identities={member.name: member.identity for member in members},
             signed=signed,
             published=self.published,
         )
@@ -287,7 +287,7 @@ class Genesis:
         """
         problem = self._foreign(signed.record)
         # A lying member can sign a valid genesis with an admin key of its own. But it cannot name
-        # our key, because a record is only valid if the admin key that it names has signed.
+        # our key, because an admin key must sign before a record can name it.
         admins = (signed.record.admin, chain.current.admin)
         if problem is None and not any(map(self._keyring.admin().find, admins)):
             problem = "another admin key signed it"
@@ -359,7 +359,7 @@ class Genesis:
             return f"it has cluster id {record.cluster_id.hex()}, not {cluster_id}"
         if (record.cluster, record.namespace) != (metadata.name, metadata.namespace):
             return f"it belongs to {record.namespace}/{record.cluster}"
-        if any(not m.name.startswith(f"{metadata.name}-") for m in record.members):
+        if any(not member.name.startswith(f"{metadata.name}-") for member in record.members):
             return "its members are different"
         return None
 

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import aiohttp
 
@@ -50,8 +50,15 @@ from dwcp_runtime.waiting import wait_at_most
 LATE_PATIENCE_S: Final = 0.05
 """How long to wait for a member that was late last time. It must not slow down every round."""
 
-_Shown = tuple[bytes | None, GenesisSeen | None, Report | None]
 _Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
+
+
+class _Shown(NamedTuple):
+    """The verified answers of one of our own members."""
+
+    identity: bytes | None = None
+    genesis: GenesisSeen | None = None
+    report: Report | None = None
 
 
 def utc_now() -> str:
@@ -186,7 +193,11 @@ class Observer:
         standing = self._genesis.standing
         if standing is None or standing.record is None:
             return {}
-        return {m.name: m for m in standing.record.members if not standing.owns(m.name)}
+        return {
+            member.name: member
+            for member in standing.record.members
+            if not standing.owns(member.name)
+        }
 
     def _quorum_silence(self, own_members: list[MemberObserved]) -> QuorumSilence:
         if self._genesis.chain is None:
@@ -350,7 +361,7 @@ class Observer:
         signed = self._genesis.signed
         chain = self._genesis.chain
         if probe is None:
-            return None, None, None
+            return _Shown()
         known_key = None
         if signed is not None and chain is not None:
             number = chain.current.member_named(name)
@@ -358,18 +369,18 @@ class Observer:
             report = await probe.report(signed.record, utc_now(), chain.current, self.history.query)
             if report is not None:
                 await self._collect(probe)
-                return known_key, GenesisSeen(signed.record.hash(), complete=True), report
+                return _Shown(known_key, GenesisSeen(signed.record.hash(), complete=True), report)
         member_genesis = await self.genesis_of(name)
         seen = None
         if member_genesis is not None:
             seen = GenesisSeen(member_genesis.record.hash(), is_complete(member_genesis))
         if seen is not None and signed is None:
             # Our copy is lost, and perhaps the token too. The signatures authenticate this genesis.
-            return None, seen, None
+            return _Shown(genesis=seen)
         token = self._keyring.token(name)
         shown = await probe.identity(token, known_key)
         self.identities[name] = shown
-        return shown.identity, seen, None
+        return _Shown(shown.identity, seen)
 
     async def genesis_of(self, name: str) -> SignedGenesis | None:
         """The genesis that a member serves. If we have stored none, also look on its volume.

@@ -376,7 +376,9 @@ class Reconciler:
             joining = tuple(name for name in asked if name not in known.used)
             own = tuple(filter(self._genesis.owns, known.members))
             members = self._genesis.chain.current.members if self._genesis.chain else ()
-            urls = dict.fromkeys(known.members, "") | {m.name: m.client for m in members}
+            urls = dict.fromkeys(known.members, "") | {
+                member.name: member.client for member in members
+            }
             self._platform.set_members(own, joining, urls, known.used if known.is_current else None)
         self._reads.note_read(began)
         return True
@@ -516,9 +518,10 @@ class Reconciler:
         votes = len(seen.good) >= seen.quorum and seen.inconsistency is None
         if not votes:
             await self._check.close()  # its result says nothing about the next quorum
-        if votes and self._quorum_since is None:
+            self._quorum_since = None
+        elif self._quorum_since is None:
+            self._quorum_since = time.monotonic()
             self._reads.mark_stale()  # with a quorum, the clients can be brought up to date
-        self._quorum_since = (self._quorum_since or time.monotonic()) if votes else None
         if after.summary.startswith(WORKING) and (trouble or self._failed_rounds > 1):
             # A single failure is usually a conflict with another writer.
             after = after.model_copy(

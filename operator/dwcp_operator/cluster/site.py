@@ -337,7 +337,9 @@ class SiteAgent:
                 if probe := self._observer.probe(name):
                     await probe.leave_notice(signed, key)
 
-        await asyncio.gather(*(leave(m.name) for m in self._observer.replicas() if m.running))
+        await asyncio.gather(
+            *(leave(member.name) for member in self._observer.replicas() if member.running)
+        )
         probes = self._observer.probes() if self._orders else {}
         await self._sending.ask(
             {name: partial(_send, probe, self._orders) for name, probe in probes.items() if probe}

@@ -119,8 +119,9 @@ class ClientView:
             self._probes(), lambda probe: probe.report(self._genesis, utc_now(), record)
         )
         return {
-            m.name: reports.get(m.name) or problems.get(m.name, f"{m.name} is starting")
-            for m in record.members
+            member.name: reports.get(member.name)
+            or problems.get(member.name, f"{member.name} is starting")
+            for member in record.members
         }
 
     async def _follow(self) -> None:
@@ -248,7 +249,11 @@ def _doubts(
     unknown = {"status": "Unknown", "reason": str(Reason.NOT_CHECKED)}
     changes = {kind: unknown | {"message": message} for kind, message in why.items()}
     if silent:
-        idle = [f"{m.name} is not ready" for m in seen.observed.members if m.report and not m.ready]
+        idle = [
+            f"{member.name} is not ready"
+            for member in seen.observed.members
+            if member.report and not member.ready
+        ]
         causes = [text.partition(": ")[0] for text in silent.values()]
         changes["Degraded"] = ({} if idle else unknown) | {"message": "; ".join([*idle, *causes])}
     return changes

@@ -41,13 +41,14 @@ async def ask_speed(
     records with the members' keys, and gets the newer ones that `status` calls for.
     """
     leader = status["leader"]
-    members = (m for m in status["members"] if m.get("endpoint"))
+    members = (member for member in status["members"] if member.get("endpoint"))
 
     def is_enough(reports: dict[str, StatusView]) -> bool:
         return leader in reports and is_quorum(chain.current, reports)
 
     clients = [
-        MemberClient(http, m["name"], reachable(m["endpoint"]), recent=recent) for m in members
+        MemberClient(http, member["name"], reachable(member["endpoint"]), recent=recent)
+        for member in members
     ]
     if (status.get("epoch") or 0) > chain.current.epoch:
         await follow_chain(chain, lambda _: clients)

@@ -104,7 +104,7 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
 def resource_status(resource: dict[str, Any], now_s: float) -> dict[str, Any]:
     """The status in a DWCPCluster that was read from Kubernetes, shaped like a local one."""
     status = status_to_show(resource, now_s)
-    members = [{"pid": None, "role": "follower", **m} for m in status.get("members", [])]
+    members = [{"pid": None, "role": "follower", **member} for member in status.get("members", [])]
     return {
         "cluster": resource["metadata"]["name"],
         "namespace": resource["metadata"]["namespace"],

@@ -65,7 +65,11 @@ class Agreement:
 
 def verified_reports(observed: Observed) -> dict[str, Report]:
     """Reports of running members by name."""
-    return {m.name: m.report for m in observed.members if m.running and m.report is not None}
+    return {
+        member.name: member.report
+        for member in observed.members
+        if member.running and member.report is not None
+    }
 
 
 def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -> Agreement:
@@ -75,10 +79,10 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     # counts all members that may lie or be down.
     n = len(names)
     f = faulty_max(n, trust)
-    active = [r for r in reports.values() if r.active]
-    epoch = max(agreed_values((r.epoch for r in reports.values()), f), default=None)
-    views = agreed_values(((r.epoch, r.view, r.primary) for r in active), f)
-    modes = agreed_values((r.mode for r in active), f)
+    active = [report for report in reports.values() if report.active]
+    epoch = max(agreed_values((report.epoch for report in reports.values()), f), default=None)
+    views = agreed_values(((report.epoch, report.view, report.primary) for report in active), f)
+    modes = agreed_values((report.mode for report in active), f)
     _, view, primary = max(views, default=(None, None, None))
     proven, claimed = _evidence(reports, f)
     suspicions = (
@@ -89,7 +93,9 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     )
     faulty = {**_state_mismatches(reports, f), **proven}
     # A member that is in the middle of a view change is not active, and does not vote.
-    in_view = (name for name, r in reports.items() if (r.epoch, r.view) == (epoch, view))
+    in_view = (
+        name for name, report in reports.items() if (report.epoch, report.view) == (epoch, view)
+    )
     voting = (name for name in in_view if _votes(reports[name]))
     links = {name: report.links for name, report in reports.items()}
     # A few diverged members are broken, and get replaced. If more have diverged, no state is the
@@ -101,13 +107,15 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
         view=view,
         primary=primary,
         mode=max(modes, default=None),
-        final_index=agreed_highest((r.final_index for r in reports.values()), f, 0),
+        final_index=agreed_highest((report.final_index for report in reports.values()), f, 0),
         faulty=faulty,
         good=frozenset(name for name in voting if name in names and name not in broken),
         claimed=claimed,
         suspected=dict(sorted(agreed_values(suspicions, f))),
-        round_trip_us=_median((r.round_trip_us for r in reports.values()), quorum(n, trust)),
-        store=agreed_store((r.store for r in reports.values()), f),
+        round_trip_us=_median(
+            (report.round_trip_us for report in reports.values()), quorum(n, trust)
+        ),
+        store=agreed_store((report.store for report in reports.values()), f),
         heard=heard_members(links, liars(n, trust)),
         cuts=cut_links(links, liars(n, trust)),
     )
@@ -122,7 +130,11 @@ def cluster_clock_ms(
     reports: Mapping[str, Report], n: int, trust: Trust = "Byzantine"
 ) -> int | None:
     """The cluster's clock, between the readings of two honest members. None without a quorum."""
-    readings = (r.clock_ms + r.age_ms for r in reports.values() if r.clock_ms is not None)
+    readings = (
+        report.clock_ms + report.age_ms
+        for report in reports.values()
+        if report.clock_ms is not None
+    )
     return _median(readings, quorum(n, trust))
 
 
@@ -158,9 +170,10 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
 def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
     """Members whose signed state digest differs from d+1 others' at the same checkpoint."""
     states = {
-        name: (r.stable_checkpoint, r.stable_state)
-        for name, r in reports.items()
-        if r.stable_checkpoint > 0 and r.stable_state  # a new epoch has no digest at first
+        name: (report.stable_checkpoint, report.stable_state)
+        for name, report in reports.items()
+        if report.stable_checkpoint > 0
+        and report.stable_state  # a new epoch has no digest at first
     }
     agreed = dict(agreed_values(states.values(), f))
     return {

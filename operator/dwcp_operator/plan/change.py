@@ -72,15 +72,17 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     known = observed.membership
     assert known is not None, "a change is wanted"
     waiting = [
-        m.name
-        for m in observed.joining
-        if m.name not in known.used and not _is_given_up(desired, m) and not desired.is_misplaced(m)
+        member.name
+        for member in observed.joining
+        if member.name not in known.used
+        and not _is_given_up(desired, member)
+        and not desired.is_misplaced(member)
     ][:need]
     prefix = desired.prefix
-    taken = {*known.used, *observed.retained, *(m.name for m in observed.joining)}
+    taken = {*known.used, *observed.retained, *(member.name for member in observed.joining)}
     # A site counts on from its present members, and not from all names ever used. Somebody who
     # stole its former key may have used the highest possible number.
-    ours = {m.name for m in (*observed.own(known.members), *observed.joining)}
+    ours = {member.name for member in (*observed.own(known.members), *observed.joining)}
     predecessors = ours if desired.has_policy else taken
     suffixes = (name.removeprefix(prefix) for name in predecessors)
     numbers = [int(suffix) for suffix in suffixes if suffix.isdecimal()]
@@ -100,7 +102,9 @@ def never_joined(observed: Observed) -> list[str]:
     known = observed.membership
     if known is None or not known.is_current:
         return []
-    newest = max(((len(m.name), m.name) for m in observed.own(known.members)), default=(0, ""))
+    newest = max(
+        ((len(member.name), member.name) for member in observed.own(known.members)), default=(0, "")
+    )
     return [n for n in observed.retained if n not in known.used and (len(n), n) < newest]
 
 
@@ -190,7 +194,11 @@ def _without_documents(desired: Desired, wanted: MembershipChange, observed: Obs
     Documents are not in the log, and former members are not asked for them.
     """
     assert observed.membership is not None, "a change is wanted"
-    reports = {m.name: m.report for m in (*observed.members, *observed.joining) if m.report}
+    reports = {
+        member.name: member.report
+        for member in (*observed.members, *observed.joining)
+        if member.report
+    }
     staying = [name for name in wanted.members if name in reports]
     behind = [name for name in staying if reports[name].documents_behind]
     needed = quorum(min(len(observed.membership.members), len(wanted.members)), desired.trust)
@@ -221,7 +229,9 @@ def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) ->
         return
     reports = verified_reports(observed)
     settled = has_settled(known, reports, desired.trust)
-    abandoned = [m.name for m in observed.joining if m.running and m.name not in joining]
+    abandoned = [
+        member.name for member in observed.joining if member.running and member.name not in joining
+    ]
     for name in (*observed.former, *abandoned):
         if desired.site is not None and name in known.members:
             continue  # it still votes, even if this directory has the wrong site key

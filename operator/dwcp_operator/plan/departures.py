@@ -174,11 +174,19 @@ def _outdated(
     """Choose one member that differs from the spec in a way that a restart cannot fix."""
     wanted = desired.storage_class
     known = observed.membership
-    other = [m.name for m in members if wanted and m.storage_class not in (None, wanted)]
+    other = [
+        member.name for member in members if wanted and member.storage_class not in (None, wanted)
+    ]
     reasons = dict.fromkeys(other, DepartureReason.STORAGE_CLASS)
-    reasons |= {m.name: DepartureReason.MISPLACED for m in members if desired.is_misplaced(m)}
+    reasons |= {
+        member.name: DepartureReason.MISPLACED for member in members if desired.is_misplaced(member)
+    }
     if desired.has_policy and known is not None:
-        reasons |= {m.name: DepartureReason.OLD_KEY for m in members if m.name in known.old_keys}
+        reasons |= {
+            member.name: DepartureReason.OLD_KEY
+            for member in members
+            if member.name in known.old_keys
+        }
     is_time = not desired.rolling.opens_in_ms or bool(observed.joining)
     # Sites may change their members only a limited number of times. Save those for repairs.
     if not reasons and is_time and not desired.has_policy:

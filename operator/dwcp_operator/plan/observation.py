@@ -433,4 +433,6 @@ class Observed:
 
     def member(self, name: str) -> MemberObserved:
         """The member with this name. An unknown name gives a member without volume or process."""
-        return next((m for m in self.members if m.name == name), MemberObserved(name=name))
+        return next(
+            (member for member in self.members if member.name == name), MemberObserved(name=name)
+        )

@@ -148,21 +148,25 @@ def _begin(
     desired: Desired, observed: Observed, members: tuple[MemberObserved, ...]
 ) -> Iterator[PlanStep]:
     """No genesis is stored: adopt the one that members hold, or create it."""
-    holders = [m for m in members if m.genesis is not None]
-    hashes = {m.genesis.hash for m in holders if m.genesis is not None}
+    holders = [member for member in members if member.genesis is not None]
+    hashes = {member.genesis.hash for member in holders if member.genesis is not None}
     if len(hashes) > 1:
         # Choosing one could discard the data of the right cluster, so a person decides.
-        yield steps.ReportForeignGenesis(tuple(m.name for m in holders))
+        yield steps.ReportForeignGenesis(tuple(member.name for member in holders))
     elif hashes:
         yield steps.AdoptGenesis(holders[0].name, hashes.pop())
-    elif unknown := tuple(m.name for m in members if not m.running or m.identity is None):
+    elif unknown := tuple(
+        member.name for member in members if not member.running or member.identity is None
+    ):
         # Any of them may hold an earlier genesis, so wait until all have answered.
         yield WaitFor(WaitReason.IDENTITY, unknown)
     elif desired.adopt or observed.retained:  # these may have a genesis, too
         yield WaitFor(WaitReason.ADOPTED_VOLUME, observed.retained or desired.members)
     elif desired.restore and observed.source is not Source.SERVING:
         yield WaitFor(WaitReason.BACKUP, ())
-    elif not any(is_outdated(desired, m) for m in members):  # the new revision may fail to start
+    elif not any(
+        is_outdated(desired, member) for member in members
+    ):  # the new revision may fail to start
         yield steps.CreateGenesis()
 
 

@@ -58,32 +58,40 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     if not desired.revision:
         return
     members = observed.own(desired.members)
-    outdated = tuple(m for m in members if is_outdated(desired, m))
+    outdated = tuple(member for member in members if is_outdated(desired, member))
     if not observed.begun:
         # No member votes yet, so restart all outdated ones at once.
-        yield from (RollMember(m.name) for m in outdated)
+        yield from (RollMember(member.name) for member in outdated)
         return
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
     has_quorum = len(agreed.good) >= quorum(len(desired.members), desired.trust)
     if (observed.protected or not has_quorum) and find_inconsistency(desired, observed):
         # There is no healthy quorum to protect, and the missing members may never come back.
-        yield from (RollMember(m.name) for m in outdated)
+        yield from (RollMember(member.name) for member in outdated)
         return
-    others = tuple(m for m in members if m not in outdated)
-    busy = tuple(m for m in others if _is_returning(m, agreed))
+    others = tuple(member for member in members if member not in outdated)
+    busy = tuple(member for member in others if _is_returning(member, agreed))
     # Even a voting member can be late, as when a failing sidecar keeps its Pod unready.
-    expected = (m for m in others if m in busy or not (m.report and m.report.mute is not None))
-    late = [m for m in expected if m.running and m.unready_for_ms >= desired.rolling.deadline_ms]
+    expected = (
+        member
+        for member in others
+        if member in busy or not (member.report and member.report.mute is not None)
+    )
+    late = [
+        member
+        for member in expected
+        if member.running and member.unready_for_ms >= desired.rolling.deadline_ms
+    ]
     if late and (outdated or not desired.rolling.settled):
         yield ReportRollFailed(late[0].name, desired.revision)
     elif outdated and busy:
-        yield WaitFor(WaitReason.ROLLED, tuple(m.name for m in busy))
+        yield WaitFor(WaitReason.ROLLED, tuple(member.name for member in busy))
     elif outdated:
         yield _next(desired, observed, outdated, agreed, _recently_ready(desired, others))
     elif desired.hand_over == f"{agreed.epoch}/{agreed.view}" and len(desired.members) > 1:
-        voters = [m for m in members if m.name in agreed.good]
-        if leader := tuple(m for m in voters if m.name == agreed.primary):
-            rest = tuple(m for m in voters if m not in leader)
+        voters = [member for member in members if member.name in agreed.good]
+        if leader := tuple(member for member in voters if member.name == agreed.primary):
+            rest = tuple(member for member in voters if member not in leader)
             yield _next(desired, observed, leader, agreed, _recently_ready(desired, rest))
     else:
         yield from _move(desired, observed, agreed)
@@ -115,10 +123,10 @@ def _next(
     recently_ready: tuple[str, ...],
 ) -> PlanStep:
     """Restart one member, or say why none can be restarted now."""
-    names = tuple(m.name for m in outdated)
+    names = tuple(member.name for member in outdated)
     good = agreed.good
     # Both signals must agree: a member that we cannot reach may still be voting.
-    idle = [m.name for m in outdated if not m.serving and m.name not in good]
+    idle = [member.name for member in outdated if not member.serving and member.name not in good]
     if desired.has_policy:  # another site's restart can make ours look idle for a moment
         idle = [name for name in idle if _is_stuck(observed.member(name))]
     if idle:
@@ -128,7 +136,10 @@ def _next(
     if desired.rolling.opens_in_ms > 0:
         return WaitFor(WaitReason.WINDOW, names)
     # Non-voters come first and the primary last. If the first may not stop, none may.
-    first = min(outdated, key=lambda m: (m.name in good, m.serving, m.name == agreed.primary)).name
+    first = min(
+        outdated,
+        key=lambda member: (member.name in good, member.serving, member.name == agreed.primary),
+    ).name
     if agreed.connected_votes(good - {first}) >= quorum(len(desired.members), desired.trust):
         has_turn = _has_turn(desired, observed, good - {first})
         return RollMember(first) if has_turn else WaitFor(WaitReason.TURN, names)
@@ -172,9 +183,15 @@ def _is_stuck(member: MemberObserved) -> bool:
 
 def _recently_ready(desired: Desired, members: tuple[MemberObserved, ...]) -> tuple[str, ...]:
     """The members that have not been ready for long enough. Mute members never vote: skip them."""
-    mute = {m.name for m in members if m.report is not None and m.report.mute is not None}
+    mute = {
+        member.name
+        for member in members
+        if member.report is not None and member.report.mute is not None
+    }
     steady_ms = desired.rolling.steady_ms
-    fresh = (m.name for m in members if m.running and m.steady_for_ms < steady_ms)
+    fresh = (
+        member.name for member in members if member.running and member.steady_for_ms < steady_ms
+    )
     return tuple(name for name in fresh if name not in mute)
 
 
