@@ -493,7 +493,9 @@ class EpochManager:
             if orders := [order for order, members in possible if self._caught_up(core, members)]:
                 if not self.site_orders.gives_way(core, orders[0]):
                     switch = SitesSwitch(core.record.protocol, core.stamp_ms, orders[0])
-                is_due = is_due or any(site_orders.is_valid_for_all(core, one) for one in orders)
+                is_due = is_due or any(
+                    site_orders.is_valid_for_all(core, site_order) for site_order in orders
+                )
         # A leader is not blamed for the version: a liar could hide its offer from the leader alone.
         if switch is None and core.ending.offers and not core.log.switches:
             switch = version.offered(core)

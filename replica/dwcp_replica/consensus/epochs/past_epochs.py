@@ -105,7 +105,9 @@ class PastEpochs:
 
     def _forget_checkpoints(self) -> None:
         base = self.history.base.index
-        self.checkpoints = {index: one for index, one in self.checkpoints.items() if index >= base}
+        self.checkpoints = {
+            index: checkpoint for index, checkpoint in self.checkpoints.items() if index >= base
+        }
 
     def prune(self, applied: int) -> None:
         """Drop old records, unless their entries are still here or are not executed yet."""

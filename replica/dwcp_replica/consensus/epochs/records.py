@@ -139,27 +139,27 @@ def proven_liars(
     # An honest leader signs one chain in its term. Comparing entries at the same index would miss a
     # primary that starts its view twice, at different indexes (epochs.md, Equivocation proof).
     chains = [s.log for s in statements] + [s.certified for s in statements if s.certified]
-    for one, other in combinations(chains, 2):
-        for term in diverged_terms(one, other):
+    for branch, other in combinations(chains, 2):
+        for term in diverged_terms(branch, other):
             liars.add(membership.record.primary(term))
     return tuple(sorted(liars))
 
 
-def diverged_terms(one: LogBranch, other: LogBranch) -> set[int]:
+def diverged_terms(branch: LogBranch, other: LogBranch) -> set[int]:
     """The terms of which both chains contain entries after the point where they part.
 
     The chains must have the same base, or one must contain the base of the other. This is always
     true for certified bases.
     """
-    low = max(one.base.index, other.base.index)
+    low = max(branch.base.index, other.base.index)
     common = low
     while (
-        (mine := one.hash_at(common + 1)) is not None
+        (mine := branch.hash_at(common + 1)) is not None
         and (theirs := other.hash_at(common + 1)) is not None
         and mine == theirs
     ):
         common += 1
-    return _terms_above(one, common) & _terms_above(other, common)
+    return _terms_above(branch, common) & _terms_above(other, common)
 
 
 def _terms_above(chain: LogBranch, index: int) -> set[int]:

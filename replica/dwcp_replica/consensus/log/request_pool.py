@@ -242,7 +242,8 @@ class RequestPool:
     def executed(self, digests: Iterable[bytes], term: Term, now_ms: int) -> None:
         """These requests were executed, in an entry of `term`."""
         if term != self._term:
-            self._term, self._executed_before_term = term, self._executed_count
+            self._term = term
+            self._executed_before_term = self._executed_count
         for digest in digests:
             self._in_log.discard(digest)
             request = self._waiting.get(digest)
@@ -278,7 +279,8 @@ class RequestPool:
         """
         self._waiting.clear()
         self._shares.clear()
-        self._queue, self._queued = FairQueue(), set()
+        self._queue = FairQueue()
+        self._queued = set()
         self._in_log.clear()
         self.bytes = 0
 

@@ -22,15 +22,24 @@ class KeyOwners:
 
     def __init__(self, record: EpochRecord) -> None:
         self.record = record
-        lists = sites.lists if (sites := sites_of(record)) else ()
-        self.sites = len(lists)
-        self.owners = {c.key: Owner("site", one.site) for one in lists for c in one.clients}
+        sites = sites_of(record)
+        site_lists = sites.lists if sites else ()
+        self.sites = len(site_lists)
+        self.owners = {
+            client.key: Owner("site", site_list.site)
+            for site_list in site_lists
+            for client in site_list.clients
+        }
         """The site of each client. Empty without sites."""
-        self.members = {m.member.identity: Owner("site", s.site) for s in lists for m in s.members}
+        self.members = {
+            listed.member.identity: Owner("site", site_list.site)
+            for site_list in site_lists
+            for listed in site_list.members
+        }
         """The site of each member. Their own requests do not count towards its share."""
-        self._all = {one.identity: Owner("member", one.name) for one in record.members}
-        for one in record.clients:
-            self._all[one.key] = self.owners.get(one.key, Owner("client", one.name))
+        self._all = {member.identity: Owner("member", member.name) for member in record.members}
+        for client in record.clients:
+            self._all[client.key] = self.owners.get(client.key, Owner("client", client.name))
 
     def owner(self, key: bytes) -> Owner:
         """The site, client or member that owns a key. A revoked key is its own owner."""

@@ -106,15 +106,15 @@ def believed_ms(rows_us: Rows, me: int) -> list[list[float]]:
     return [[_rtt_us(rows_us, me, i, j) / 2000 for j in numbers] for i in numbers]
 
 
-def _rtt_us(rows_us: Rows, me: int, one: int, other: int) -> int:
-    if one == other:
+def _rtt_us(rows_us: Rows, me: int, member: int, other: int) -> int:
+    if member == other:
         return 0
-    if me in (one, other):
-        mine = rows_us[me][other if one == me else one]
+    if me in (member, other):
+        mine = rows_us[me][other if member == me else member]
         return FAR_US if mine is None else mine
-    forward_us = rows_us[one][other]
-    backward_us = rows_us[other][one]
-    to_one = rows_us[me][one]
+    forward_us = rows_us[member][other]
+    backward_us = rows_us[other][member]
+    to_one = rows_us[me][member]
     to_other = rows_us[me][other]
     if forward_us is None or backward_us is None or to_one is None or to_other is None:
         return FAR_US

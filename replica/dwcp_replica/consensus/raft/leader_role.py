@@ -183,7 +183,9 @@ def flush(core: RaftCore) -> None:
     shared: dict[tuple[int, int], Append] = {}
     early = may_send_early(core)
     for member, progress in raft.leader.progress.items():
-        unsent = tuple([one for one in newest if needs_certificate(core, member, one)])
+        unsent = tuple(
+            [certificate for certificate in newest if needs_certificate(core, member, certificate)]
+        )
         is_repeated = progress.next <= progress.sent_upto
         message = append_for(core, progress, unsent, shared)
         if message is not None:
@@ -333,8 +335,8 @@ def rests(core: RaftCore) -> bool:
     if not core.is_quiet or core.raft.reads.waiting or core.raft.transfer.to is not None:
         return False
     return core.peers.connected.issuperset(leader.progress) and all(
-        one.match == one.final == core.log.last and leader.answered_ms[member] > fresh_ms
-        for member, one in leader.progress.items()
+        progress.match == progress.final == core.log.last and leader.answered_ms[member] > fresh_ms
+        for member, progress in leader.progress.items()
     )
 
 

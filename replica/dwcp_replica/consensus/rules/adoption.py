@@ -165,7 +165,9 @@ def ask_bodies(core: Core, to: int, headers: tuple[EntryHeader, ...]) -> None:
     # On busy links, all members would send the same megabytes, so they take turns. A liar can cause
     # this state, and gains no more time than with any other large message.
     if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < core.timers.transfer_ms_max:
-        holders = [m for m, one in core.peers.statuses.items() if one.last >= headers[0].index]
+        holders = [
+            m for m, status in core.peers.statuses.items() if status.last >= headers[0].index
+        ]
         if any(core.peers.is_arriving(member, core.now_ms) for member in holders):
             return
         if to == core.me and holders:

@@ -31,7 +31,9 @@ def is_due(core: Core, stamp_ms: int) -> bool:
     # The primary can be the first to complete a large delete. If the backups refused its entry, all
     # later requests would wait until it is sent again.
     execution = core.execution
-    return execution.has_garbage or any(one.requests for one in core.log.after(execution.applied))
+    return execution.has_garbage or any(
+        entry.requests for entry in core.log.after(execution.applied)
+    )
 
 
 def wants_entry(core: Core) -> bool:

@@ -82,7 +82,11 @@ class ClusterClock:
         """Take another member's clocks from its status (rules 2 and 3)."""
         self._readings[member] = (reading_ms, now_ms)
         self.wall_offsets_ms[member] = self.wall_ms - wall_ms
-        recent = [one for one in self._readings.values() if now_ms - one[1] <= self._timeout_ms]
+        recent = [
+            (clock_ms, heard_ms)
+            for clock_ms, heard_ms in self._readings.values()
+            if now_ms - heard_ms <= self._timeout_ms
+        ]
         if len(recent) <= self._f:
             self._ahead_since_ms = None
             return

@@ -93,4 +93,5 @@ class Execution:
 
     def inherit(self, old: Execution) -> None:
         """Continue from the epoch before: a missing state is still missing."""
-        self.transfer, self.stateless = old.transfer, old.stateless
+        self.transfer = old.transfer
+        self.stateless = old.stateless

@@ -75,7 +75,8 @@ class _Wait:
             self.work_ms = min(work_ms, timing.now_ms - self.since_ms)
         # A large entry may have had no room for the request.
         self.entries_left -= size_bytes <= SMALL_BYTES
-        self.own_ms, self.rounds = timing.own_ms, min(2, self.rounds + 1)
+        self.own_ms = timing.own_ms
+        self.rounds = min(2, self.rounds + 1)
 
 
 class Judge:
@@ -126,14 +127,16 @@ class Judge:
         """Take an executed entry. Returns True if the leader's debt has reached its limit."""
         record = self._record
         now_ms = entry.timing.now_ms
-        others = sum(_owner_of(record, one.client) != self._leader for one in entry.envelopes)
+        others = sum(
+            _owner_of(record, envelope.client) != self._leader for envelope in entry.envelopes
+        )
         round_ms = self._round_ms(entry.rtts_ms)
         # With a full batch, the leader may even have dropped requests for lack of room.
         if round_ms is None or others >= FULL_REQUESTS:
             self.waits.clear()
             return False
         round_ms += is_congested * CONGESTED_MS * ROUND_TRIPS[record.protocol]
-        done = {one.digest() for one in entry.envelopes}
+        done = {envelope.digest() for envelope in entry.envelopes}
         self._add_work(entry, done)
         is_slow = False
         oldest = dict[Owner, _Wait]()
@@ -163,7 +166,9 @@ class Judge:
         timing = entry.timing
         # A leader can sign any number of requests as a member.
         members = {member.identity for member in record.members}
-        size_bytes = sum(len(one.body) for one in entry.envelopes if one.client not in members)
+        size_bytes = sum(
+            len(envelope.body) for envelope in entry.envelopes if envelope.client not in members
+        )
         # A Raft leader handles the messages of all members.
         load = max(1, (len(members) - 1) / FACTOR) if record.protocol == "raft" else 1
         for digest, wait in self.waits.items():
@@ -189,7 +194,11 @@ class Judge:
 
     def _note_suspect(self, leader: Owner, now_ms: float) -> None:
         """Among more than f suspected leaders one was honest, so the estimates are too low."""
-        recent = {one: at for one, at in self._suspected_ms.items() if now_ms - at < FORGET_MS}
+        recent = {
+            suspect: suspected_ms
+            for suspect, suspected_ms in self._suspected_ms.items()
+            if now_ms - suspected_ms < FORGET_MS
+        }
         is_another = leader != next(reversed(recent), None)
         recent.pop(leader, None)
         self._suspected_ms = recent | {leader: now_ms}

@@ -107,7 +107,9 @@ class Peers:
     def downloaders(self) -> set[int]:
         """The connected replicas that say that they are receiving large messages."""
         statuses = self.statuses | self.outsiders
-        return {peer for peer, one in statuses.items() if one.downloads and peer in self.connected}
+        return {
+            peer for peer, status in statuses.items() if status.downloads and peer in self.connected
+        }
 
     def is_leaving(self, peer: int, now_ms: int) -> bool:
         """True if a large message to this peer is under way, or just was."""

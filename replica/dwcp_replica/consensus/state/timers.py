@@ -134,7 +134,8 @@ class Timers:
         """True if a status is due. The next one is then scheduled."""
         if now_ms < self.heartbeat_ms:
             return False
-        self._sent_ms, self.heartbeat_ms = now_ms, now_ms + self.heartbeat_every_ms
+        self._sent_ms = now_ms
+        self.heartbeat_ms = now_ms + self.heartbeat_every_ms
         return True
 
     def align_heartbeat(self, now_ms: int) -> None:

@@ -84,10 +84,18 @@ class StateTransfer:
         """
         assert member not in self.asked, "one request for each member"
         others = self.asked.values()
-        root = self.root and not any(one.root for one in others)
-        free = (n for n in reversed(self.ranges) if not any(n in one.ranges for one in others))
+        root = self.root and not any(request.root for request in others)
+        free = (
+            number
+            for number in reversed(self.ranges)
+            if not any(number in request.ranges for request in others)
+        )
         ranges = tuple(islice(free, count))
-        free = (n for n in reversed(self.pages) if not any(n in one.pages for one in others))
+        free = (
+            number
+            for number in reversed(self.pages)
+            if not any(number in request.pages for request in others)
+        )
         pages = tuple(islice(free, int(len(ranges) < count)))
         if root or pages or ranges:
             self.asked[member] = PartsRequest(now_ms, root, pages, ranges)

@@ -46,7 +46,7 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
     state = core.execution.state.shown(index)
     count = len(state.table().ranges)
     numbers = [page_span(number).start for number in message.pages]
-    if any(number >= count for number in (*numbers, *(one.number for one in message.ranges))):
+    if any(number >= count for number in (*numbers, *(wanted.number for wanted in message.ranges))):
         core.out.refuse(sender, message, "place")
         return
     # Reading the state costs more than asking for it. A peer that has used up its allowance is
@@ -73,7 +73,10 @@ def build_chunk(state: RangeReader, message: FetchState) -> tuple[StateChunk, in
         if size < CHUNK_BYTES:
             ranges = tuple(table.ranges[page_span(number)])
             pages.append(StatePage(number, ranges))
-            size += sum(RANGE_BYTES + len(one.low) + len(one.high or b"") for one in ranges)
+            size += sum(
+                RANGE_BYTES + len(key_range.low) + len(key_range.high or b"")
+                for key_range in ranges
+            )
     for wanted in message.ranges[:PARTS_AT_ONCE]:
         if size >= CHUNK_BYTES:
             break

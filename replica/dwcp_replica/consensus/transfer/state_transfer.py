@@ -221,8 +221,8 @@ def fault(own: RangeReader, transfer: StateTransfer, message: StateChunk) -> str
     # An empty answer would end the request without progress, and its sender be asked again at once.
     if not (message.root or message.pages or message.ranges):
         return "empty"
-    pages = [one.number for one in message.pages]
-    ranges = [one.number for one in message.ranges]
+    pages = [sent_page.number for sent_page in message.pages]
+    ranges = [sent_range.number for sent_range in message.ranges]
     # Each part is crossed off once, so it may appear only once.
     if any(len(set(some)) != len(some) for some in (pages, ranges)):
         return "twice"
@@ -262,7 +262,7 @@ def take(state: StateTree, transfer: StateTransfer, message: StateChunk) -> int:
                 transfer.want_page(number, hash_)
     for page in message.pages:
         transfer.want_ranges(page, state.align(page.ranges))
-        size += sum(RANGE_BYTES + len(one.low) for one in page.ranges)
+        size += sum(RANGE_BYTES + len(key_range.low) for key_range in page.ranges)
     for part in message.ranges:
         state.write(dict(part.records))
         remove_deleted(state, transfer.ranges[part.number], part.listing)
