@@ -33,7 +33,7 @@ from typing import Any, Final, TypeVar
 
 import click
 import pycrdt
-from compare.results import ROOT, Mark, save
+from compare.results import ROOT, TargetResult, save
 
 from dwcp.client import Client
 from dwcp.crdt import Document, Operation, Transaction
@@ -298,14 +298,14 @@ async def measure_all(paths: list[Path], rounds: int, *, live: bool) -> list[dic
     return rows
 
 
-def marks_of(rows: list[dict[str, Any]]) -> list[Mark]:
+def targets_of(rows: list[dict[str, Any]]) -> list[TargetResult]:
     ratio = max(row["size_bytes"] / row["pycrdt_bytes"] for row in rows)
     open_s = max(row["open_s"] for row in rows)
     return [
-        Mark(
+        TargetResult(
             "a compacted editing session's size / pycrdt's, worst", ratio, "at most", SIZE_RATIO_MAX
         ),
-        Mark("seconds until a new client shows it, worst", open_s, "at most", OPEN_S_MAX),
+        TargetResult("seconds until a new client shows it, worst", open_s, "at most", OPEN_S_MAX),
     ]
 
 
@@ -374,10 +374,12 @@ def main(traces: Path, only: str, rounds: int, *, live: bool, write: bool) -> No
     if not paths:
         raise click.UsageError(f"{traces} has no such session")
     rows = asyncio.run(measure_all(paths, rounds, live=live))
-    click.echo("\n".join([table(rows), "", *(mark.row() for mark in marks_of(rows))]))
+    click.echo("\n".join([table(rows), "", *(outcome.row() for outcome in targets_of(rows))]))
     if write:
         load = round(os.getloadavg()[0])
-        save("documents", marks_of(rows), rows, pycrdt=version("pycrdt"), rounds=rounds, load=load)
+        save(
+            "documents", targets_of(rows), rows, pycrdt=version("pycrdt"), rounds=rounds, load=load
+        )
         write_page(rows, load)
 
 

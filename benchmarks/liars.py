@@ -110,7 +110,7 @@ def run(protocol: Protocol, strategy: str, seconds: float) -> Cell:
 
 
 def main() -> int:
-    """Measure, print the table, and return 1 if a mark was missed."""
+    """Measure, print the table, and return 1 if a target was missed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=60, help="for each cell")
     parser.add_argument(

@@ -25,7 +25,7 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
-from compare.results import Mark, save
+from compare.results import TargetResult, save
 
 from dwcp.client import Client
 from dwcp.wire.operations import Failure, PutRequest
@@ -117,8 +117,10 @@ async def restart(processes: Processes, place: Place) -> float:
             await asyncio.sleep(0.05)
 
 
-async def measure(processes: Processes, keys: int) -> tuple[list[tuple[str, str]], list[Mark]]:
-    """The results by name, and the marks."""
+async def measure(
+    processes: Processes, keys: int
+) -> tuple[list[tuple[str, str]], list[TargetResult]]:
+    """The results by name, and the targets."""
     async with Http() as http:
         operator = Operator(http, [processes.client])
         settings = Settings(checkpoint_interval=100, request_timeout_ms=10_000)
@@ -152,7 +154,7 @@ async def measure(processes: Processes, keys: int) -> tuple[list[tuple[str, str]
         note("MiB of resident memory, with the state's file, at most", f"{resident:,.0f}")
         ready_s = await restart(processes, processes.places[3])
         note("s from SIGKILL until the replica is ready again", f"{ready_s:.1f}")
-    return seen, [Mark(f"MiB of a replica with {keys:,} keys", anonymous, "at most", 400)]
+    return seen, [TargetResult(f"MiB of a replica with {keys:,} keys", anonymous, "at most", 400)]
 
 
 def page(seen: list[tuple[str, str]], keys: int) -> str:
@@ -176,11 +178,11 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory, Processes(Path(directory)) as processes:
         processes.start_all()
-        seen, marks = asyncio.run(measure(processes, options.keys))
+        seen, targets = asyncio.run(measure(processes, options.keys))
     if options.write is not None:
         text = options.write.read_text()
         options.write.write_text(rewritten(text, "million", page(seen, options.keys)))
-        save("million", marks, figures=seen)
+        save("million", targets, figures=seen)
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from dwcp_runtime.event_loop import EventLoop
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
-from compare.results import Mark, save
+from compare.results import TargetResult, save
 
 from dwcp.wire.records import Protocol, Settings
 from support.replica.harness import Http, Operator, Processes, proxied
@@ -83,14 +83,16 @@ class Row:
     one: dict[str, Any]
     many: dict[str, Any]
 
-    def marks(self) -> list[Mark]:
+    def targets(self) -> list[TargetResult]:
         """The run with many clients, compared with the targets."""
         site, many = self.site, self.many
         what = f"{site.mode} ({site.name}), {MANY} clients"
         return [
-            Mark(f"{what}: writes/s", many["ops_per_second"], "at least", site.target.least_per_s),
-            Mark(f"{what}: p99 ms", many["p99_ms"], "at most", site.target.most_ms),
-            Mark(f"{what}: failed calls", many["errors"], "at most", 0),
+            TargetResult(
+                f"{what}: writes/s", many["ops_per_second"], "at least", site.target.least_per_s
+            ),
+            TargetResult(f"{what}: p99 ms", many["p99_ms"], "at most", site.target.most_ms),
+            TargetResult(f"{what}: failed calls", many["errors"], "at most", 0),
         ]
 
 
@@ -113,7 +115,7 @@ async def measured(site: Site, seconds: float) -> Row:
             one = await asyncio.to_thread(bench, root, 1, seconds)
             many = await asyncio.to_thread(bench, root, MANY, seconds)
             row = Row(site, one, many)
-            print(*(mark.row() for mark in row.marks()), sep="\n", flush=True)
+            print(*(outcome.row() for outcome in row.targets()), sep="\n", flush=True)
             return row
 
 
@@ -137,7 +139,7 @@ def main() -> None:
         rows = [runner.run(measured(site, options.seconds)) for site in SITES]
     if options.write:
         figures = [{"mode": row.site.mode, "one": row.one, "many": row.many} for row in rows]
-        save("modes", [mark for row in rows for mark in row.marks()], figures)
+        save("modes", [outcome for row in rows for outcome in row.targets()], figures)
 
 
 if __name__ == "__main__":

@@ -7,7 +7,7 @@ loads.py     loads one system with N clients for a fixed time
 rates.py     the rounds of those loads
 callers.py   client processes, each with one operation at a time
 regions.py   both stores across seven regions, with the delays of geography.py
-marks.py     our targets, compared with the measurements
+targets.py   our targets, compared with the measurements
 results.py   the data files in benchmarks/results
 page.py      the figures of the pages, from the data files; with regions_page.py and tables.py
 __main__.py  the parts, and the command line

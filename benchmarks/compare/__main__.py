@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 
 import grpc
 
-from compare import loads, marks, regions, results
+from compare import loads, regions, results, targets
 from compare.everyday import LOADS
 from compare.large import DELETES, LISTS, Cost, Store
 from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, PYTHON_PUTS
@@ -93,16 +93,16 @@ def rates(part: str, options: argparse.Namespace) -> list[loads.Figure]:
 
 
 def run(part: str, groups: Sequence[Sequence[str]], options: argparse.Namespace) -> None:
-    """Measure a part, print its marks, and write its data file if that was asked for."""
+    """Measure a part, print its targets, and write its data file if that was asked for."""
     if groups:
         figures = [cost for cases in groups for cost in measure(cases, options)]
-        reached = list(marks.of_cases(figures, CASES))
+        reached = list(targets.of_cases(figures, CASES))
         cases = {cost.case: CASES[cost.case] for cost in figures}
         about = {"cases": {name: [one.words, one.ratio_max] for name, one in cases.items()}}
     else:
         figures = rates(part, options)
-        reached, about = list(marks.of_loads(figures, part)), {"keys": loads.KEYS}
-    print(*(mark.row() for mark in reached), sep="\n", flush=True)
+        reached, about = list(targets.of_loads(figures, part)), {"keys": loads.KEYS}
+    print(*(outcome.row() for outcome in reached), sep="\n", flush=True)
     if options.write:
         about |= {"rounds": options.rounds, "commit": results.commit(options.commit)}
         results.save(part, reached, [asdict(figure) for figure in figures], **about)
@@ -111,8 +111,8 @@ def run(part: str, groups: Sequence[Sequence[str]], options: argparse.Namespace)
 def run_regions(options: argparse.Namespace) -> None:
     """Like `run`, for the part that has one round of a fixed length."""
     measured = regions.measure(options.place)
-    reached = list(marks.of_regions(measured))
-    print(*(mark.row() for mark in reached), sep="\n", flush=True)
+    reached = list(targets.of_regions(measured))
+    print(*(outcome.row() for outcome in reached), sep="\n", flush=True)
     if options.write:
         results.save(REGIONS, reached, commit=results.commit(options.commit), **measured)
 

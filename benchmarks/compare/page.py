@@ -53,14 +53,14 @@ def generated(root: Path, runs: Runs) -> dict[Path, str]:
     return files
 
 
-def mark_row(mark: Mapping[str, Any]) -> str:
+def target_row(outcome: Mapping[str, Any]) -> str:
     """A figure beside its target, for the terminal."""
-    measured, bound, target = mark["measured"], mark["bound"], mark["target"]
+    measured, bound, target = outcome["measured"], outcome["bound"], outcome["target"]
     if measured is None:
-        return row(mark["what"], "failed", f"{bound} {target:,g}", "no")
+        return row(outcome["what"], "failed", f"{bound} {target:,g}", "no")
     is_reached = measured <= target if bound == "at most" else measured >= target
     shown = f"{round(measured, 3):,g}"
-    return row(mark["what"], shown, f"{bound} {target:,g}", "yes" if is_reached else "no")
+    return row(outcome["what"], shown, f"{bound} {target:,g}", "yes" if is_reached else "no")
 
 
 def _median(run: Run, field: str, **where: object) -> float:
@@ -158,7 +158,7 @@ def _results(runs: Runs) -> Iterator[str]:
         keys = f", puts on {run['keys']:,} keys" if "keys" in run else ""
         yield from (f"**{part}** ([data](results/{part}.json); {source(run)}{keys})", "")
         yield from head("what", "measured")
-        for figure in run["marks"]:
+        for figure in run["targets"]:
             value = figure["measured"]
             yield row(figure["what"], "failed" if value is None else f"{round(value, 3):,g}")
         yield ""

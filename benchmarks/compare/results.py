@@ -24,7 +24,7 @@ CHANGED: Final = " with changes"
 
 
 @dataclass(frozen=True)
-class Mark:
+class TargetResult:
     """A target that we set beforehand, and what was measured. None means that the work failed."""
 
     what: str
@@ -34,7 +34,7 @@ class Mark:
 
     def row(self) -> str:
         """A row of a Markdown table."""
-        return page.mark_row(asdict(self))
+        return page.target_row(asdict(self))
 
 
 def commit(began_at: str = "HEAD") -> str:
@@ -56,7 +56,9 @@ def python_build() -> str:
     return f"{platform.python_version()} ({build})"
 
 
-def save(part: str, marks: Sequence[Mark], figures: Sequence[Any] = (), **about: Any) -> None:
+def save(
+    part: str, targets: Sequence[TargetResult], figures: Sequence[Any] = (), **about: Any
+) -> None:
     """Replace a part's data file, and update the pages. `figures` and `about` are JSON values."""
     document = {
         "commit": commit(),
@@ -64,7 +66,7 @@ def save(part: str, marks: Sequence[Mark], figures: Sequence[Any] = (), **about:
         "cores": os.cpu_count(),
         "python": python_build(),
         **about,
-        "marks": [asdict(mark) for mark in marks],
+        "targets": [asdict(outcome) for outcome in targets],
         "figures": list(figures),
     }
     FOLDER.mkdir(exist_ok=True)

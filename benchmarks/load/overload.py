@@ -172,7 +172,7 @@ async def hold(route: Route, lease: int) -> None:
 
 
 async def overload(routes: list[Route], client: Client, seconds: int) -> bool:
-    """Measure one load and print the figures. Returns True if they meet the marks."""
+    """Measure one load and print the figures. Returns True if they meet the targets."""
     before_ms, capacity = (
         await latency_ms(routes[0]),
         await capacity_per_s(routes, min(seconds, CAPACITY_S)),
@@ -215,7 +215,7 @@ async def run(cluster: Local, load: str, seconds: int) -> bool:
 
 
 def main() -> int:
-    """Measure, and return 1 if a mark was missed."""
+    """Measure, and return 1 if a target was missed."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("loads", nargs="*", default=["writes:gateways:1"])
     parser.add_argument("--seconds", type=int, default=60)

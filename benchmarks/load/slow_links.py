@@ -2,8 +2,8 @@
 
     PYTHONPATH=tests python benchmarks/load/slow_links.py
 
-Four members run as processes. Proxies limit what each receives from the others. The mark is at most
-twice the time and 1.5 times the bytes that the links need, without a change of the leader.
+Four members run as processes. Proxies limit what each receives from the others.
+The target is at most twice the time and 1.5 times the bytes that the links need, without a change of the leader.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from support.replica.slow_links import measure
 
 
 async def run_case(protocol: Protocol, mbit: int, rtt_ms: int) -> bool:
-    """Print one row. Returns True if it meets the mark."""
+    """Print one row. Returns True if it meets the target."""
     with tempfile.TemporaryDirectory() as directory:
         costs = await measure(Path(directory), protocol, mbit, rtt_ms)
     figures = " | ".join(f"{cost.time:.2f} | {cost.size:.2f}" for cost in costs)

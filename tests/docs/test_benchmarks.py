@@ -71,7 +71,7 @@ def test_the_readme_follows_the_data_of_the_performance_page(results: ModuleType
 
 
 def invented(results: ModuleType, **ours: float) -> dict[str, Any]:
-    """A run in which all of etcd's figures are 1, and all marks are 2."""
+    """A run in which all of etcd's figures are 1, and all targets are 2."""
     page = results.page
     fields = ("seconds", "cpu_s", "per_second", "p50_ms", "p99_ms", "slowest_write_s")
     cases = {name: [name, 2] for name in ("lone", "puts", page.PYTHON_PUTS, *page.LARGE)}
@@ -81,7 +81,7 @@ def invented(results: ModuleType, **ours: float) -> dict[str, Any]:
         for case in cases
     ]
     source = {"commit": "0123abcd", "date": "today", "cores": 1, "python": "3", "rounds": 1}
-    return {**source, "cases": cases, "figures": figures, "marks": []}
+    return {**source, "cases": cases, "figures": figures, "targets": []}
 
 
 def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
@@ -155,7 +155,7 @@ def test_the_page_says_what_was_reached(
 def test_a_mark_is_reached_only_within_its_bound(
     results: ModuleType, measured: float | None, bound: str, reached: str
 ) -> None:
-    assert results.Mark("work", measured, bound, 2).row().endswith(f"| {reached} |")
+    assert results.TargetResult("work", measured, bound, 2).row().endswith(f"| {reached} |")
 
 
 def test_every_benchmark_can_be_imported() -> None:

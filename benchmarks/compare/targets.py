@@ -9,14 +9,14 @@ from compare.large import Case, Cost
 from compare.loads import Figure
 from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
 from compare.regions_page import DWCP, ratio_away
-from compare.results import Mark
+from compare.results import TargetResult
 from compare.tables import Run
 
 Load = tuple[str, str, int]
 """A system, a load, and a number of clients."""
 
 
-def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[Mark]:
+def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[TargetResult]:
     """The ratio of each case, and the worst that other clients noticed."""
     ours = [cost for cost in costs if cost.system == GATEWAY]
     slowest_s = 0.0
@@ -29,23 +29,27 @@ def of_cases(costs: Sequence[Cost], cases: Mapping[str, Case]) -> Iterator[Mark]
         unit = "processor time" if case.field == "cpu_s" else "time"
         has_failed = any(cost.failed for cost in (*mine, *theirs))  # work that fails can be cheap
         measured = None if has_failed else _median_ratio(mine, theirs, case.field)
-        yield Mark(f"{case.words}: {unit} / etcd's", measured, "at most", case.ratio_max)
+        yield TargetResult(f"{case.words}: {unit} / etcd's", measured, "at most", case.ratio_max)
         slowest_s = max(slowest_s, median(cost.slowest_write_s for cost in mine))
-    yield Mark("another client's slowest write in the worst case, s", slowest_s, "at most", 0.25)
-    yield Mark("failed calls, all rounds", sum(cost.failed for cost in ours), "at most", 0)
-    yield Mark("leader changes, all rounds", sum(c.leader_changes for c in ours), "at most", 0)
+    yield TargetResult(
+        "another client's slowest write in the worst case, s", slowest_s, "at most", 0.25
+    )
+    yield TargetResult("failed calls, all rounds", sum(cost.failed for cost in ours), "at most", 0)
+    yield TargetResult(
+        "leader changes, all rounds", sum(c.leader_changes for c in ours), "at most", 0
+    )
 
 
-def of_loads(figures: Sequence[Figure], part: str) -> Iterator[Mark]:
-    """The marks of a part that measures rates."""
+def of_loads(figures: Sequence[Figure], part: str) -> Iterator[TargetResult]:
+    """The targets of a part that measures rates."""
 
     def of(load: Load) -> list[Figure]:
         return [f for f in figures if (f.system, f.load, f.clients) == load]
 
-    def rate(load: str, clients: int, target: float, ours: str, theirs: str = ETCD) -> Mark:
+    def rate(load: str, clients: int, target: float, ours: str, theirs: str = ETCD) -> TargetResult:
         pair = of((ours, load, clients)), of((theirs, load, clients))
         words = f"{load}, {clients:,} in parallel: rate of {ours} / {theirs}"
-        return Mark(words, _median_ratio(*pair, "ops_per_second"), "at least", target)
+        return TargetResult(words, _median_ratio(*pair, "ops_per_second"), "at least", target)
 
     if part == "python":
         yield from (rate("puts", clients, 1.2, DATACENTER) for clients in (64, 256, 1000))
@@ -54,15 +58,15 @@ def of_loads(figures: Sequence[Figure], part: str) -> Iterator[Mark]:
         yield from (rate("puts", clients, 5, INTERNET, COMET) for clients in (1, 64, 256, 1000))
 
 
-def of_regions(run: Run) -> Iterator[Mark]:
-    """The marks of the comparison across regions."""
+def of_regions(run: Run) -> Iterator[TargetResult]:
+    """The targets of the comparison across regions."""
     for operation, ratio_max in (("get", 0.6), ("put", 1.1)):
         words = f"a {operation} away from the leaders: latency / etcd's"
-        yield Mark(words, round(ratio_away(run, operation), 3), "at most", ratio_max)
+        yield TargetResult(words, round(ratio_away(run, operation), 3), "at most", ratio_max)
     ours = run["stores"][DWCP]
-    yield Mark("seven sites: puts a second", ours["puts_per_second"], "at least", 500)
-    yield Mark("seven sites: failed puts", ours["failed_puts"], "at most", 0)
-    yield Mark("seven idle sites: GB a day", ours["idle_bytes_per_day"] / 1e9, "at most", 8)
+    yield TargetResult("seven sites: puts a second", ours["puts_per_second"], "at least", 500)
+    yield TargetResult("seven sites: failed puts", ours["failed_puts"], "at most", 0)
+    yield TargetResult("seven idle sites: GB a day", ours["idle_bytes_per_day"] / 1e9, "at most", 8)
 
 
 def _median_ratio(ours: Sequence[object], theirs: Sequence[object], field: str) -> float | None:
