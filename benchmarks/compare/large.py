@@ -291,7 +291,7 @@ def _compact(store: Store, cost: Cost) -> None:
 
 @dataclass(frozen=True)
 class Case:
-    """Some work, and its optional target: the Cost's `field` is at most `ratio_max` times etcd's."""
+    """Some work. Its target, if any, is that `field` costs at most `ratio_max` times etcd's."""
 
     words: str
     run: Callable[[Store, Cost], None]

@@ -3,7 +3,8 @@
     PYTHONPATH=tests python benchmarks/load/slow_links.py
 
 Four members run as processes. Proxies limit what each receives from the others.
-The target is at most twice the time and 1.5 times the bytes that the links need, without a change of the leader.
+The target is at most twice the time and 1.5 times the bytes that the links need, without a change
+of the leader.
 """
 
 from __future__ import annotations
