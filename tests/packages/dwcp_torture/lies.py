@@ -95,6 +95,8 @@ class Equivocator:
     def enter(self, record: EpochRecord) -> None:
         """Sign for the epoch of this record from now on."""
         self._scope = scope_of(self._genesis, record)
+        me = record.member_with(self._signer.public_key)
+        self._others = [number for number in range(len(record.members)) if number != me]
 
     def __call__(self, outbound: list[Outbound]) -> list[Outbound]:
         """Replace each proposal by two different ones."""
@@ -154,7 +156,12 @@ def _insert_hooks(member: Any, make_hooks: HookMaker) -> None:
         lie = falsify_reply(query_reply(*truth))
         return query_reply(lie.request, lie.index, lie.revision, lie.results)  # signs it again
 
-    member.send = lambda messages: send(falsify_messages(messages))
+    def send_lies(messages: list[Outbound]) -> None:
+        if isinstance(falsify_messages, Equivocator):
+            falsify_messages.enter(member.engine.record)
+        send(falsify_messages(messages))
+
+    member.send = send_lies
     admission._unsigned_reply = lambda outcome: falsify_reply(reply(outcome))
     admission._query_reply = false_query_reply
 
