@@ -25,7 +25,7 @@ run_once = connection.Connection._run_once
 
 async def run_then_pause(self):
     is_lasting = await run_once(self)
-    if self.up and self.member == 2:
+    if self.up and self.member == 0:
         self._set_state(up=False)
         await asyncio.sleep(8)
     return is_lasting
@@ -59,17 +59,18 @@ def test_the_demo_passes_its_checks_and_leaves_nothing_behind(tmp_path: Path, pr
     assert done.returncode == 0, done.stdout + done.stderr
     record_speed(time.monotonic() - began, "seconds for the demo")
     for shown in (
-        "leader killed",
-        "leader change",
-        "nothing lost",
-        "catch-up",
-        "liar leads, lies",
-        "liar deposed",
-        "nobody deceived",
+        "agree by Raft",
+        "now agree by PBFT",
+        "We kill the leader",
+        "has caught up",
+        "We shut the new leader down",
+        "Its signatures prove the lie",
+        "A new member has replaced it",
+        "confirmed writes was lost, and none of",
         "All checks passed",
     ):
-        assert shown in done.stdout, done.stdout
-    assert " 0 wrong" in done.stdout
+        assert done.stdout.count(shown) == 1, done.stdout
+    assert " up -f " in done.stdout.splitlines()[-1]
     assert list(tmp_path.iterdir()) == []
     assert left_running(tmp_path) == []
 

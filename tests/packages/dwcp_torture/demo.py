@@ -1,9 +1,9 @@
 """The demo: of four local members, one is killed and one lies. Every claim is checked.
 
-The demo writes and reads all the time through the verifying client. It notes what was acknowledged,
-kills the leader, waits for the new term, checks every acknowledged write, waits for the killed
-member to catch up, makes the next leader lie, hands it the lead, and checks again. A step that
-fails or times out raises DemoFailedError.
+The demo writes and reads all the time through the verifying client, and notes what was
+acknowledged. Meanwhile the cluster switches from Raft to PBFT, and loses three leaders: the first
+is killed, the second shuts down, and the third lies. Each step reads all acknowledged writes back.
+A step that fails or times out raises DemoFailedError.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from dwcp import errors
 from dwcp.client import Client
 from dwcp_operator.local import control
 from dwcp_operator.local.errors import LocalError
-from dwcp_operator.local.layout import Layout, prepare
+from dwcp_operator.local.layout import Layout, apply, prepare
 from dwcp_operator.local.ports import NoFreePortsError
 from dwcp_operator.local.processes import find_members, last_lines
-from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.resource.cluster import ClusterStatus, DWCPCluster
 from dwcp_operator.resource.manifest import ManifestError, load_manifest
 from dwcp_replica.diagnostics.evidence import EvidenceError, Proof, fetch_proofs, load_chain
 from dwcp_torture.supervisor import let_lie, with_faults
@@ -144,6 +144,13 @@ class Workload:
 # --- the cluster -----------------------------------------------------------------------------
 
 
+def _manifest_with_mode(file: Path, mode: str) -> DWCPCluster:
+    # The mode is fixed, because an automatic switch could replace a leader in the middle of a step.
+    manifest = load_manifest(file)
+    spec = manifest.spec.model_copy(update={"mode": mode})
+    return manifest.model_copy(update={"spec": spec})
+
+
 class DemoCluster:
     """The demo's cluster in `root`, started as `dwcp up --detach` does, but without a gateway."""
 
@@ -154,14 +161,15 @@ class DemoCluster:
 
     def up(self, file: Path) -> None:
         """Start the cluster of a manifest. Raises LocalError, ManifestError, NoFreePortsError."""
-        manifest = load_manifest(file)
-        # Always PBFT: an automatic switch to Raft would end the terms that the demo shows.
-        spec = manifest.spec.model_copy(update={"mode": "Internet"})
-        layout, lock = prepare(self.root, manifest.model_copy(update={"spec": spec}))
+        layout, lock = prepare(self.root, _manifest_with_mode(file, "Datacenter"))
         with with_faults():
             self._supervisor = control.start_detached(layout, lock)
         lock.release()
         control.wait_available(layout, self._supervisor, START_S_MAX, is_temporary=True)
+
+    def ask_for_pbft(self, file: Path) -> None:
+        """Apply the manifest again, with the mode that runs PBFT. Raises LocalError."""
+        apply(self._layout, _manifest_with_mode(file, "Internet"))
 
     def down(self) -> None:
         """Stop all processes, and delete the directory. Raises LocalError."""
@@ -217,18 +225,43 @@ async def wait_for(what: str, poll: Callable[[], Awaitable[T | None]]) -> T:
 
 @dataclass(slots=True)
 class Steps:
-    """The demo's steps, in order. Each passes a title and its figures to `report`."""
+    """The demo's steps, in order. Each passes the lines of its story to `say`."""
 
     cluster: DemoCluster
     load: Workload
-    report: Callable[[str, str], None]
+    say: Callable[[str], None]
 
     async def write_and_read(self) -> None:
         """Write some keys, and read them back."""
-        began = time.monotonic()
-        await self._wait_for_writes(100, began)
-        checked = await self.load.check_all()
-        self.report("write and read", f"{checked} writes read back, f+1 signed replies each")
+        status = await self._wait_for_mode("Datacenter")
+        self.say(f"\n1. The {len(status.members)} members agree by Raft, as on a fast network.")
+        await self._wait_for_writes(100, time.monotonic())
+        self.say("   A client writes and reads all the time. It trusts no single member's answer.")
+        await self.load.check_all()
+
+    async def switch_to_pbft(self, file: Path) -> None:
+        """Change the protocol while the client writes."""
+        self.say(
+            "\n2. We switch to PBFT. With `mode: Auto`, a slow network would cause this switch."
+        )
+        began_s = time.monotonic()
+        await asyncio.to_thread(self.cluster.ask_for_pbft, file)
+        await self._wait_for_mode("Internet")
+        await self._finish_step("The members now agree by PBFT.", began_s)
+
+    async def _wait_for_mode(self, mode: str) -> ClusterStatus:
+        async def once() -> ClusterStatus | None:
+            status = await self.cluster.status()
+            return status if status.mode == mode else None
+
+        return await wait_for(f"the mode is {mode}", once)
+
+    async def _finish_step(self, outcome: str, began_s: float) -> None:
+        """Check that writes continue and that none is lost, and report the longest pause."""
+        await self._wait_for_writes(50, time.monotonic())
+        pause_ms = self.load.longest_pause_ms(began_s)
+        await self.load.check_all()
+        self.say(f"   {outcome} Writes paused for {pause_ms} ms.")
 
     async def _wait_for_writes(self, count: int, since: float) -> None:
         """Wait until `count` writes were acknowledged after `since`."""
@@ -238,32 +271,35 @@ class Steps:
 
         await wait_for(f"{count} acknowledged writes", once)
 
-    async def _wait_for_new_term(self, old: ClusterStatus, killed_at: float) -> ClusterStatus:
+    async def _wait_for_new_term(self, old: ClusterStatus) -> ClusterStatus:
         async def once() -> ClusterStatus | None:
             now = await self.cluster.status()
             moved = now.term is not None and now.term > (old.term or 0)
             return now if moved and now.leader not in (None, old.leader) else None
 
-        status = await wait_for("a new term with another leader", once)
-        await self._wait_for_writes(50, killed_at)
-        return status
+        return await wait_for("a new term with another leader", once)
 
     async def kill_the_leader(self) -> str:
-        """Kill the leader. Check that another member leads, and that no write is lost."""
+        """Kill the leader, and return its name once it has restarted."""
+        self.say("\n3. We kill the leader.")
+        return await self._stop_the_leader(signal.SIGKILL)
+
+    async def shut_down_the_leader(self) -> None:
+        """Let the leader hand over to an honest member."""
+        # The writers have just rested. That must not count as a pause of this step.
+        await self._wait_for_writes(1, time.monotonic())
+        self.say("\n4. We shut the new leader down gracefully, as an update would.")
+        await self._stop_the_leader(signal.SIGTERM)
+
+    async def _stop_the_leader(self, number: signal.Signals) -> str:
         old = await self._wait_for_leader()
-        killed, at = str(old.leader), time.monotonic()
-        pid = self.cluster.stop_member(killed, signal.SIGKILL)
-        new = await self._wait_for_new_term(old, at)
-        pause_ms = self.load.longest_pause_ms(at)
-        self.report("leader killed", f"{killed} (SIGKILL, pid {pid}) in term {old.term}")
-        self.report(
-            "leader change",
-            f"term {new.term}, leader {new.leader}; longest pause {pause_ms} ms",
-        )
-        checked = await self.load.check_all()
-        self.report("nothing lost", f"{checked} acknowledged writes read back")
-        await self._wait_for_restart(killed, pid)
-        return killed
+        leader = str(old.leader)
+        began_s = time.monotonic()
+        pid = self.cluster.stop_member(leader, number)
+        new = await self._wait_for_new_term(old)
+        await self._finish_step(f"{new.leader} takes over from {leader}.", began_s)
+        await self._wait_for_restart(leader, pid)
+        return leader
 
     async def _wait_for_restart(self, name: str, old_pid: int) -> None:
         async def once() -> bool | None:
@@ -281,34 +317,27 @@ class Steps:
             applied = {m.applied_index for m in (await self.cluster.status()).members}
             return applied.pop() if len(applied) == 1 and None not in applied else None
 
-        index = await wait_for(f"{name} caught up", once)
-        self.report("catch-up", f"{name} restarted by the supervisor; all members at entry {index}")
+        await wait_for(f"{name} caught up", once)
+        self.say(f"   {name} was restarted, and has caught up.")
 
     async def let_the_next_leader_lie(self) -> str:
         """Let the next leader lie. Check that it is convicted, and that no read is wrong."""
         status = await self._wait_for_leader()
         names = [m.name for m in status.members]
         liar = names[(names.index(str(status.leader)) + 1) % len(names)]
-        reads = self.load.reads
+        self.say(f"\n5. We make {liar} lie, as if an attacker controlled it.")
         self.cluster.lie(liar)
         self.cluster.stop_member(liar, signal.SIGTERM)
         # Once it leads, the liar is replaced within seconds, maybe before the client reconnects.
         await wait_for(f"the client names {liar}", lambda: self._seen_by_client(liar))
+        self.say("   It forges answers. The client notices that, and ignores them.")
         await wait_for(f"{liar} is ready, or already replaced", self._all_ready)
+        began_s = time.monotonic()
         await self._hand_over_until_convicted(liar)
-        evidence = await wait_for(f"{liar} is convicted and replaced", lambda: self._evidence(liar))
-        after = await self._wait_for_leader(other_than=liar)
-        await self._wait_for_writes(50, time.monotonic())
-        checked = await self.load.check_all()
-        self.report("liar leads, lies", f"{liar} is replaced; proof: {evidence}")
-        where = f"epoch {after.epoch}, term {after.term}"
-        self.report("liar deposed", f"{where}, leader {after.leader}")
-        self.report("liar caught", f"the client got answers of {liar} that f+1 others contradict")
-        self.report(
-            "nobody deceived",
-            f"{self.load.reads - reads} reads meanwhile, {len(self.load.wrong)} wrong; "
-            f"{checked} acknowledged writes read back",
-        )
+        await wait_for(f"{liar} is convicted and replaced", lambda: self._is_replaced(liar))
+        self.say("   As the leader, it signs conflicting proposals. Its signatures prove the lie.")
+        await self._wait_for_leader(other_than=liar)
+        await self._finish_step("A new member has replaced it.", began_s)
         return liar
 
     async def _hand_over_until_convicted(self, liar: str) -> None:
@@ -321,18 +350,13 @@ class Steps:
             at = time.monotonic()
             pid = self.cluster.stop_member(leader, signal.SIGTERM)
             await self._wait_for_writes(50, at)
-            pause_ms = self.load.longest_pause_ms(at)
-            self.report("hand-over", f"{leader} (SIGTERM) steps down; pause {pause_ms} ms")
             await self._wait_for_restart(leader, pid)
 
-    async def _evidence(self, liar: str) -> str | None:
-        """Describe the proof against the liar, once the operator has replaced it."""
+    async def _is_replaced(self, liar: str) -> bool | None:
+        """True once the liar is no member any more, and there is a proof against it."""
         if any(member.name == liar for member in (await self.cluster.status()).members):
             return None
-        for proof in await self.cluster.proofs():
-            if proof["member"] == liar:
-                return f"{proof['kind']} (term {proof['term']}, index {proof['index']})"
-        return None
+        return any(proof["member"] == liar for proof in await self.cluster.proofs()) or None
 
     async def _all_ready(self) -> bool | None:
         return all(member.ready for member in (await self.cluster.status()).members) or None
@@ -348,21 +372,28 @@ class Steps:
         return await wait_for("an honest member leads", once)
 
 
-def run_demo(cluster: DemoCluster, file: Path, report: Callable[[str, str], None]) -> None:
+def run_demo(cluster: DemoCluster, file: Path, say: Callable[[str], None]) -> None:
     """Start the cluster of a manifest, and run all steps. The caller stops it. Raises FAILURES."""
     cluster.up(file)
-    asyncio.run(_run_steps(cluster, report))
+    asyncio.run(_run_steps(cluster, file, say))
 
 
-async def _run_steps(cluster: DemoCluster, report: Callable[[str, str], None]) -> None:
+async def _run_steps(cluster: DemoCluster, file: Path, say: Callable[[str], None]) -> None:
     async with Client.from_directory(cluster.root) as client:
         load = Workload(client)
-        steps = Steps(cluster, load, report)
+        steps = Steps(cluster, load, say)
         async with load.running():
             await steps.write_and_read()
+            await steps.switch_to_pbft(file)
             killed = await steps.kill_the_leader()
         await steps.wait_for_catch_up(killed)
         async with load.running():
+            await steps.shut_down_the_leader()
             liar = await steps.let_the_next_leader_lie()
         if others := set(client.liars) - {liar}:
             raise DemoFailedError(f"honest members were called liars: {', '.join(sorted(others))}")
+        writes = await load.check_all()
+        say(
+            f"\nNone of {writes} confirmed writes was lost, "
+            f"and none of {load.reads} reads was wrong."
+        )

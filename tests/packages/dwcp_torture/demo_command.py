@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import shlex
+import shutil
 import signal
+import sys
 import tempfile
 import time
 from pathlib import Path
@@ -14,7 +17,6 @@ from dwcp_cli.cluster.lifecycle import DEFAULT_MANIFEST
 from dwcp_cli.common.exit_codes import EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import uninterrupted
 from dwcp_cli.common.options import EXISTING_FILE
-from dwcp_cli.common.output import table
 from dwcp_cli.examples import add_examples
 
 
@@ -33,17 +35,11 @@ def demo(file: Path) -> None:
     from dwcp_torture.demo import FAILURES, DemoCluster, run_demo
 
     began_s = time.monotonic()
-    rows: list[tuple[str, str]] = []
-
-    def report(title: str, figures: str) -> None:
-        rows.append((title, figures))
-        click.echo(f"  {title}: {figures}")
-
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up in this case too
     cluster = DemoCluster(Path(tempfile.mkdtemp(prefix="dwcp-demo-")))
-    click.echo(f"A cluster from {file}, in {cluster.root}:")
+    click.echo(f"Starting a temporary cluster from {file}.")
     try:
-        run_demo(cluster, file, report)
+        run_demo(cluster, file, click.echo)
     except FAILURES as error:
         for name, lines in cluster.log_tails().items():  # first, so that the reason stays visible
             click.echo("\n".join([f"--- {name}", *lines]), err=True)
@@ -56,8 +52,13 @@ def demo(file: Path) -> None:
                 cluster.down()
         except LocalError as error:
             fail(EXIT_REFUSED, f"cannot stop the cluster, so {cluster.root} is kept: {error}")
-    click.echo(f"\n{table(None, rows)}")
-    click.echo(f"\nAll checks passed in {time.monotonic() - began_s:.0f} s.")
+    click.echo(f"All checks passed in {time.monotonic() - began_s:.0f} s.")
+    click.echo(f"\nNext, start your own cluster: {_program()} up -f {shlex.quote(str(file))}")
+
+
+def _program() -> str:
+    """This command, as the user can type it. After `make demo`, it is not on the PATH."""
+    return "dwcp" if shutil.which("dwcp") else shlex.quote(os.path.relpath(sys.argv[0]))
 
 
 EXAMPLES = {"demo": [""]}
