@@ -203,7 +203,7 @@ class SyncDoc(Twin, of=Doc):
     def _using(self) -> AbstractContextManager[None]:
         """Wait for the content, and keep other threads from seeing half an edit."""
         # A write to the empty copy would be concurrent with all older ones, and could lose to them.
-        if self._inner.name in self._inner._documents.unread:
+        if self._inner._documents.is_unread(self._inner.name):
             self.synced(self._thread.deadline_ms)
         return self._thread.using_documents()
 

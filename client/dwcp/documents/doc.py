@@ -1,4 +1,8 @@
-"""The API for reading and editing one document. `_sync/synchronizer.py` keeps it in sync."""
+"""`Doc`, through which an application reads and edits one shared document.
+
+A `Doc` works on the client's local copy. The client's `Synchronizer` exchanges edits with the
+members in the background. An edit is *safe* once enough members have signed that they stored it.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +53,11 @@ class Doc:
         self._documents = owner
         self._outbox = owner.outbox(name)
         self._doubtful = self._outbox.reported
+        """How many possibly lost edits `safe` has already reported."""
 
     @property
     def _owner(self) -> Synchronizer:
+        """The synchronizer. Raises if it belongs to another process or event loop."""
         place.check(self._documents.place)
         return self._documents
 
@@ -164,10 +170,10 @@ class Doc:
         `documents_dir`, if it has one, and sent in the background. If the block raises an
         exception, the document stays unchanged.
 
-        An edit replaces only what this copy has seen, so call `synced` before the first one.
-        Otherwise it merges with older edits like a concurrent one: a plain value wins over those
-        of this client's earlier runs, but may lose to another client's. A `SyncClient` without
-        `documents_dir` calls `synced` itself.
+        An edit replaces only the values that this copy has seen, so call `synced` before the first
+        edit. Otherwise the edit counts as concurrent with older edits. A value that you set then
+        wins over values from this client's earlier runs, but may lose to another client's value.
+        A `SyncClient` without `documents_dir` calls `synced` itself.
 
         Returns:
             A context manager that gives a `Transaction`.
@@ -275,15 +281,15 @@ class Doc:
         """Wait until a quorum of members has reported the same version as this client.
 
         The document then has every edit that was safe before this client opened it. Later edits
-        arrive in the background. So may an edit that a lying member confirmed, or any edit if the
-        client's `via` names less than a quorum.
+        arrive in the background. A safe edit can arrive late in two cases: a lying member confirmed
+        it, or the client's `via` names less than a quorum.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.
 
         Raises:
             Refused: If this client may not read the document.
-            TimedOut: If that does not happen in time. Syncing continues.
+            TimedOut: If no quorum reports this version in time. Syncing continues.
             NotEnoughReplies: Instead of `TimedOut`, if edits of this client are not safe yet.
 
         Example:
@@ -294,9 +300,9 @@ class Doc:
         """
         self._owner.ask_again(self.name)
         seen: set[int] = set()
-        what = f"{self._owner.sync_quorum} members show the same version"
-        await self._until(lambda: self._is_synced(seen), timeout_ms, what)
-        self._owner.unread.discard(self.name)
+        goal = f"{self._owner.sync_quorum} members show the same version"
+        await self._until(lambda: self._is_synced(seen), timeout_ms, goal)
+        self._owner.mark_read(self.name)
 
     async def safe(self, timeout_ms: int = 15_000) -> None:
         """Wait until enough members have signed that they stored every edit of this client.
@@ -319,9 +325,9 @@ class Doc:
             >>> doc.status
             'safe'
         """
-        what = f"{self._owner.faulty_max + 1} members hold every edit"
+        goal = f"{self._owner.faulty_max + 1} members hold every edit"
         reported = self._doubtful  # read first: every caller that waits must get the error
-        await self._until(lambda: self.status == "safe", timeout_ms, what)
+        await self._until(lambda: self.status == "safe", timeout_ms, goal)
         self._doubtful = self._outbox.reported = self._outbox.doubtful
         if count := self._doubtful - reported:
             raise errors.Indeterminate(
@@ -351,11 +357,12 @@ class Doc:
         seen: tuple[tuple[bytes, ...], int] | None = None
         try:
             while not self._owner.is_stopped:
-                await self._owner.until_no_edit()
+                await self._owner.edits.until_none()
                 event.clear()
                 heads = tuple(self.heads)
-                # a compaction can move an edit that came very late
-                if (version := (heads, self.document.compactions)) != seen:
+                # A compaction can move an edit that came very late, without changing the heads.
+                version = (heads, self.document.compactions)
+                if version != seen:
                     seen = version
                     yield Change(heads, self.view())
                 else:
@@ -379,7 +386,8 @@ class Doc:
         seen.update(self._owner.members_in_sync(self.name))
         return len(seen) >= self._owner.sync_quorum
 
-    async def _until(self, holds: Callable[[], bool], timeout_ms: int, what: str) -> None:
+    async def _until(self, holds: Callable[[], bool], timeout_ms: int, goal: str) -> None:
+        """Wait until `holds` returns True. `goal` describes that condition in the error message."""
         event = self._owner.listen(self.name)
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -390,11 +398,11 @@ class Doc:
                     event.clear()
                     await event.wait()
         except TimeoutError:
-            kept = ". Edits are sent again while the client runs" if self.status == "local" else ""
-            error = errors.NotEnoughReplies if kept else errors.TimedOut
-            raise error(
-                f"not within {timeout_ms / 1000:g} s: {what} "
-                f"({self._owner.describe_connections()}){kept}"
-            ) from None
+            connections = self._owner.describe_connections()
+            message = f"not within {timeout_ms / 1000:g} s: {goal} ({connections})"
+            if self.status == "local":
+                message += ". Edits are sent again while the client runs"
+                raise errors.NotEnoughReplies(message) from None
+            raise errors.TimedOut(message) from None
         finally:
             self._documents.unlisten(self.name, event)

@@ -59,7 +59,8 @@ async def test_what_arrives_during_an_edit_is_applied_after_it(tmp_path: Path) -
                 typed(theirs, f"bob {count}")
                 await theirs.safe()
                 await until(
-                    lambda: synchronizer_of(mine)._edit_ended._waiters, what="something has arrived"
+                    lambda: synchronizer_of(mine).edits._ended._waiters,
+                    what="something has arrived",
                 )
                 assert f"bob {count}" not in str(mine.view())
             await asyncio.gather(shows(mine, f"bob {count}"), mine.safe())
@@ -180,7 +181,7 @@ async def test_in_datacenter_mode_edits_go_through_the_log(tmp_path: Path) -> No
         documents = synchronizer_of(mine)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
-        assert (documents.by_log, documents.by_gossip) == (1, 0)
+        assert (documents.log_route.confirmed_count, documents.log_route.missed_count) == (1, 0)
         place = here.tasks.places[0]
         mode = 'dwcp_sync_mode{mode="Datacenter"}'
         assert await here.tasks.http.metric(place, mode) == 1
@@ -200,7 +201,7 @@ async def test_edits_are_gossiped_while_the_log_has_no_quorum(tmp_path: Path) ->
         documents = synchronizer_of(mine)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log misses its deadline")
-        assert (documents.by_log, documents.by_gossip) == (0, 1)
+        assert (documents.log_route.confirmed_count, documents.log_route.missed_count) == (0, 1)
         assert documents.log_route.missed_in_a_row == 1
         for _ in range(4):  # more misses make the client avoid the log for longer
             documents.log_route.missed(documents.now_ms())
@@ -228,7 +229,7 @@ async def test_in_hybrid_mode_the_log_comes_first_and_the_metrics_count_it(tmp_p
         documents = synchronizer_of(mine)
         assert documents is not None
         await until(lambda: not is_sending_to_log(documents), what="the log answers", timeout_s=15)
-        assert documents.by_log == 1
+        assert documents.log_route.confirmed_count == 1
         member, place = here.documents()[0], here.tasks.places[0]
         await until(lambda: member.member.store.find("notes").heads == mine.heads, what="level")
         before = time.time()

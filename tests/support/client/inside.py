@@ -78,7 +78,8 @@ def synchronizer_of(doc: Doc) -> Synchronizer:
 def offline_synchronizer(client: Client, *opened: str) -> Synchronizer:
     """One that connects to nobody. The test passes it the members' messages."""
     synchronizer = Synchronizer(driver_of(client)._hooks(), None, None)
-    synchronizer._open.update(opened)
+    for name in opened:
+        synchronizer._track(name).is_open = True
     return synchronizer
 
 

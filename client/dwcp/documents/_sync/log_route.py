@@ -1,8 +1,9 @@
-"""Decides whether a document's edit goes through the log, and how long it may wait. Sans-IO.
+"""Decides whether a client sends a document's edit through the consensus log or by gossip.
 
 While Raft runs, an edit goes to the log first, with a deadline based on recent latency. If it
-misses the deadline, it and later edits are gossiped, and the log is retried with exponential
-backoff. An edit that arrives both ways counts once.
+misses the deadline, the client gossips it: it sends the edit straight to the members. Later edits
+are gossiped too, and the log is retried with exponential backoff. An edit that arrives both ways
+counts once. This module does no I/O. The `Synchronizer` reports what has happened.
 """
 
 from __future__ import annotations
@@ -28,6 +29,8 @@ class LogRoute:
     usual_ms: float = DEADLINE_MS_MAX / DEADLINE_FACTOR
     missed_in_a_row: int = 0
     _closed_until_ms: int = 0
+    confirmed_count: int = 0
+    missed_count: int = 0
 
     @property
     def deadline_ms(self) -> int:
@@ -46,10 +49,12 @@ class LogRoute:
     def confirmed(self, took_ms: int) -> None:
         """The log confirmed an edit."""
         self.usual_ms += (took_ms - self.usual_ms) / NEWEST_SHARE
+        self.confirmed_count += 1
         self.missed_in_a_row = 0
         self._closed_until_ms = 0
 
     def missed(self, now_ms: int) -> None:
         """The log did not confirm an edit in time: back off."""
         self._closed_until_ms = now_ms + AGAIN.wait_ms(self.missed_in_a_row)
+        self.missed_count += 1
         self.missed_in_a_row += 1

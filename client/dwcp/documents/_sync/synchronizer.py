@@ -1,18 +1,28 @@
-"""Documents of a client: an offline replica that syncs with the members it reaches.
+"""Keeps a client's copies of shared documents in sync with the members. `Doc` is built on this.
 
-Edits are made locally, and are durable if the client has a document file. An edit is `local`, and
-is resent, until d+1 members have signed receipts. Members cannot forge edits, because each
-operation is signed by its author. `synced` waits for the versions of a quorum, which includes one
-of those d+1 members.
+An edit changes the local copy at once, and becomes a signed *operation*:
+
+    edit --> file, if any --> outbox --> the log, or gossip --> d+1 receipts --> safe
+
+The operation stays in the *outbox*, and is sent again, until d+1 members have signed a *receipt*
+for it. Here, d is the number of members that may lie or be down. Other clients' operations arrive
+from the members, which cannot forge them. `Doc.synced` waits for a quorum, because every quorum
+includes one of those d+1 members.
+
+Two facts about a document come from the cluster's consensus log (`_follow`):
+
+- Its *incarnation*, a number that tells it apart from deleted documents with the same name. Edits
+  that are made before the client knows this number are *drafts*, and are signed again later.
+- Its *image*, a snapshot that replaces its old operations.
 """
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import logging
 import secrets
 import time
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -21,16 +31,17 @@ from typing import Any, Final
 import msgspec
 
 from dwcp import errors
-from dwcp.crdt import DocumentStore, Operation, Outbox, Resolutions, Rules, Voters
+from dwcp.crdt import Document, DocumentStore, Operation, Outbox, Resolutions, Rules, Voters
 from dwcp.crdt.authors import EpochAuthors
 from dwcp.crdt.replication import sync
 from dwcp.crdt.replication.exchanges import Exchanges
 from dwcp.crdt.resign import resign
+from dwcp.documents._sync.client_file import ClientFile
 from dwcp.documents._sync.hooks import Hooks
 from dwcp.documents._sync.log_route import LogRoute
+from dwcp.documents._sync.state import Denials, EditsInProgress, TrackedDocument
 from dwcp.documents.errors import DocumentFileFull, log_failure
 from dwcp.documents.fetch_image import ImageFetcher
-from dwcp.documents.file import DocumentFile
 from dwcp.documents.strategies import choose
 from dwcp.net.connection import Connection
 from dwcp.wire.codes import Code
@@ -71,8 +82,10 @@ PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
 CLAIMED_AGAIN_MAX: Final = 64
-"""Members remember a claim, so only the oldest are repeated. All could fill a slow link."""
-REASONS_MAX: Final = 32
+"""How many of the oldest requests for receipts (claims) are repeated.
+
+Members remember claims, and repeating all of them could fill a slow link.
+"""
 FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
 """The timeout for fetching agreed values. After it, the request is retried later."""
@@ -95,67 +108,48 @@ class Synchronizer:
         self._fetcher = ImageFetcher(lambda member, ask: self._send(member, encode_gossip(ask)))
         self._fetching = asyncio.Lock()  # a member sends one image at a time
         self._wakeup = asyncio.Event()
-        self.denied: Counter[str] = Counter()
-        self.last_denial = ""
-        self._refusing: dict[str, set[int]] = {}
-        """For open documents, the members that say that this client may not read them."""
+        self.denials = Denials()
         self.log_route = LogRoute()
-        self.by_log = self.by_gossip = 0
-        """The numbers of operations that the log confirmed, and of edits gossiped instead."""
         self._authors = EpochAuthors(hooks.checker.records.records)
-        # A new session for each start: the file may be a copy, or there may be none.
+        # Each start is a new session. An old one cannot be continued safely, because the file may
+        # be a copy, or there may be no file.
         session = self._session = secrets.randbelow(STAMP_MAX)
         rules = Rules(
             hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
         )
-        self._file = None if path is None else DocumentFile(path)
+        self._file = None if path is None else ClientFile(path)
         loaded = None if self._file is None else self._file.load(rules)
         self.store = DocumentStore(rules) if loaded is None else loaded.store
         self.exchanges = Exchanges(self.store, self._send_pending)
         self._via = via
         self._connections: dict[int, Connection[ReplicaGossip]] = {}
         self._connecting: dict[int, asyncio.Task[None]] = {}
-        self._outboxes: dict[str, Outbox] = {}
+        self._tracked: dict[str, TrackedDocument] = {}
+        # Listeners are kept apart from the records, because they must also learn of a deletion.
         self._listeners: dict[str, set[asyncio.Event]] = {}
-        self._open: set[str] = set()
-        self.unread: set[str] = set()
-        """The documents that began empty in memory, and for which `synced` has not returned yet."""
-        self._behind: set[str] = set()
-        """The documents that may have a newer image."""
-        self._without_log: set[str] = set()
-        """The documents about which the log did not answer at the last try."""
-        self._unsaved: list[tuple[str, Operation]] = []
-        self._saving: list[tuple[str, Operation]] = []
-        self._waiting_for_log: Counter[str] = Counter()
         self._sending: set[asyncio.Task[None]] = set()
         self._loops: tuple[asyncio.Task[None], ...] = ()
         self.is_stopped = False
-        self._ticks = 0
-        self._editing: list[str] = []
-        self._edit_ended = asyncio.Event()
-        self.foreign: set[str] = set()
-        """The documents that are still those from before a restore.
-
-        They are not synced until `_adopt`. It signs their edits again, and an edit that members got
-        in both forms could count twice.
-        """
+        self.edits = EditsInProgress()
         if self._file is not None and loaded is not None:
-            self.foreign = self._file.enter(rules.genesis, (one.name for one in self.store))
+            names = (document.name for document in self.store)
+            for name in self._file.enter(rules.genesis, names):
+                self._track(name).is_foreign = True
             self._restore(loaded.waiting)
 
     # --- for the client ------------------------------------------------------------------------
 
     def open(self, name: str) -> None:
         """Keep a document in sync from now on."""
-        if name in self._open:
+        if self._find_open(name) is not None:
             return
-        if len(self._open) >= OPENED_MAX:  # the members would never sync it
+        if len(self._open_names()) >= OPENED_MAX:  # the members would never sync it
             message = f"a client opens at most {OPENED_MAX} documents: use a new client for more"
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, message)
-        self._open.add(name)
-        if self._file is None:
-            self.unread.add(name)
-        self._behind.add(name)
+        tracked = self._track(name)
+        tracked.is_open = True
+        tracked.is_unread = self._file is None
+        tracked.is_behind = True
         if not self._loops:
             self._loops = (
                 self._hooks.start(self._run(), "dwcp-documents"),
@@ -167,13 +161,14 @@ class Synchronizer:
             self._begin_sync(member, name)
 
     def update_members(self) -> None:
-        """Connect to exactly the members, and count receipts according to the newest record."""
+        """Follow the newest epoch record: connect to its members, and count only their receipts."""
         records = self._hooks.checker.records
         for record in records.records:
             self._authors.add(record)
         for document in list(self.store):
             self._retry_held(document.name)
-        for name, outbox in self._outboxes.items():
+        for name, tracked in self._tracked.items():
+            outbox = tracked.outbox
             if outbox.voters.epoch != records.current.epoch:
                 outbox.change_epoch(self._voters())
                 self._request_receipts(name, outbox.unsafe())
@@ -227,7 +222,9 @@ class Synchronizer:
                     await asyncio.sleep(TICK_S)
 
     def _only_in_memory(self) -> list[str]:
-        return [name for name, box in self._outboxes.items() if self._file is None and box.unsafe()]
+        if self._file is not None:
+            return []
+        return [name for name, tracked in self._tracked.items() if tracked.outbox.unsafe()]
 
     def close(self) -> None:
         """Save any unsaved operations, and close the file."""
@@ -236,9 +233,6 @@ class Synchronizer:
         for task in self._sending:
             task.cancel()
         if self._file is not None:
-            if self._unsaved:
-                self._file.append(self._unsaved)
-                self._unsaved.clear()
             self._file.close()
 
     # --- for its documents ---------------------------------------------------------------------
@@ -271,26 +265,40 @@ class Synchronizer:
     def members_in_sync(self, name: str) -> Iterator[int]:
         """The members that reported the same version as ours.
 
-        A late edit can show in another place after a compaction, so we also need their image,
-        unless the log cannot tell us which one is agreed.
+        A compaction can move a late edit to another place, so we must also have the member's image.
+        We don't insist on that while the log cannot tell us which image is agreed.
         """
         document = self.store.find(name)
         for member in self.connected_members():
             exchange = self.exchanges.find(member, name)
             if exchange is not None and sync.is_equal(document, exchange.state):
                 has_image = exchange.state.their_compactions <= document.compactions
-                if has_image or name in self._without_log:
+                if has_image or self._track(name).is_without_log:
                     yield member
 
     def is_forbidden(self, name: str) -> bool:
         """True if a quorum refuses to show a document. Fewer may lie, or lag behind."""
         checker = self._hooks.checker
-        return len(self._refusing.get(name, set()).intersection(checker.current)) >= checker.quorum
+        refusing = self._track(name).refusing.intersection(checker.current)
+        return len(refusing) >= checker.quorum
 
     def ask_again(self, name: str) -> None:
         """Ask the members that refused to show a document: the rights may have changed."""
-        for member in self._refusing.pop(name, set()).intersection(self.connected_members()):
+        tracked = self._find_open(name)
+        if tracked is None:
+            return
+        refusing = tracked.refusing.intersection(self.connected_members())
+        tracked.refusing.clear()
+        for member in refusing:
             self._begin_sync(member, name)
+
+    def is_unread(self, name: str) -> bool:
+        """True if the copy began empty in memory, and `Doc.synced` has not returned yet."""
+        return name in self._tracked and self._tracked[name].is_unread
+
+    def mark_read(self, name: str) -> None:
+        """Note that `Doc.synced` has returned."""
+        self._track(name).is_unread = False
 
     def describe_connections(self) -> str:
         """Describe which members are connected, or why none can be."""
@@ -298,31 +306,23 @@ class Synchronizer:
             return problem
         members = self._hooks.checker.counted(self._connections)
         text = f"{len(self.connected_members())} of {len(members)} members connected"
-        if self.denied:
-            text += f"; refused: {dict(self.denied)}"
-        return f"{text}; {self.last_denial}" if self.last_denial else text
+        return "; ".join([text, *self.denials.describe()])
 
     def outbox(self, name: str) -> Outbox:
         """The operations that wait for receipts."""
-        if name not in self._outboxes:
-            self._outboxes[name] = Outbox(name, self._voters(), self._hooks.verifier)
-        return self._outboxes[name]
+        return self._track(name).outbox
 
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
-        self.check_running()  # a child must never send edits under its parent's session
-        hashes = [operation.hash() for operation in operations]
+        self.check_running()  # a forked process must never send edits under its parent's session
         # Save before sending. After a crash, the client would otherwise sign another operation with
         # the same counter, which looks like an attack.
         if self._file is not None:
-            own = [(name, operation) for operation in operations]
             try:
-                self._file.append([*self._saving, *self._unsaved, *own], hashes)  # with their past
+                self._file.save_own(name, operations)
             except errors.NotExecuted:  # the disk is full; the next sync must not send the edit
                 self.store.document(name).take_back(len(operations))
                 raise
-            self._saving = []
-            self._unsaved = []
         for operation in operations:
             self.outbox(name).add(operation)
         self._changed(name)
@@ -334,7 +334,7 @@ class Synchronizer:
     def _route(self, name: str, operations: list[Operation]) -> None:
         protocol = self._hooks.checker.records.current.protocol
         if protocol == "raft" and self.log_route.is_open(self.now_ms()):
-            task = asyncio.create_task(self._send_by_log(name, operations))
+            task = asyncio.create_task(self._send_by_log(name, self._track(name), operations))
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
         else:
@@ -343,21 +343,14 @@ class Synchronizer:
     @contextmanager
     def editing(self, name: str) -> Iterator[None]:
         """Hold back received changes during an edit. A `SyncClient`'s loop runs meanwhile."""
-        if name in self.unread and not len(self.store.find(name).graph):
+        if self.is_unread(name) and not len(self.store.find(name).graph):
             _log.warning("older values of %r may hide this edit: await doc.synced() first", name)
-        self._editing.append(name)
+        self.edits.begin(name)
         try:
             yield
         finally:
-            self._editing.remove(name)
-            self._edit_ended.set()
+            self.edits.end(name)
             self._retry_held(name)
-
-    async def until_no_edit(self) -> None:
-        """Every task must await this just before it shows or changes a document's content."""
-        while self._editing:
-            self._edit_ended.clear()
-            await self._edit_ended.wait()
 
     def connected_members(self) -> list[int]:
         """The members that are connected."""
@@ -370,12 +363,10 @@ class Synchronizer:
         outbox.is_deleted = True
         if gone := [operation.hash() for operation in outbox.unsafe()]:
             _log.warning("%r was deleted, with %d edits that were not safe", name, len(gone))
-        del self._outboxes[name]
+        del self._tracked[name]
         self.store.reset(name, 0)
         self.exchanges.reset(name)
         self.resolutions.forget(name)
-        for names in (self._open, self._behind, self._without_log, self.foreign, self.unread):
-            names.discard(name)
         for member in self._connections:
             self._send(member, encode_gossip(Close(name)))
         try:
@@ -398,11 +389,26 @@ class Synchronizer:
 
     # --- internals -----------------------------------------------------------------------------
 
+    def _track(self, name: str) -> TrackedDocument:
+        """Return a document's record, and create it if necessary."""
+        if name not in self._tracked:
+            outbox = Outbox(name, self._voters(), self._hooks.verifier)
+            self._tracked[name] = TrackedDocument(outbox)
+        return self._tracked[name]
+
+    def _find_open(self, name: str) -> TrackedDocument | None:
+        tracked = self._tracked.get(name)
+        return tracked if tracked is not None and tracked.is_open else None
+
+    def _open_names(self) -> list[str]:
+        return [name for name, tracked in self._tracked.items() if tracked.is_open]
+
     async def _follow_forever(self) -> None:
         while True:
             self._wakeup.clear()
-            behind = sorted(self._behind)
-            self._behind = set()
+            behind = sorted(name for name, tracked in self._tracked.items() if tracked.is_behind)
+            for name in behind:
+                self._tracked[name].is_behind = False
             await asyncio.gather(self.strategies.follow(FOLLOW_MS), *map(self._follow, behind))
             with suppress(TimeoutError):
                 async with asyncio.timeout(FOLLOW_S):
@@ -410,61 +416,65 @@ class Synchronizer:
 
     def _is_draft(self, name: str) -> bool:
         """True if no member would accept the document's edits as they are signed."""
-        return name in self.foreign or not self.store.find(name).incarnation
+        return self._track(name).is_foreign or not self.store.find(name).incarnation
 
     def _ask_log(self, name: str) -> None:
-        if name not in self._behind:  # otherwise the next try is due within a second
-            self._behind.add(name)
+        tracked = self._track(name)
+        if not tracked.is_behind:  # otherwise the next try is due within a second
+            tracked.is_behind = True
             self._wakeup.set()
 
     async def _follow(self, name: str) -> None:
         """Catch up with what the log says about a document. Its first edit creates it."""
-        if name not in self._open:
+        tracked = self._find_open(name)
+        if tracked is None:
             return
-        outbox = self.outbox(name)
+        outbox = tracked.outbox
         document = self.store.document(name)
-        # One request, so that a log that answers too late still creates the document.
-        # After a restore, the document may be newer than the backup. Its offline edits must stay.
-        is_new = self._is_draft(name) and outbox.unsafe()
+        # Create the document without asking first whether it exists. Then it is created even if the
+        # log answers too late. This also saves the offline edits of a document that a restored
+        # cluster lacks, because the document is newer than the backup.
+        is_new = self._is_draft(name) and bool(outbox.unsafe())
         request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
         try:
             _, agreed = await self._hooks.ask(request, FrontierResponse, FOLLOW_MS)
         except errors.DWCPError as error:
-            await self.until_no_edit()
+            await self.edits.until_none()
             if not outbox.is_deleted:
                 self._follow_members(name, error)
             return
-        self._without_log.discard(name)
+        tracked.is_without_log = False
         frontier = agreed.frontier or Frontier((), b"", 0)
         is_deleted = not is_new and document.incarnation not in (0, frontier.incarnation)
         image = document.image if frontier.number else None
         if frontier.number and not is_deleted and image_digest(image or b"") != frontier.image:
             async with self._fetching:
                 image = await self._fetcher.obtain(self.connected_members(), document, frontier)
-        await self.until_no_edit()
+        await self.edits.until_none()
         if outbox.is_deleted:
             return
         if is_deleted:
             self.discard(name)
         elif frontier.number and image is None:
-            self._behind.add(name)
+            tracked.is_behind = True  # no member has sent the image, so try again
         elif agreed.frontier and (image is not document.image or self._is_draft(name)):
             self._adopt(name, frontier.incarnation, image)
 
     def _follow_members(self, name: str, error: errors.DWCPError) -> None:
         """Without the log, take an existing document's incarnation from d+1 members."""
-        self._behind.add(name)
-        self._without_log.add(name)
+        tracked = self._track(name)
+        tracked.is_behind = True
+        tracked.is_without_log = True
         self._changed(name)
-        if not self.store.find(name).incarnation:
-            exchanges = (self.exchanges.find(one, name) for one in self.connected_members())
-            named = agreed_values(
-                (one.their_incarnation for one in exchanges if one), self.faulty_max
-            )
-            if incarnation := max(named, default=0):
-                self._adopt(name, incarnation, None)
-            else:
-                self.last_denial = f"{name!r} is new, and creating it failed: {error}"
+        if self.store.find(name).incarnation:
+            return
+        exchanges = (self.exchanges.find(member, name) for member in self.connected_members())
+        reported = (exchange.their_incarnation for exchange in exchanges if exchange)
+        incarnation = max(agreed_values(reported, self.faulty_max), default=0)
+        if incarnation:
+            self._adopt(name, incarnation, None)
+        else:
+            self.denials.last = f"{name!r} is new, and creating it failed: {error}"
 
     def _adopt(self, name: str, incarnation: int, image: bytes | None) -> None:
         """Replace a document's operations by an agreed image. Later ones stay as they are.
@@ -479,25 +489,13 @@ class Synchronizer:
         unsafe = outbox.unsafe()
         doubtful = outbox.doubtful
         if is_draft:
-            # No member has the drafts of this run, whatever the image says about their stamps.
-            left = [one for one in unsafe if self._is_of_this_run(one) or not document.has(one)]
-            if count := sum(
-                not document.has(one) for one in set(old.operations()).difference(left)
-            ):
-                _log.warning("the cluster's backup lacked %d edits of %r", count, name)
-            signer, epoch = self.author()
-            # A new key is not valid in the epochs for which the old one has signed.
-            is_same_key = all(edit.author == signer.public_key for edit in left)
-            keeps_epochs = is_same_key and name not in self.foreign
-            new_epoch = None if keeps_epochs else epoch
-            repeated = resign(document, left, signer, new_epoch, self._session)
-            outbox.replace(left, repeated)
+            self._sign_again(old, document)
         outbox.compacted(document.graph.coverage)
         if outbox.doubtful > doubtful:
             _log.warning("%d edits of %r came too late, and may be lost", outbox.doubtful, name)
-        self._rewrite(name, [one.hash() for one in unsafe], outbox.unsafe())
+        self._rewrite(name, [edit.hash() for edit in unsafe], outbox.unsafe())
         if is_draft:
-            self.foreign.discard(name)
+            self._track(name).is_foreign = False
             self.exchanges.reset(name)
             for member in self.connected_members():
                 self._begin_sync(member, name)
@@ -505,15 +503,36 @@ class Synchronizer:
         else:
             self._gossip(name, outbox.unsafe())
 
+    def _sign_again(self, draft: Document, document: Document) -> None:
+        """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
+        tracked = self._track(document.name)
+        # No member has the edits of this run, even if the image seems to cover them.
+        missing = [
+            edit
+            for edit in tracked.outbox.unsafe()
+            if self._is_of_this_run(edit) or not document.has(edit)
+        ]
+        dropped = set(draft.operations()).difference(missing)
+        lost_count = sum(not document.has(edit) for edit in dropped)
+        if lost_count:
+            _log.warning("the cluster's backup lacked %d edits of %r", lost_count, document.name)
+        signer, epoch = self.author()
+        # A new key is not valid in the epochs for which the old one has signed.
+        is_same_key = all(edit.author == signer.public_key for edit in missing)
+        keeps_epochs = is_same_key and not tracked.is_foreign
+        new_epoch = None if keeps_epochs else epoch
+        repeated = resign(document, missing, signer, new_epoch, self._session)
+        tracked.outbox.replace(missing, repeated)
+
     def _is_of_this_run(self, operation: Operation) -> bool:
         return decode_operation_header(operation.body).session == self._session
 
     def _rewrite(self, name: str, gone: list[bytes], waiting: Sequence[Operation] = ()) -> None:
-        # In place: a write that still waits for the file must not bring old rows back.
-        for items in (self._unsaved, self._saving):
-            items[:] = [item for item in items if item[0] != name]
+        """Save the whole document again. `gone` leave the saved outbox, and `waiting` join it."""
         if self._file is not None:
-            self._file.replace(self.store.find(name).parts(), gone, [one.hash() for one in waiting])
+            self._file.drop_queued(name)
+            waiting_hashes = [operation.hash() for operation in waiting]
+            self._file.replace(self.store.find(name).parts(), gone, waiting_hashes)
         self._changed(name)
 
     def _connection(self, number: int, peer: Member) -> Connection[ReplicaGossip]:
@@ -529,7 +548,7 @@ class Synchronizer:
             on_message=self.on_message,
             path=PATH,
             decode=decode_replica_gossip,
-            until_ready=self.until_no_edit,
+            until_ready=self.edits.until_none,
         )
         self._connecting[number] = hooks.start(connection.run(), f"dwcp-documents-{number}")
         return connection
@@ -542,18 +561,22 @@ class Synchronizer:
     def _restore(self, waiting: frozenset[bytes]) -> None:
         """Refill the outboxes with the operations that were unconfirmed at the last close."""
         for document in self.store:
-            for name in document.graph.hashes:
-                operation = document.operation(name) if name in waiting else None
+            for operation_hash in document.graph.hashes:
+                operation = (
+                    document.operation(operation_hash) if operation_hash in waiting else None
+                )
                 if operation is not None:
                     self.outbox(document.name).add(operation)
 
-    async def _send_by_log(self, name: str, operations: list[Operation]) -> None:
+    async def _send_by_log(
+        self, name: str, tracked: TrackedDocument, operations: list[Operation]
+    ) -> None:
         """Send edits through the log, or by gossip if the log does not accept them."""
-        self._waiting_for_log[name] += 1
+        tracked.sends_to_log += 1
         try:
-            return await self._log_each(name, operations)
+            await self._log_each(name, operations)
         finally:
-            self._waiting_for_log -= Counter([name])
+            tracked.sends_to_log -= 1
 
     async def _log_each(self, name: str, operations: list[Operation]) -> None:
         for operation in operations:  # send each separately: one operation can fill an envelope
@@ -565,24 +588,23 @@ class Synchronizer:
                 await self._hooks.ask(request, DocumentResponse, deadline_ms)
             except errors.DWCPError:
                 self.log_route.missed(self.now_ms())
-                self.by_gossip += 1
-                return self._gossip(name, operations)
+                self._gossip(name, operations)
+                return
             self.log_route.confirmed(self.now_ms() - began_ms)
-            self.by_log += 1
-        return self._request_receipts(name, operations)
+        self._request_receipts(name, operations)
 
     def _gossip(self, name: str, operations: Sequence[Operation]) -> None:
-        if name in self._outboxes and not self._is_draft(name):
+        if name in self._tracked and not self._is_draft(name):
             self.exchanges.announce(name, self._connections)
             self._request_receipts(name, operations)
 
     @property
     def _needs_relay(self) -> bool:
-        """True if the connected members must fetch the receipts of others, once for each claim."""
+        """True if fewer than d+1 members are connected, so they must fetch the others' receipts."""
         return len(self.connected_members()) <= self.faulty_max
 
     def _request_receipts(self, name: str, operations: Sequence[Operation], *only: int) -> None:
-        """Ask all members, or `only` these."""
+        """Ask for receipts from the members in `only`, or from all members if none is given."""
         hashes = tuple(operation.hash() for operation in operations)
         for at in range(0, len(hashes), CLAIMS_MAX):
             frame = encode_gossip(Claim(name, hashes[at : at + CLAIMS_MAX], self._needs_relay))
@@ -595,9 +617,10 @@ class Synchronizer:
             return
         self.exchanges.add(member)
         self.exchanges.reset_inflow(member)
-        if self._open:  # the log may have named an image before any member was connected
+        names = sorted(self._open_names())
+        if names:  # the log may have named an image before any member was connected
             self._wakeup.set()
-        for name in sorted(self._open):
+        for name in names:
             self._begin_sync(member, name)
             self._request_receipts(name, self.outbox(name).unsafe(), member)
 
@@ -606,7 +629,7 @@ class Synchronizer:
             self._connections[member].send(frame)
 
     def _begin_sync(self, member: int, name: str) -> None:
-        if name not in self.foreign:
+        if not self._track(name).is_foreign:
             self._connections[member].send(encode_gossip(Open(name)))
             self.exchanges.begin(member, name, self.now_ms())
 
@@ -622,23 +645,24 @@ class Synchronizer:
             case ImagePart():
                 self._fetcher.take(member, message)
             case Denied(name, reason, text):
-                if reason == READ_DENIED and name in self._open:
-                    self._refusing.setdefault(name, set()).add(member)
+                tracked = self._find_open(name)
+                if reason == READ_DENIED and tracked is not None:
+                    tracked.refusing.add(member)
                     self._changed(name)
-                # A liar could invent any number of reasons.
-                self.denied[reason if len(self.denied) < REASONS_MAX else "other"] += 1
-                self.last_denial = f"a member says: {text!r}"
+                self.denials.add(reason, text)
 
     def _on_sync_message(self, member: int, message: SyncMessage) -> None:
         name = message.document
-        size_bytes = len(encode_gossip(message))  # as the member counts, or its window would close
-        # Otherwise a member could fill this client with documents that it never opened.
-        if name not in self._open or name in self.foreign:
+        # Count the bytes exactly as the member does. Otherwise its send window would close.
+        size_bytes = len(encode_gossip(message))
+        tracked = self._find_open(name)
+        # A member must not be able to fill this client with documents that it never opened.
+        if tracked is None or tracked.is_foreign:
             self.exchanges.dropped(member, size_bytes)
             return
         document = self.store.find(name)
         if message.incarnation != document.incarnation:
-            # Only a hint: the log decides.
+            # One member may lie, so only the log can say that the document was created or deleted.
             self._ask_log(name)
         if not document.incarnation:  # a liar may have kept the drafts of a deleted document
             message = msgspec.structs.replace(message, operations=())
@@ -648,7 +672,7 @@ class Synchronizer:
         self._store_received(name, heard.applied)
         self._changed(name)
         if message.summary is not None and message.summary.compactions > document.compactions:
-            self._behind.add(name)  # only a hint: the log says which image is agreed
+            tracked.is_behind = True  # only a hint: the log says which image is agreed
         for epoch in document.held.epochs():
             self._hooks.heard_of(epoch)
 
@@ -674,7 +698,7 @@ class Synchronizer:
 
     def _retry_held(self, name: str) -> None:
         """Apply the operations that have waited for the record of their epoch."""
-        if name not in self._editing:
+        if name not in self.edits:
             self._store_received(name, self.store.find(name).epoch_known(self.epoch))
 
     def _store_received(self, name: str, applied: Sequence[bytes]) -> None:
@@ -683,13 +707,13 @@ class Synchronizer:
             return
         if self._file is not None:
             operations = map(self.store.document(name).operation, applied)
-            self._unsaved += [(name, one) for one in operations if one is not None]
+            self._file.queue(name, (operation for operation in operations if operation is not None))
         self._changed(name)
 
     def _on_receipt(self, receipt: Receipt) -> None:
-        outbox = self._outboxes.get(receipt.document)
-        if outbox is None:
+        if receipt.document not in self._tracked:
             return
+        outbox = self._tracked[receipt.document].outbox
         if receipt.epoch > outbox.voters.epoch:
             self._hooks.heard_of(receipt.epoch)
         elif outbox.receive(receipt):
@@ -707,26 +731,30 @@ class Synchronizer:
 
     async def _run(self) -> None:
         """Detect lost messages, request receipts again, and save received operations."""
-        while True:
+        for tick in itertools.count(1):
             await asyncio.sleep(TICK_S)
             self.exchanges.tick(self.now_ms())
-            self._ticks += 1
-            if self._ticks % CLAIM_AGAIN_TICKS == 0:
-                if self._behind:
-                    self._wakeup.set()
-                count = CLAIMS_MAX if self._needs_relay else CLAIMED_AGAIN_MAX
-                for name, outbox in self._outboxes.items():
-                    repeat = self._request_receipts if self._waiting_for_log[name] else self._gossip
-                    if oldest := outbox.unsafe()[:count]:
-                        repeat(name, oldest)
-            if self._unsaved and self._file is not None:
-                self._saving, self._unsaved = self._unsaved, []
-                await asyncio.to_thread(self._file.append, self._saving)
-                self._saving = []
+            if tick % CLAIM_AGAIN_TICKS == 0:
+                self._repeat_requests()
+            if self._file is not None:
+                await self._file.save_queued()
+
+    def _repeat_requests(self) -> None:
+        count = CLAIMS_MAX if self._needs_relay else CLAIMED_AGAIN_MAX
+        for name, tracked in self._tracked.items():
+            if tracked.is_behind:
+                self._wakeup.set()
+            oldest = tracked.outbox.unsafe()[:count]
+            if not oldest:
+                continue
+            if tracked.sends_to_log:  # `_log_each` falls back to gossip by itself
+                self._request_receipts(name, oldest)
+            else:
+                self._gossip(name, oldest)
 
 
 def _unix_ms() -> int:
-    """The stamp for a new edit. A wrong clock matters only as dwcp.crdt.coverage says."""
+    """The time for a new edit's stamp. dwcp.crdt.coverage explains what stamps are used for."""
     return min(time.time_ns() // 1_000_000, STAMP_MAX // 2)
 
 
@@ -750,7 +778,8 @@ class StrategyFollower:
         rules = agreed.settings.rules
         record = self._hooks.checker.records.current
         if (rules, record.clients) != (self._rules, self._clients):
-            self._rules, self._clients = rules, record.clients
+            self._rules = rules
+            self._clients = record.clients
             chosen = choose(rules, record)
             for problem in chosen.problems:
                 _log.warning("a conflict strategy cannot be used here: %s", problem)
