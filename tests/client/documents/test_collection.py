@@ -237,7 +237,7 @@ async def test_with_default_settings_endless_editing_takes_no_more_memory_or_dis
                     what="it",
                     timeout_s=30,
                 )
-            files = (member._file.path, tmp_path / "ann/documents.db")
+            files = (member.writer.file.path, tmp_path / "ann/documents.db")
             sizes.append((member.quotas.used_bytes, *(path.stat().st_size for path in files)))
         await until(lambda: mine.get("edits", "pn-counter") == 8 * 24, what="all edits, once")
         for column in zip(*sizes, strict=True):

@@ -37,7 +37,7 @@ async def write(client: Client, name: str, text: str) -> None:
 
 def is_empty(member: MemberDocuments) -> bool:
     query = "SELECT name FROM operations UNION SELECT name FROM documents"
-    with closing(sqlite3.connect(member._file.path)) as db:
+    with closing(sqlite3.connect(member.writer.file.path)) as db:
         return not (db.execute(query).fetchall() or len(member.store) or member.quotas.used_bytes)
 
 

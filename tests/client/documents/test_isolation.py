@@ -1,4 +1,3 @@
-# ruff: noqa: SLF001
 """Whatever a merge does, members go on voting."""
 
 from __future__ import annotations
@@ -90,7 +89,7 @@ async def test_members_vote_while_they_load_their_documents(tmp_path: Path, trap
             await trap.catches(4)
             await ann.doc("notes").safe()
         for held in here.documents().values():
-            await until(lambda r=held: r.member.store and not r.member._pending, what="saved")
+            await until(lambda r=held: r.member.store and not r.member.writer.pending, what="saved")
         trap.released.clear()
         await here.restart()
         await trap.catches(4)
@@ -118,7 +117,7 @@ async def test_a_merge_that_fails_is_counted_and_harms_no_other_edit(
             for held in here.documents().values():
                 await until(
                     lambda r=held.member: (
-                        r.store.find("notes").heads == mine.heads and not r._pending
+                        r.store.find("notes").heads == mine.heads and not r.writer.pending
                     ),
                     what="saved",
                 )

@@ -312,7 +312,7 @@ class DocumentThread:
     async def view(self, client: bytes, document: str) -> bytes | None:
         """See DocumentService."""
         return await self._run_in_turn(
-            self._owner(client), partial(self.member.view, document, self._rules())
+            self._owner(client), partial(self.member.views.view, document, self._rules())
         )
 
     async def conflicts(self, client: bytes, document: str | None) -> bytes:
@@ -325,13 +325,13 @@ class DocumentThread:
             return is_asked and may_read is not None and may_read(document_key(name))
 
         return await self._run_in_turn(
-            self._owner(client), partial(self.member.conflicts, readable, self._rules())
+            self._owner(client), partial(self.member.views.conflicts, readable, self._rules())
         )
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
         """See DocumentService."""
         return await self._run_in_turn(
-            self._owner(client), partial(self.member.changed, document, version)
+            self._owner(client), partial(self.member.views.changed, document, version)
         )
 
     def _rules(self) -> tuple[StrategyRule, ...] | None:

@@ -158,7 +158,7 @@ class FrontierVoter:
             if now_s - saved_s >= SAVE_CLOCK_S and len(self._documents.store):
                 saved_s = now_s
                 ages[_CLOCK] = ((now_s, b""),)
-                await self._documents.keep_ages(_CLOCK, ages[_CLOCK])
+                await self._documents.writer.keep_ages(_CLOCK, ages[_CLOCK])
             agreed = await self._agreed()
             if agreed is not None:
                 await self.round(agreed, now_s)
@@ -173,7 +173,7 @@ class FrontierVoter:
         dues: dict[Document, compaction.Due] = {}
         for document in documents.store:
             old = self._ages.count_old(document, now_s, retention_s)
-            durable = documents.count_durable(document)
+            durable = documents.writer.count_durable(document)
             rounds = self._attempts.get(document, _Attempt()).rounds
             idle_s = self._ages.idle_s(document, now_s)
             used = documents.quotas.fullness(document.name)
@@ -182,7 +182,7 @@ class FrontierVoter:
                 dues[document] = due
             marks = self._ages.mark(document, now_s, retention_s)
             if marks is not None and document.name in documents.store:
-                await documents.keep_ages(document.name, marks)
+                await documents.writer.keep_ages(document.name, marks)
             await asyncio.sleep(0)
         work = documents.quotas.by_urgency(list(dues))[:DOCUMENTS_AT_ONCE]
         self._attempts = {one: self._attempts.get(one, _Attempt()) for one in work}

@@ -247,7 +247,7 @@ async def test_sending_an_operation_again_gets_no_early_receipt(tmp_path: Path) 
         member.connect(1, RecordingSink())
         member.take(1, FULL, 1000)
         assert len(await member.submit("notes", OPERATIONS)) == len(OPERATIONS)
-        assert member.count_durable(member.store.document("notes")) == len(OPERATIONS)
+        assert member.writer.count_durable(member.store.document("notes")) == len(OPERATIONS)
 
 
 async def test_operations_are_saved_though_the_rest_of_their_message_fails(
@@ -266,11 +266,11 @@ async def test_operations_are_saved_though_the_rest_of_their_message_fails(
 
 async def test_a_reader_that_gives_up_on_a_name_leaves_nothing_behind(tmp_path: Path) -> None:
     async with member_at(tmp_path) as member:
-        waiting = member.changed("never written", None)
+        waiting = member.views.changed("never written", None)
         waiting.send(None)
-        assert member._changes
+        assert member.views._changes
         waiting.close()
-        assert not member._changes
+        assert not member.views._changes
 
 
 async def test_no_receipt_is_signed_for_an_edit_that_an_image_may_drop(tmp_path: Path) -> None:

@@ -1,0 +1,113 @@
+"""Shows a member's documents to readers of the HTTP API, who keep no copy of their own.
+
+If several authors wrote one value at the same time, the document keeps all their values. A
+*strategy* chooses the value to show for such a conflict. The cluster agrees on `rules` that say
+which strategy applies where. Callers pass the current rules, or None if they are not known.
+
+All of this runs on the documents' own thread (`document_thread`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from weakref import WeakValueDictionary
+
+import msgspec
+
+from dwcp.crdt import (
+    Document,
+    DocumentStore,
+    Resolutions,
+    show,
+)
+from dwcp.crdt.history import answer_of, describe
+from dwcp.documents.strategies import choose
+from dwcp.wire.documents.strategies import StrategyRule
+from dwcp.wire.records import EpochRecord
+from dwcp_replica.api.metrics import ReplicaMetrics
+from dwcp_replica.documents import Parts
+from dwcp_runtime.waiting import monotonic_ms
+
+_log = logging.getLogger(__name__)
+
+
+class DocumentViews:
+    """Renders documents and their conflicts as JSON, and lets readers wait for changes."""
+
+    def __init__(
+        self, store: DocumentStore, versions: Parts, record: EpochRecord, metrics: ReplicaMetrics
+    ) -> None:
+        self._store = store
+        self._versions = versions
+        self._record = record
+        self._metrics = metrics
+        self._resolutions = Resolutions()
+        self._rules_in_use: Sequence[StrategyRule] | None = None
+        # The references are weak, because readers may wait for any number of unused names.
+        self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
+
+    def enter(self, record: EpochRecord) -> None:
+        """Use a new epoch record."""
+        self._record = record
+        # Build the strategies again, because `Priority` looks up its clients in the record.
+        self._rules_in_use = None
+
+    def announce(self, name: str) -> None:
+        """Wake the readers that wait for a change of this document."""
+        event = self._changes.pop(name, None)
+        if event is not None:
+            event.set()
+
+    def forget(self, name: str) -> None:
+        """Drop the conflicts of a deleted document, and wake its readers."""
+        self._resolutions.forget(name)
+        self.announce(name)
+
+    async def view(self, document: str, rules: Sequence[StrategyRule] | None) -> bytes | None:
+        """Return the document as JSON, or None if it does not exist."""
+        if document not in self._store:
+            return None
+        stored = self._store.document(document)
+        await self._resolve(stored, rules)
+        shown = show(stored, self._resolutions, monotonic_ms())
+        self._metrics.conflict_count.set(self._resolutions.conflict_count)
+        heads = [head.hex() for head in stored.heads]
+        return msgspec.json.encode({"document": document, "heads": heads, "view": shown})
+
+    async def conflicts(
+        self, readable: Callable[[str], bool], rules: Sequence[StrategyRule] | None
+    ) -> bytes:
+        """Return a JSON report on the conflicts in all documents that are `readable`."""
+        for document in self._store:
+            if readable(document.name):
+                await self._resolve(document, rules)
+                show(document, self._resolutions, monotonic_ms())  # this records its conflicts
+        return msgspec.json.encode(describe(self._resolutions, readable))
+
+    async def _resolve(self, document: Document, rules: Sequence[StrategyRule] | None) -> None:
+        """Run custom resolvers on another thread, because they may be slow."""
+        self._choose(rules)
+        for strategy, conflict in self._resolutions.due(document):
+            answer = await asyncio.to_thread(answer_of, strategy, conflict)
+            self._resolutions.remember(strategy, conflict, answer)
+
+    def _choose(self, rules: Sequence[StrategyRule] | None) -> None:
+        """Use the strategies of the current rules."""
+        if rules is None or rules == self._rules_in_use:
+            return
+        self._rules_in_use = rules
+        chosen = choose(rules, self._record)
+        self._resolutions.follow(chosen.strategies)
+        for problem in chosen.problems:
+            _log.error("strategy-problem", extra={"detail": problem})
+
+    async def changed(self, document: str, version: bytes | None) -> bytes | None:
+        """Wait until the document has another version than this one, and return the new version."""
+        while True:
+            current = self._versions.state(document)
+            if current != version:
+                return current
+            event = self._changes.setdefault(document, asyncio.Event())
+            await event.wait()

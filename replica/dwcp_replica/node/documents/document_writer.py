@@ -1,0 +1,161 @@
+"""Saves a member's documents to its file, and knows which operations are not on disk yet.
+
+`MemberDocuments` applies an operation (a signed edit) in memory first, and then queues it here. The
+operation is *pending* until its batch is synced to disk. The member must not sign a receipt for a
+pending operation, because a crash could still lose it.
+
+One extra thread does all writes, in order. If the disk is full, a write is repeated until there is
+room. Any other error of the file raises DiskFailure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Final
+
+from dwcp.crdt import Document, DocumentStore, Operation
+from dwcp.documents.errors import DocumentFileError, DocumentFileFull
+from dwcp.documents.file import DocumentFile, Marks
+from dwcp_replica.durable.faults import DiskFailure
+
+SAVED_AT_ONCE_MAX: Final = 4096
+DISK_FULL_RETRY_S: Final = 1.0
+
+_log = logging.getLogger(__name__)
+
+
+class DocumentWriter:
+    """Writes the documents of `store` to `file`.
+
+    `on_saved` is called with an operation's hash when the operation is no longer pending.
+    """
+
+    def __init__(
+        self, file: DocumentFile, store: DocumentStore, on_saved: Callable[[bytes], None]
+    ) -> None:
+        self.file = file
+        self.pending: set[bytes] = set()
+        """The hashes of the operations that are queued or being written."""
+        self._store = store
+        self._on_saved = on_saved
+        self._queued: deque[tuple[Document, Operation]] = deque()
+        self._deleted: set[str] = set()
+        """The names of deleted documents that still have rows in the file."""
+        self._waiters: dict[bytes, list[asyncio.Future[None]]] = {}
+        self._has_work = asyncio.Event()
+        self._thread = ThreadPoolExecutor(1, "dwcp-documents-disk")
+
+    def add(self, document: Document, operation: Operation, operation_hash: bytes) -> None:
+        """Queue an operation that was applied to the document."""
+        self._queued.append((document, operation))
+        self.pending.add(operation_hash)
+        self._has_work.set()
+
+    def delete(self, document: Document) -> None:
+        """Schedule the removal of a document's rows, and stop waiting for its operations."""
+        for operation_hash in self.pending.intersection(document.graph.numbers):
+            self._release(operation_hash)
+        self._deleted.add(document.name)
+        self._has_work.set()
+
+    async def until_saved(self, hashes: Iterable[bytes]) -> None:
+        """Wait until none of these operations is pending."""
+        for operation_hash in hashes:
+            if operation_hash in self.pending:
+                waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+                self._waiters.setdefault(operation_hash, []).append(waiter)
+                await waiter
+
+    def count_durable(self, document: Document) -> int:
+        """Count the document's operations that come before the first pending one."""
+        graph = document.graph
+        count = len(graph)
+        # Operations are saved in order, so the pending ones are at the end.
+        while count > graph.floor and graph.hashes[count - 1] in self.pending:
+            count -= 1
+        return count
+
+    async def run(self) -> None:
+        """Save queued operations and deletions, until cancelled."""
+        self._has_work.set()  # if this task was restarted, work may be left
+        while True:
+            await self._has_work.wait()
+            self._has_work.clear()
+            while self._queued or self._deleted:
+                # Delete first. Otherwise old rows would mix with a new document of the same name.
+                if self._deleted:
+                    await self.rewrite(self._deleted.pop())
+                else:
+                    await self._save_batch()
+
+    async def rewrite(self, name: str) -> None:
+        """Replace a document's rows by its current state. Durable on return."""
+
+        def write() -> asyncio.Future[None]:
+            # Read the document on each try. An older state would delete rows added in between.
+            parts = self._store.find(name).parts()
+            return self._on_thread(partial(self.file.replace, parts))
+
+        await _retry_if_disk_full(write)
+
+    async def keep_ages(self, name: str, marks: Marks) -> None:
+        """Save the arrival times of a document's operations. Durable on return."""
+        keep = partial(self.file.keep_ages, name, marks)
+        await _retry_if_disk_full(partial(self._on_thread, keep))
+
+    def close(self) -> None:
+        """Wait for a write that is under way, and close the file."""
+        self._thread.shutdown()
+        self.file.close()
+
+    async def _save_batch(self) -> None:
+        count = min(len(self._queued), SAVED_AT_ONCE_MAX)
+        batch = [self._queued.popleft() for _ in range(count)]
+        try:
+            await _retry_if_disk_full(partial(self._append, batch))
+        except Exception:
+            self._queued.extendleft(reversed(batch))
+            raise
+        for document, operation in batch:
+            still_exists = self._store.find(document.name) is document
+            if still_exists:
+                self._release(operation.hash())
+
+    def _append(self, batch: Sequence[tuple[Document, Operation]]) -> asyncio.Future[None]:
+        """Start writing a batch, without the operations of documents that were deleted since."""
+        rows = [
+            (document.name, operation)
+            for document, operation in batch
+            if self._store.find(document.name) is document
+        ]
+        incarnations = {name: self._store.find(name).incarnation for name, _ in rows}
+        return self._on_thread(partial(self.file.append, rows, (), incarnations))
+
+    def _on_thread(self, write: Callable[[], None]) -> asyncio.Future[None]:
+        return asyncio.get_running_loop().run_in_executor(self._thread, write)
+
+    def _release(self, operation_hash: bytes) -> None:
+        self.pending.discard(operation_hash)
+        for waiter in self._waiters.pop(operation_hash, ()):
+            if not waiter.done():
+                waiter.set_result(None)
+        self._on_saved(operation_hash)
+
+
+async def _retry_if_disk_full(write: Callable[[], asyncio.Future[None]]) -> None:
+    is_logged = False
+    while True:
+        try:
+            return await write()
+        except DocumentFileFull as error:
+            if not is_logged:
+                _log.error("documents-disk-full", extra={"detail": str(error)})
+            is_logged = True
+            await asyncio.sleep(DISK_FULL_RETRY_S)
+        except DocumentFileError as error:
+            raise DiskFailure(str(error)) from error
