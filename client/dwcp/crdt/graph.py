@@ -6,10 +6,13 @@ one hash determines a whole history (Kleppmann and Howard 2020, "Byzantine Event
 A replica numbers operations in the order in which it applied them. These numbers are local.
 Everything that replicas must agree on uses `order` and `rank`, which are the same everywhere.
 
-Operations below `floor` are the rows of an image. They have no edges, and no operation above the
-floor precedes them, so no search has to look there. The image's other operations are FORGOTTEN.
+Compaction replaces old operations by an *image*, a snapshot of the document. The image keeps a
+*row* with the author and counters of each operation that an edit can still refer to. Its other
+operations are FORGOTTEN. The rows have the numbers below `floor`. They have no edges, and come
+before all later operations, so no search has to look at them.
 
-Most rows have NO_HASH, because a hash is many times the size of a keystroke. Their dots name them.
+Most rows have NO_HASH, because a hash is many times the size of a keystroke. Such a row is found by
+its *dot*: its author, its session (one run of a program) and its stamp (a time within that run).
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
@@ -32,7 +35,13 @@ from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
 _FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
-"""No clock gives a higher stamp. One invented stamp must not use up those of all later sessions."""
+"""A new session does not have to exceed stamps above this one, which no clock can give.
+
+Otherwise one invented stamp near STAMP_MAX would leave no stamps for the author's later sessions.
+"""
+# The bits with which `Graph.beyond` marks from where it has reached an operation.
+_FROM_TIPS: Final = 1
+_FROM_BASE: Final = 2
 
 FORGOTTEN: Final = -1
 """Stands for the number of an operation that the image covers, but has no row for."""
@@ -59,12 +68,12 @@ class Links:
 
 
 class Table(Struct, frozen=True, array_like=True):
-    """An image's rows by number, in columns, and what it knows about all its operations.
+    """The graph as an image stores it: the rows, in columns, and facts about the whole history.
 
-    `hashes` are those of the rows in `hashed`. `author` and `session` contain positions in
-    `authors` and `sessions`. `is_minimal` means that the image has no recent operations, so that
-    another compaction would free nothing. `restored_names` are the clients of the authors from
-    before a restore, whose keys the new cluster's epoch records do not list.
+    `hashed` lists the rows that keep their hash, and `hashes` has these hashes. `author` and
+    `session` contain positions in `authors` and `sessions`. `is_minimal` means that the image has
+    no recent operations, so that another compaction would free nothing. `restored_names` maps keys
+    from before a restore to client names, because the new cluster's records do not list these keys.
     """
 
     hashed: Column
@@ -89,12 +98,54 @@ class Table(Struct, frozen=True, array_like=True):
             raise ValueError("the columns of a table differ in length")
 
 
+class _Version(NamedTuple):
+    """The sorted heads and their digest, at the time when the graph had `size` operations."""
+
+    size: int
+    heads: list[bytes]
+    digest: bytes
+
+
+class _AuthorIndex:
+    """Numbers the authors of a graph, and tracks which counters each of them has used."""
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.numbers: dict[bytes, int] = {}
+        self.latest: list[int] = []
+        """For each author, the operation with the highest counter."""
+        self.equivocations: dict[tuple[bytes, int], list[bytes]] = {}
+        self._highest_counters: list[int] = []
+        self._first_hashes: list[dict[int, bytes]] = []
+        """For each author, the hash of the first operation with each counter."""
+
+    def number_of(self, key: bytes) -> int:
+        """Return an author's number. A new author gets the next free one."""
+        author = self.numbers.setdefault(key, len(self.keys))
+        if author == len(self.keys):
+            self.keys.append(key)
+            self.latest.append(FORGOTTEN)
+            self._highest_counters.append(0)
+            self._first_hashes.append({})
+        return author
+
+    def note(self, author: int, counter: int, number: int, operation_hash: bytes) -> None:
+        """Record that an author has used a counter for the operation with this number and hash."""
+        if self.latest[author] == FORGOTTEN or counter > self._highest_counters[author]:
+            self.latest[author] = number
+            self._highest_counters[author] = counter
+        first_hash = self._first_hashes[author].setdefault(counter, operation_hash)
+        if first_hash != operation_hash:
+            hashes = self.equivocations.setdefault((self.keys[author], counter), [first_hash])
+            hashes.append(operation_hash)
+
+
 class Graph:
     """Operations by local number. `heads` are the operations without successors."""
 
     def __init__(self) -> None:
         self.floor = 0
-        self.frontier: tuple[int, ...] = ()
+        self.frontier: tuple[int, ...] = ()  # the heads of the image
         self.coverage = Coverage()
         self.image_lamport = 0
         self.compactions = 0
@@ -104,24 +155,27 @@ class Graph:
         self.numbers: dict[bytes, int] = {}
         self.parents: list[tuple[int, ...]] = []
         self.heads: dict[int, None] = {}
-        self.equivocations: dict[tuple[bytes, int], list[bytes]] = {}
-        self._authors: list[bytes] = []
-        self._author_numbers: dict[bytes, int] = {}
+        self._authors = _AuthorIndex()
+        self._sessions: list[bytes] = []
+        self._session_numbers: dict[bytes, int] = {}
+        # These columns have one entry for each operation.
         self._author = array("q")
         self._counter = array("q")
         self._epoch = array("q")
-        self._sessions: list[bytes] = []
-        self._session_numbers: dict[bytes, int] = {}
         self._session = array("q")
-        self._image_lamports = self._image_stamps = Column()
-        # for each author, the first operation with each counter
-        self._chains: list[dict[int, int]] = []
-        self._latest: list[int] = []
+        self._image_lamports = Column()
+        self._image_stamps = Column()
         self._newest_in: dict[bytes, int] = {}  # by session
         self._highest_stamps: dict[bytes, int] = {}  # by author
-        self._version: tuple[int, list[bytes], bytes] = (-1, [], b"")
+        self._version = _Version(-1, [], b"")
 
-    # These two columns take longest to decode, and the reader of a text needs neither.
+    @property
+    def equivocations(self) -> dict[tuple[bytes, int], list[bytes]]:
+        """The hashes of operations that share an author and a counter, by (author, counter)."""
+        return self._authors.equivocations
+
+    # Two more columns are decoded on first use. They are the slowest, and reading needs neither if
+    # the document is a text.
 
     @cached_property
     def _lamport(self) -> array[int]:
@@ -135,7 +189,8 @@ class Graph:
     def _rows_by_dot(self) -> Sequence[int]:
         """The image's rows, sorted by stamp and then by session."""
         rows = range(self.floor)
-        if min(self._image_stamps.steps, default=1) > 0:  # as usual, unless edits were concurrent
+        # The stamps usually rise from row to row already, unless edits were concurrent.
+        if min(self._image_stamps.steps, default=1) > 0:
             return rows
         by_session = sorted(rows, key=self._session.__getitem__)
         return array("q", sorted(by_session, key=self._stamp.__getitem__))
@@ -148,7 +203,7 @@ class Graph:
 
     def links(self, number: int) -> Links:
         """Return an operation's author, counters and epoch."""
-        author = self._authors[self._author[number]]
+        author = self._authors.keys[self._author[number]]
         counter = self._counter[number]
         lamport = self._lamport[number]
         return Links(author, counter, lamport, self._epoch[number], self.dot(number))
@@ -171,29 +226,29 @@ class Graph:
 
     def order(self, number: int) -> Order:
         """The operation's position in the total order. The last writer has the highest one."""
-        author = self._authors[self._author[number]]
+        author = self._authors.keys[self._author[number]]
         return self._lamport[number], author, self.dot(number), self.hashes[number]
 
     def rank(self, number: int) -> Rank:
         """The sort key of the operation's elements among siblings in a sequence."""
-        author = self._authors[self._author[number]]
+        author = self._authors.keys[self._author[number]]
         return author, self._counter[number], self.dot(number), self.hashes[number]
 
     def latest(self, author: bytes) -> int | None:
         """The number of this author's operation with the highest counter, or None."""
-        known = self._author_numbers.get(author)
-        return None if known is None else self._latest[known]
+        known = self._authors.numbers.get(author)
+        return None if known is None else self._authors.latest[known]
 
     def latest_of_all(self) -> list[int]:
         """`latest` for every author."""
-        return list(self._latest)
+        return list(self._authors.latest)
 
     def newest_in_session(self, dot: bytes) -> int | None:
-        """The operation after the image with the highest stamp in this dot's session, or None."""
+        """The newest operation of this dot's session, or None if it has none after the image."""
         return self._newest_in.get(session_of(dot))
 
     def last_stamp(self, dot: bytes) -> int:
-        """The stamp that the next one of this dot's session must exceed, or -1.
+        """The stamp that the next operation of this dot's session must exceed, or -1.
 
         The author's other sessions count, too. Images forget the sessions with the lowest stamps,
         and a clock that is behind must not make a new edit look that old.
@@ -204,7 +259,7 @@ class Graph:
         return max(stamp, others, self.coverage.last_stamp(dot))
 
     def is_late(self, number: int) -> bool:
-        """True if only an image can confirm this operation (see `coverage`)."""
+        """True if this operation is so old that members sign no receipt for it (see `coverage`)."""
         return number >= self.floor and self.coverage.is_late(self.dot(number))
 
     def late(self) -> set[int]:
@@ -216,21 +271,22 @@ class Graph:
 
     def head_hashes(self) -> list[bytes]:
         """The hashes of the heads, sorted."""
-        return list(self._newest()[1])
+        return list(self._newest().heads)
 
     def state(self) -> bytes:
         """The digest of the heads, which identifies the version: 32 bytes."""
-        return self._newest()[2]
+        return self._newest().digest
 
-    def _newest(self) -> tuple[int, list[bytes], bytes]:
-        """(number of operations, heads, digest). Cached, because there can be many heads."""
-        if self._version[0] != (count := len(self._epoch)):
+    def _newest(self) -> _Version:
+        """The current version. It is cached, because there can be many heads."""
+        size = len(self._epoch)
+        if self._version.size != size:
             heads = sorted([self.hashes[number] for number in list(self.heads)])
-            self._version = count, heads, digest("document-heads", *heads)
+            self._version = _Version(size, heads, digest("document-heads", *heads))
         return self._version
 
     def add(self, name: bytes, parents: Sequence[int], links: Links) -> int:
-        """Add an operation whose parents are all here, and return its number."""
+        """Add the operation with the hash `name`, and return its number. Its parents must exist."""
         assert name not in self.numbers, "an operation is added once"
         number = len(self.hashes)
         self.hashes.append(name)
@@ -250,21 +306,21 @@ class Graph:
         for parent in parents:
             self.heads.pop(parent, None)
         self.heads[number] = None
-        author = self._number_of(links.author)
+        author = self._authors.number_of(links.author)
         self._author.append(author)
         self._counter.append(links.counter)
         self._lamport.append(links.lamport)
         self._epoch.append(links.epoch)
-        self._note_author(author, number, links.counter)
+        self._authors.note(author, links.counter, number, name)
         return number
 
     def restart(self, client_of: Callable[[bytes], str]) -> None:
         """Prepare the graph for a restored cluster, whose epochs start at 0 again.
 
-        One operation without edits or author becomes the only head, so any number of heads fits a
-        frontier. The next image is the first of that cluster.
+        An image can have only a limited number of heads, so an empty operation without an author
+        is added to join them all. The next image is the first of the restored cluster.
         """
-        self.restored_names = {author: client_of(author) for author in self._authors}
+        self.restored_names = {author: client_of(author) for author in self._authors.keys}
         latest = self.latest(NO_AUTHOR)
         counter = 1 if latest is None else self._counter[latest] + 1
         links = Links(
@@ -274,24 +330,6 @@ class Graph:
         self.add(digest("document-restored", self.state()), tuple(self.heads), links)
         self._epoch = array("q", [0]) * len(self._epoch)
 
-    def _number_of(self, author: bytes) -> int:
-        known = self._author_numbers.setdefault(author, len(self._authors))
-        if known == len(self._authors):
-            self._authors.append(author)
-            self._chains.append({})
-            self._latest.append(FORGOTTEN)
-        return known
-
-    def _note_author(self, author: int, number: int, counter: int) -> None:
-        """Record an author's operation. Two with the same counter are an equivocation."""
-        if self._latest[author] == FORGOTTEN or counter > self._counter[self._latest[author]]:
-            self._latest[author] = number
-        if (earlier := self._chains[author].setdefault(counter, number)) == number:
-            return
-        first = self.hashes[earlier]
-        key = (self._authors[author], counter)
-        self.equivocations.setdefault(key, [first]).append(self.hashes[number])
-
     def beyond(self, base: Iterable[int], tips: Iterable[int] | None = None) -> list[int]:
         """Find the operations that `tips` include and `base` does not (default tips: the heads).
 
@@ -299,18 +337,19 @@ class Graph:
         with the highest number, until it reaches common history. Its cost depends on the
         difference, not on the length of the history.
         """
-        side: dict[int, int] = dict.fromkeys(self.heads if tips is None else tips, 1)
+        side: dict[int, int] = dict.fromkeys(self.heads if tips is None else tips, _FROM_TIPS)
         for number in base:
-            side[number] = 2
+            side[number] = _FROM_BASE
         side = {number: flag for number, flag in side.items() if number >= self.floor}
-        wanted = sum(1 for flag in side.values() if flag == 1)
+        # `wanted` counts the queued operations that were reached only from the tips.
+        wanted = sum(1 for flag in side.values() if flag == _FROM_TIPS)
         queue = [-number for number in side]
         heapq.heapify(queue)
         numbers: list[int] = []
         while wanted:
             number = -heapq.heappop(queue)
             flag = side.pop(number)
-            if flag == 1:
+            if flag == _FROM_TIPS:
                 numbers.append(number)
                 wanted -= 1
             for parent in self.parents[number]:
@@ -320,13 +359,16 @@ class Graph:
                 if before == 0:
                     heapq.heappush(queue, -parent)
                 after = before | flag
-                wanted += (after == 1) - (before == 1)
+                if before == _FROM_TIPS:
+                    wanted -= 1
+                if after == _FROM_TIPS:
+                    wanted += 1
                 side[parent] = after
         numbers.reverse()
         return numbers
 
     def past(self, tips: Iterable[int]) -> set[int]:
-        """These operations and all their predecessors. Deleted operations have no parents."""
+        """These operations and all their predecessors. The search ends at the image's rows."""
         seen = set(tips)
         stack = list(seen)
         while stack:
@@ -350,17 +392,18 @@ class Graph:
         uses = Counter(dots)
         kept = [at for at, row in enumerate(rows) if row in hashed or uses[dots[at]] > 1]
         kept = [at for at in kept if self.hashes[rows[at]] != NO_HASH]
-        sessions = {one: at for at, one in enumerate(dict.fromkeys(one for one, _ in dots))}
+        used_sessions = dict.fromkeys(session for session, _ in dots)
+        sessions = {session: at for at, session in enumerate(used_sessions)}
         return Table(
             Column.of(kept),
             tuple(self.hashes[rows[at]] for at in kept),
-            tuple(self._authors),
+            tuple(self._authors.keys),
             column(self._author),
             column(self._counter),
             column(self._lamport),
             column(self._epoch),
-            tuple(self._sessions[one] for one in sessions),
-            Column.of([sessions[one] for one, _ in dots]),
+            tuple(self._sessions[session] for session in sessions),
+            Column.of([sessions[session] for session, _ in dots]),
             column(self._stamp),
             coverage,
             max(self.image_lamport, max(self._lamport, default=0)),
@@ -371,23 +414,30 @@ class Graph:
 
     @classmethod
     def of(cls, table: Table, frontier: Iterable[int]) -> Graph:
-        """Make a graph of deleted operations, in which `frontier` are the heads."""
+        """Make a graph of an image's rows, in which `frontier` are the heads."""
         graph = cls()
-        graph._author, graph._counter = table.author.numbers(), table.counter.numbers()
-        graph._epoch, graph._session = table.epoch.numbers(), table.session.numbers()
-        graph._image_lamports, graph._image_stamps = table.lamport, table.stamp
+        graph._author = table.author.numbers()
+        graph._counter = table.counter.numbers()
+        graph._epoch = table.epoch.numbers()
+        graph._session = table.session.numbers()
+        graph._image_lamports = table.lamport
+        graph._image_stamps = table.stamp
         graph._sessions = list(table.sessions)
         graph._session_numbers = {session: at for at, session in enumerate(table.sessions)}
-        graph.hashes, graph.parents = [NO_HASH] * len(table.stamp), [()] * len(table.stamp)
+        graph.hashes = [NO_HASH] * len(table.stamp)
+        graph.parents = [()] * len(table.stamp)
         for author in table.authors:
-            graph._number_of(author)
+            graph._authors.number_of(author)
         for number, name in zip(table.hashed.numbers(), table.hashes, strict=True):
-            graph.hashes[number], graph.numbers[name] = name, number
-            graph._note_author(graph._author[number], number, graph._counter[number])
+            graph.hashes[number] = name
+            graph.numbers[name] = number
+            graph._authors.note(graph._author[number], graph._counter[number], number, name)
         for session, (_, last) in table.coverage.sessions.items():
             graph._note_stamp(author_of(session), last)
-        graph.coverage, graph.image_lamport = table.coverage, table.lamport_max
-        graph.compactions, graph.is_minimal = table.compactions, table.is_minimal
+        graph.coverage = table.coverage
+        graph.image_lamport = table.lamport_max
+        graph.compactions = table.compactions
+        graph.is_minimal = table.is_minimal
         graph.restored_names = dict(table.restored_names)
         graph.floor = len(graph)
         graph.frontier = tuple(frontier)
