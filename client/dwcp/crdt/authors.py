@@ -1,6 +1,8 @@
-"""Who may write documents: the clients that the epoch record lists. All replicas agree on it.
+"""Says which keys may write which documents. `Document` asks this for every signed edit.
 
-The record also says which documents a client may write, and with sites whose client it is.
+The answer comes from the *epoch records*, on which all replicas agree. A record lists the cluster's
+members, clients and rights for one period, its *epoch*. If several organizations (*sites*) run the
+cluster together, the record also has their common *policy*, and says which site owns each key.
 """
 
 from __future__ import annotations
@@ -31,25 +33,26 @@ class EpochAuthors:
             self.add(record)
 
     def add(self, record: EpochRecord) -> None:
-        """Add a later record. The epochs that it skips had the clients of the record before."""
+        """Add a newer record. Any epochs in between keep the clients of the previous record."""
         if record.epoch <= self._newest:
             return
         self._names.update({client.key: client.name for client in record.clients})
         clients = {key: rights.write for key, rights in rights_in(record).items()}
         if (sites := sites_of(record)) is not None:
             if self.policy is None and sites.approvals:
-                # The founder may have kept all earlier keys, and can sign for their epochs.
+                # The cluster has just got its first policy. Count all earlier keys as those of the
+                # founding site, which may have kept them and can still sign for their epochs.
                 founder = sites.policy.founder or sites.approvals[0].site
                 self._sites = {key: founder for earlier in self._clients for key in earlier}
             self._sites.update(sites.owners())
             self.policy = sites.policy
-        if self._clients[-1:] != [clients]:
+        if not self._clients or self._clients[-1] != clients:
             self._clients.append(clients)
             self._epochs.append(record.epoch)
         self._newest = record.epoch
 
     def may_write(self, document: str, author: bytes, epoch: int) -> bool | None:
-        """See dwcp.crdt.Authors. Returns None if the epoch is not known yet."""
+        """Whether the author may write the document in this epoch; None if the epoch is unknown."""
         position = bisect_right(self._epochs, epoch) - 1
         if position < 0 or epoch > self._newest:
             return None
@@ -57,7 +60,7 @@ class EpochAuthors:
         return (_KEY_PREFIX + document).startswith(writable)
 
     def name_of(self, author: bytes) -> str:
-        """See dwcp.crdt.Authors. Any thread may call it."""
+        """The name of the client that has or had this key, or "". Any thread may call this."""
         return self._names.get(author, "")
 
     def site_of(self, key: bytes) -> str | None:
@@ -70,9 +73,13 @@ class EpochAuthors:
         return (_KEY_PREFIX + document).startswith(writable)
 
     def vouches(self, member: bytes, author: bytes) -> bool:
-        """True if the two keys belong to different sites, so that one of them is honest.
+        """True if the member and the author belong to different sites.
 
-        An edit that such a member sends is accepted by all honest members (documents.md, Sites).
+        At most one site is assumed to be hostile, so one of the two is honest. All honest members
+        therefore accept the author's edit if this member sends it (documents.md, Sites).
         """
-        sites = self.site_of(member), self.site_of(author)
-        return None not in sites and sites[0] != sites[1]
+        member_site = self.site_of(member)
+        author_site = self.site_of(author)
+        if member_site is None or author_site is None:
+            return False
+        return member_site != author_site

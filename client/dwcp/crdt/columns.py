@@ -1,6 +1,9 @@
-"""Columns of numbers in images: the differences between neighbours, and runs of equal ones.
+"""Compresses long lists of numbers for images, the snapshots of documents.
 
-Someone who types makes one operation after another, so most columns rise by one for a long time.
+Someone who types makes one operation after another, so most of these lists rise by one for a long
+time. A `Column` stores the differences between neighbours, and how often each one repeats:
+
+    numbers  7 8 9 10 11 12    -->    steps (7, 1), counts (1, 5)
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from dwcp.wire.signing import Count
 
 
 class Column(Struct, frozen=True, array_like=True):
-    """Numbers from 0 to 2**63 - 1. Each step is repeated by its count, or once without `counts`."""
+    """A list of numbers from 0 to 2**63 - 1. If `counts` is empty, each step occurs once."""
 
     steps: tuple[int, ...] = ()
     counts: tuple[Count, ...] = ()
@@ -31,18 +34,25 @@ class Column(Struct, frozen=True, array_like=True):
     @classmethod
     def of(cls, numbers: Sequence[int]) -> Column:
         """Encode numbers. Equal numbers give equal columns."""
-        steps = tuple(map(sub, numbers, chain((0,), numbers)))
-        starts = list(compress(range(len(steps)), map(ne, steps, chain((None,), steps))))
-        if 2 * len(starts) >= len(steps):
+        previous_numbers = chain((0,), numbers)
+        steps = tuple(map(sub, numbers, previous_numbers))
+        previous_steps = chain((None,), steps)
+        starts_a_run = map(ne, steps, previous_steps)
+        run_starts = list(compress(range(len(steps)), starts_a_run))
+        # A run takes two numbers, so runs save nothing unless they are longer than that.
+        if 2 * len(run_starts) >= len(steps):
             return cls(steps)
-        counts = map(sub, (*starts[1:], len(steps)), starts)
-        return cls(tuple(steps[at] for at in starts), tuple(counts))
+        run_ends = (*run_starts[1:], len(steps))
+        counts = map(sub, run_ends, run_starts)
+        return cls(tuple(steps[at] for at in run_starts), tuple(counts))
 
     def numbers(self) -> array[int]:
-        """Decode the numbers. Check the length first: a few bytes can stand for very many."""
+        """Decode the numbers. Check `len` first, because a few bytes can encode a huge list."""
         steps: Iterable[int] = self.steps
         if self.counts:
-            if not any(self.steps[1:]) and (self.counts[0] == 1 or not self.steps[0]):
+            first_run_is_constant = self.counts[0] == 1 or self.steps[0] == 0
+            all_are_equal = first_run_is_constant and not any(self.steps[1:])
+            if all_are_equal:
                 return array("q", self.steps[:1]) * len(self)
             steps = chain.from_iterable(map(repeat, self.steps, self.counts))
         # An unsigned array fills almost twice as fast.

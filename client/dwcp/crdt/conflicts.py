@@ -1,4 +1,6 @@
-"""Conflicts: what a register shows when several people wrote it at the same time.
+"""Finds the conflicts in a document, and defines the strategies that choose a value to show.
+
+A *register* holds the value at one path. Its kind is "lww" (last write wins) or "mv" (multi-value).
 
 Two writes conflict if neither author had seen the other's write. The document
 keeps all concurrent values. A strategy looks at them and returns the value to show, without
@@ -41,7 +43,7 @@ The conflict then shows the last write, and the failure is counted.
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One of the concurrent values, and who wrote it: the key `author` of the named `client`."""
+    """One of the concurrent values. `author` is the writer's key, and `client` is its name."""
 
     value: Value
     author: bytes
@@ -130,8 +132,9 @@ class Priority:
 
         Clients that are not listed have priority 0.
         """
-        ranked = enumerate(conflict.candidates)
-        _, winner = max(ranked, key=lambda item: (self.of_client.get(item[1].client, 0), item[0]))
+        # `max` returns the first of several equal candidates, so begin with the last write.
+        newest_first = reversed(conflict.candidates)
+        winner = max(newest_first, key=lambda candidate: self.of_client.get(candidate.client, 0))
         return winner.value
 
 
@@ -159,7 +162,8 @@ class Custom:
 
     def resolve(self, conflict: Conflict) -> Value:
         """Call the function, and check that its result is JSON."""
-        return checked_copy(self.function([plain(one.value) for one in conflict.candidates]))
+        values = [plain(candidate.value) for candidate in conflict.candidates]
+        return checked_copy(self.function(values))
 
 
 @dataclass(slots=True)
@@ -198,9 +202,9 @@ class Strategies:
 
 def conflicts(document: Document) -> Iterator[Conflict]:
     """Find all registers with concurrent values, sorted by path."""
-    for path, item in _objects((), document.state.root):
-        if isinstance(item, Register) and len(item.writes) > 1:
-            yield _conflict(document, path, item)
+    for path, child in _objects((), document.state.root):
+        if isinstance(child, Register) and len(child.writes) > 1:
+            yield _conflict(document, path, child)
 
 
 def conflict_at(document: Document, path: Path) -> Conflict | None:
@@ -239,5 +243,8 @@ def _conflict(document: Document, path: Path, register: Register) -> Conflict:
             Candidate(plain(value), author, name, lamport, document.client_of(author))
         )
     replaced = register.base()
-    base = None if replaced is None else plain(register.history[replaced][0])
+    base = None
+    if replaced is not None:
+        base_value, _ = register.history[replaced]
+        base = plain(base_value)
     return Conflict(document.name, path, tuple(candidates), base, register.kind)

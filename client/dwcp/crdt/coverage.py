@@ -1,9 +1,12 @@
-"""Which operations an image contains, in a size that does not depend on their number.
+"""Tells whether a document's image (its snapshot) already contains an operation (a signed edit).
 
-An author's operations come in *sessions*: one run of a program, in which each operation follows the
-one before, and has a higher *stamp*. A *dot* is (author, session, stamp). An image contains the
-beginning of each session, so the last stamp of each says exactly which operations it *covers*: a
-version vector (Parker et al. 1983). Any other operation is new, however late it arrives.
+An image replaces old operations. If one of them arrives again, it must not be applied twice. A list
+of all their hashes would grow forever, so the image keeps a version vector (Parker et al. 1983).
+
+A *session* is one run of an author's program. Each of its operations follows the one before, and
+has a higher *stamp*. A *dot* is (author, session, stamp). An image contains each session up to some
+operation, so one stamp for each session says exactly which operations the image *covers*. Any other
+operation is new, however late it arrives.
 
 Old sessions are forgotten, and one stamp, the author's *floor*, stands for them all (Liskov, Shrira
 and Wroclawski 1991, "Efficient at-most-once messages based on synchronized clocks"). A floor also
@@ -12,8 +15,8 @@ covers operations that the image lacks, so it rises in two steps:
 1. An image *closes* the stamps of all but the AUTHOR_SESSIONS_MAX newest sessions of an author.
    Operations with these stamps are *late*. They still merge, but members sign no more receipts for
    them.
-2. A later image *forgets* these sessions. It needs the vote of every member, and an honest one
-   votes only if the image contains all its late operations: all that it may have confirmed.
+2. A later image *forgets* these sessions. That needs the vote of every member. An honest member
+   votes only if the image contains all late operations that it has, as it may have confirmed them.
 
 An author that repeats a stamp loses only its own operations.
 """
@@ -41,7 +44,7 @@ def make_dot(author: bytes, session: int, stamp: int) -> bytes:
 
 
 def dot_in(session: bytes, stamp: int) -> bytes:
-    """The dot with this `session_of` and `stamp_of`."""
+    """Join a session, as `session_of` returns it, and a stamp into a dot."""
     return session + stamp.to_bytes(6, "big")
 
 
@@ -73,9 +76,10 @@ def stamp_of(dot: bytes) -> int:
 class Coverage(Struct, frozen=True, array_like=True):
     """The operations that an image contains.
 
-    `sessions` has (the author's floor when the session was listed, its last stamp). `floors` has,
-    by author, the last stamp of the sessions that are no longer listed, and `closed` the stamp up
-    to which operations are late, until the floor has followed.
+    - `sessions` maps each session to two stamps: the author's floor when the session was first
+      listed, and the session's last stamp.
+    - `floors` maps each author to the last stamp of its forgotten sessions.
+    - `closed` maps each author to the stamp up to which its operations are late.
     """
 
     sessions: dict[bytes, tuple[int, Count]] = {}
@@ -89,14 +93,17 @@ class Coverage(Struct, frozen=True, array_like=True):
     def last_stamp(self, dot: bytes) -> int:
         """The highest stamp that is covered in this dot's session, or -1."""
         listed = self.sessions.get(session_of(dot))
-        return self.floors.get(author_of(dot), -1) if listed is None else listed[1]
+        if listed is None:
+            return self.floors.get(author_of(dot), -1)
+        _, last = listed
+        return last
 
     def covers(self, dot: bytes) -> bool:
         """True if the operation must not be applied on top of the image."""
         return stamp_of(dot) <= self.last_stamp(dot) or dot == NO_DOT
 
     def proves(self, dot: bytes) -> bool:
-        """True if the image certainly contains the operation. A floor also covers unknown ones."""
+        """True if the image certainly contains the operation. `covers` does not promise that."""
         floor, last = self.sessions.get(session_of(dot), (0, 0))
         return floor < stamp_of(dot) <= last
 
@@ -107,7 +114,11 @@ class Coverage(Struct, frozen=True, array_like=True):
     def extended(
         self, dots: Iterable[bytes], retired: Container[bytes] = (), *, forgets: bool = False
     ) -> Coverage:
-        """The coverage with these operations, too. `retired` authors keep no session open."""
+        """Return the coverage of the next image, which also contains the operations in `dots`.
+
+        All sessions of `retired` authors are closed. With `forgets`, sessions that were closed
+        before are forgotten.
+        """
         sessions = dict(self.sessions)
         floors = dict(self.floors)
         for dot in dots:
@@ -118,7 +129,8 @@ class Coverage(Struct, frozen=True, array_like=True):
         by_author: dict[bytes, list[int]] = {}
         for session, (floor, last) in list(sessions.items()):
             author = author_of(session)
-            # A session that has just grown stays, so that its client finds the proof.
+            # Keep a session that has just grown. Its client needs `proves` to learn that its newest
+            # edits are safe.
             is_idle = self.sessions.get(session) == (floor, last)
             if forgets and is_idle and self.is_late(dot_in(session, last)):
                 floors[author] = max(last, floors.get(author, 0))
@@ -127,6 +139,7 @@ class Coverage(Struct, frozen=True, array_like=True):
                 by_author.setdefault(author, []).append(last)
         closed = {}
         for author, stamps in sorted(by_author.items()):
-            if old := stamps if author in retired else sorted(stamps)[:-AUTHOR_SESSIONS_MAX]:
-                closed[author] = max(old)
+            closing = stamps if author in retired else sorted(stamps)[:-AUTHOR_SESSIONS_MAX]
+            if closing:
+                closed[author] = max(closing)
         return Coverage(dict(sorted(sessions.items())), dict(sorted(floors.items())), closed)

@@ -1,16 +1,20 @@
 """One replica of a document: it receives operations and computes the document's state.
 
+An *operation* is a signed edit that names the operations before it, its *predecessors*, by hash. In
+this module, an operation's `name` is its hash, and its `number` is its position in the local graph.
+
 Replicas that received the same operations have the same state. `receive` accepts operations from
 anybody, in any order and any number of times. Whether an operation is valid depends only on its
 bytes and its predecessors, so all honest replicas refuse the same operations. `edit` creates new
 operations. This module uses no clock and no random numbers.
 
-An image can replace any part of the history that contains its own predecessors. An operation that
-the image does not cover merges on top of it, however old the version that it was made on. For that,
-a check that needs a forgotten operation is left out: no image makes a valid operation invalid.
+Compaction replaces the history up to some operations, the *frontier*, by a snapshot, the *image*.
+Any other operation merges on top of the image, even if it was made on a much older version. Checks
+that would need a forgotten operation are skipped, so an image never makes an operation invalid.
 
-An image drops most hashes, so a predecessor may be known by its dot only. A lying author can give
-two operations one dot. Such a predecessor is therefore used for merging, but never for a check.
+An image drops most hashes, so a predecessor may be known only by its *dot*: its author, session and
+time stamp (see `coverage`). A lying author can give two operations the same dot. Such a predecessor
+is therefore used for merging, but never for a check.
 
 If a bug raises an exception while an operation is merged, the document is computed again without
 that operation. Nothing of it stays, and it is not tried again until the document is next loaded.
@@ -58,8 +62,9 @@ from dwcp.wire.signing import Signer, Verifier
 Outcome = Literal["applied", "known", "held", "refused"]
 FAILED_MAX: Final = 1024
 OPERATION_BYTES: Final = 1024
+"""The approximate memory of an operation, without its body."""
 DOCUMENT_BYTES: Final = 4096
-"""About what an operation takes in memory besides its body, and what an empty document takes."""
+"""The approximate memory of an empty document."""
 
 
 class Authors(Protocol):
@@ -129,7 +134,7 @@ _decode_dump: Callable[[bytes], Dump] = decoder_of(Dump)
 class ImageInput:
     """The input for a new image: the last image, and the operations from there to a frontier.
 
-    These are in their total order. The input can be used on any thread.
+    The operations are in the same order on all replicas. The input can be used on any thread.
     """
 
     name: str
@@ -144,7 +149,7 @@ class ImageInput:
 
 
 class _Unseen:
-    """The operations here that the author of one operation had not seen."""
+    """The numbers of the operations that an author had not seen when it made operation `number`."""
 
     def __init__(self, graph: Graph, number: int, body: OperationHeader) -> None:
         self._graph = graph
@@ -154,6 +159,7 @@ class _Unseen:
     def __contains__(self, number: object) -> bool:
         if not isinstance(number, int) or number >= self._graph.floor:
             return number in self._concurrent
+        # An image has no edges to search, so compare with the stamps that the author has named.
         dot = self._graph.dot(number)
         return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
@@ -172,8 +178,9 @@ class OperationRefused(NotExecuted):
 class Document:
     """One replica of one document.
 
-    The log gives a name a new `incarnation` each time it is created. Signatures cover it, so the
-    edits of a deleted document are not valid in the next one. It is 0 until the log has answered.
+    Each time a document is created, the cluster's log gives it a new number, its `incarnation`.
+    Signatures cover this number, so the edits of a deleted document are not valid in a later one
+    with the same name. The incarnation is 0 until the log has answered.
     """
 
     def __init__(self, name: str, rules: Rules, incarnation: int = 0) -> None:
@@ -190,6 +197,7 @@ class Document:
         self._image: bytes | None = None
         self._editing = False
         self.generation = 0
+        """Rises whenever the graph is rebuilt, which gives the operations new numbers."""
         self.image_bytes = self.operations_bytes = 0
         """About how much memory the image and the operations after it take."""
 
@@ -215,12 +223,12 @@ class Document:
 
     def find(self, path: str | tuple[str, ...], kind: Kind) -> Object | None:
         """Return the object itself, or None if it does not exist."""
-        item = self._state.find((path,) if isinstance(path, str) else path, kind)
-        return item if item is not None and item.present else None
+        found = self._state.find((path,) if isinstance(path, str) else path, kind)
+        return found if found is not None and found.present else None
 
     @property
     def compactions(self) -> int:
-        """The number of the document's image, or 0 without one."""
+        """How often the document has been compacted."""
         return self.graph.compactions
 
     @property
@@ -273,9 +281,12 @@ class Document:
         return Received("applied", (name, *self._release(name)))
 
     def epoch_known(self, epoch: int) -> tuple[bytes, ...]:
-        """Retry the operations that waited for epochs up to this. Returns the applied hashes."""
-        known = [one for one in self.held.epochs() if one <= epoch]  # a chain may skip epochs
-        return self._retry([item for one in known for item in self.held.release(one)])
+        """Retry operations that waited for this or an earlier epoch. Returns the applied hashes."""
+        released = []
+        for awaited in self.held.epochs():
+            if awaited <= epoch:  # a chain of records may skip epochs
+                released += self.held.release(awaited)
+        return self._retry(released)
 
     def is_signed(self, operation: Operation) -> bool:
         """True if the author signed the operation for this cluster and incarnation."""
@@ -311,7 +322,7 @@ class Document:
         return body
 
     def _unresolved(self, operation: Operation, body: OperationHeader) -> bytes | int | None:
-        """What is missing to validate the operation: an epoch's record, or a predecessor."""
+        """Return what the operation must wait for: an epoch, a predecessor's hash, or None."""
         # The operation's own epoch decides, and not the current one. Otherwise replicas that
         # receive it before and after the author's removal would differ (documents.md, Signed
         # operations).
@@ -334,14 +345,14 @@ class Document:
         return None
 
     def _predecessors(self, body: OperationHeader) -> list[int]:
-        """An operation's predecessors by hash. None may be missing. Raises OperationRefused."""
+        """Look up the predecessors' numbers by hash. All have arrived. Raises OperationRefused."""
         graph = self.graph
         numbers = []
         for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
             number = graph.numbers.get(name)
             if number is None or graph.dot(number) != dot:
-                # A false dot that is covered must count as forgotten even here, where we know
-                # better. A replica that lacks the operation could not tell, and would differ.
+                # If the image covers a false dot, treat the predecessor as forgotten, even if we
+                # can see the lie. A replica without that predecessor cannot, and must decide alike.
                 if name != NO_HASH and not graph.coverage.covers(dot):
                     raise OperationRefused("links", "a dot is not that of its predecessor")
                 number = FORGOTTEN
@@ -349,7 +360,7 @@ class Document:
         return numbers
 
     def _with_dots(self, body: OperationHeader, by_hash: list[int]) -> list[int]:
-        """Complete the predecessors with those that only their dots identify."""
+        """Look up by dot the predecessors that were not found by hash."""
         if FORGOTTEN not in by_hash:
             return by_hash
         graph = self.graph
@@ -364,9 +375,9 @@ class Document:
                 # The author has a newer image. Only the operation's own past is the same on all
                 # replicas: any other operation with this dot may or may not have arrived.
                 if past is None:
-                    past = graph.past_by_dot(one for one in by_hash if one != FORGOTTEN)
+                    past = graph.past_by_dot(parent for parent in by_hash if parent != FORGOTTEN)
                 number = past.get(dot, FORGOTTEN)
-            # As in `_check_links`: a removed client must not reach what came after its epoch.
+            # As in `_check_links`, a removed client must not edit content from after its epoch.
             if number != FORGOTTEN and graph.links(number).epoch <= body.epoch:
                 numbers[at] = number
         return numbers
@@ -435,7 +446,10 @@ class Document:
     def _check_links(
         self, author: bytes, body: OperationBody, numbers: Sequence[int], with_dots: Sequence[int]
     ) -> Links:
-        """Check that counter, lamport and epoch follow from the predecessors."""
+        """Check that the counter, the Lamport time and the epoch follow from the predecessors.
+
+        `numbers` are the predecessors that were found by hash. `with_dots` adds those found by dot.
+        """
         graph = self.graph
         parents = [graph.links(number) for number in with_dots if number != FORGOTTEN]
         lamport = 1 + max((parent.lamport for parent in parents), default=0)
@@ -449,9 +463,11 @@ class Document:
             if own.author != author:
                 raise OperationRefused("links", "`previous` refers to another author's operation")
             counter = own.counter + 1
-        # With an invented Lamport time, an author would win every conflict. After a compaction,
-        # an honest author may have counted from a forgotten operation, so only our result counts.
-        if body.counter != counter or (body.lamport != lamport and self._image is None):
+        # With an invented Lamport time, an author would win every conflict. After a compaction we
+        # cannot refuse a different time, because an honest author may have counted from a forgotten
+        # operation. We then use the time that we have computed.
+        has_false_lamport = body.lamport != lamport and self._image is None
+        if body.counter != counter or has_false_lamport:
             raise OperationRefused("links", f"lamport must be {lamport}, and counter {counter}")
         # Otherwise a removed client could go on editing the newest version in its old epoch.
         if any(parent.epoch > body.epoch for parent in parents):
@@ -503,7 +519,7 @@ class Document:
             self._editing = False
 
     def take_back(self, count: int) -> None:
-        """Remove the newest operations. Nobody else may have seen them."""
+        """Remove the newest operations. Call this only if they have not been sent to anybody."""
         self._rebuild(self._operations[: len(self._operations) - count])
 
     def _may_edit(self, signer: Signer, epoch: int) -> None:
@@ -511,7 +527,8 @@ class Document:
         allowed = self.rules.authors.may_write(self.name, signer.public_key, epoch)
         if not allowed:
             advice = f"use a client's key that may write documents/{self.name}"
-            if isinstance(authors := self.rules.authors, EpochAuthors) and authors.policy:
+            authors = self.rules.authors
+            if isinstance(authors, EpochAuthors) and authors.policy:
                 advice += (
                     ". Both `spec.policy.prefixes` and its site's `spec.clients` must allow it"
                 )
@@ -521,7 +538,7 @@ class Document:
             raise OperationRefused("links", f"epoch {epoch} has ended: use {newest} or later")
 
     def _join_heads(self, signer: Signer, epoch: int) -> None:
-        """Merge heads first if there are more than one operation may name."""
+        """Join heads with empty operations, until one operation can name all that are left."""
         while len(self.graph.heads) > MAX_HEADS:
             joined = sorted(self.graph.heads)[:MAX_HEADS]
             transaction = Transaction(self._state, self.graph, joined)
@@ -580,7 +597,7 @@ class Document:
         """The head and the image with which this document starts in a restored cluster.
 
         Signatures are valid in one cluster only, so the image replaces all operations. Raises
-        Refused.
+        OperationRefused.
         """
         whole = self.image_input(self.heads)
         scratch = Document(self.name, self.rules)
@@ -595,7 +612,8 @@ class Document:
         """
         assert not self._editing, "finish the transaction first"
         held = list(self.held)
-        self._image, self.held = image, PendingOperations()
+        self._image = image
+        self.held = PendingOperations()
         self._rebuild()
         for operation in held:
             self.receive(operation)
@@ -610,15 +628,18 @@ class Document:
         """Apply validated operations to the last image and return the resulting image."""
         self._image = last
         self._rebuild(operations)
-        # Without that operation, our image would differ from those of the other members.
+        # If an operation was left out, our image would differ from those of the other members.
         if self.failed:
             raise OperationRefused("internal", "the image would lack an operation that failed")
-        # Otherwise each replaced key would leave its last sessions behind.
+        # Retire the keys that may no longer write. Otherwise images would list their last sessions
+        # forever.
         latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
-        epoch = max((one.epoch for one in latest), default=0)
+        epoch = max((links.epoch for links in latest), default=0)
         may_write = self.rules.authors.may_write
         retired = {
-            author_of(one.dot) for one in latest if not may_write(self.name, one.author, epoch)
+            author_of(links.dot)
+            for links in latest
+            if not may_write(self.name, links.author, epoch)
         }
         return encode_image(self.graph, self._state, retired, forgets=forgets)
 
@@ -654,7 +675,8 @@ class Document:
     def _rebuild(self, operations: Iterable[Operation] | None = None) -> None:
         """Compute the state again from the image and these operations (default: all).
 
-        They were valid, so any error is a bug. Its operation is left out, and its successors wait.
+        The operations were valid before, so any error is a bug. The operation that fails is left
+        out, and its successors wait.
         """
         source = self._operations if operations is None else operations
         remaining = {operation.hash(): operation for operation in source}
@@ -662,7 +684,7 @@ class Document:
             del remaining[failed]
 
     def _replay(self, operations: dict[bytes, Operation]) -> bytes | None:
-        """Start from the image and merge operations. Stops at one that fails, and returns it."""
+        """Merge operations on top of the image. If one fails, stop and return its hash."""
         self._operations = []
         self.generation += 1
         self.operations_bytes = 0
@@ -678,13 +700,14 @@ class Document:
                 continue  # a file can contain an operation that its image covers
             try:
                 body = decode_operation_body(operation.body)
-                if (missing := self._missing(body)) is None:
+                missing = self._missing(body)
+                if missing is None:
                     self._merge(name, operation, body)
                     # a file can contain an operation before its predecessor
                     queue += self.held.release(name, among=operations)
                 else:
                     self._hold(name, operation, missing)
-            except Exception as error:  # noqa: BLE001 - no replica could start any more
+            except Exception as error:  # noqa: BLE001 - raising would keep replicas from starting
                 self._fail(name, error)
                 return name
         return None

@@ -1,9 +1,12 @@
-"""A document's state: checks edits and applies them.
+"""The content of a document: a tree of objects. This module checks edits and applies them.
 
-`check` depends only on the edits and on the operations that they refer to, which are all
-predecessors. Every replica therefore reaches the same result. After a successful `check`, `apply`
-cannot fail. An element that compaction has forgotten cannot be checked, so it is never a reason
-to refuse an edit: what was valid stays valid.
+`Document` passes in the edits of one signed operation at a time. An edit refers to other operations
+by *references*, which are indexes into the list `names`. That list has the operations' local
+numbers. Reference 0 is the edit's own operation, and the others are its predecessors.
+
+`check` depends only on the edits and on these predecessors, so every replica reaches the same
+result. After a successful `check`, `apply` cannot fail. Compaction may have forgotten an element of
+a text or list. An edit that refers to such an element cannot be checked, and is accepted.
 """
 
 from __future__ import annotations
@@ -41,7 +44,7 @@ from dwcp.wire.documents.operations import (
 )
 
 Concurrent = Callable[[], Container[int]]
-"""The operations here that do not precede the one being applied."""
+"""Returns the known operations that the author of the current operation had not seen."""
 
 
 class BadEdit(NotExecuted, ValueError):  # noqa: N818 - the name says what happened
@@ -49,7 +52,7 @@ class BadEdit(NotExecuted, ValueError):  # noqa: N818 - the name says what happe
 
 
 class DocumentState:
-    """The root map, with the operations that change it."""
+    """A document's root map. Operations with numbers below `floor` have been compacted."""
 
     def __init__(self, orders: Orders, floor: int = 0) -> None:
         self.root = MapObject(orders)
@@ -63,19 +66,26 @@ class DocumentState:
         """Return the object at a path, or None if it was never created."""
         place = self.root
         for key in path[:-1]:
-            if not isinstance(inner := place.children.get(key, {}).get("map"), MapObject):
+            inner = place.children.get(key, {}).get("map")
+            if not isinstance(inner, MapObject):
                 return None
             place = inner
         return place.children.get(path[-1], {}).get(kind)
 
     def get(self, path: tuple[str, ...], kind: Kind) -> Value:
-        """One object as JSON, or None. A plain value and what builds on it count as one."""
+        """Return one object as JSON, or None.
+
+        A value that was set is combined with its later increments and changes of fields.
+        """
         *_, (objects, values) = self.root.along(path)
-        shown = start = plain(values[-1]) if values and builds_on(kind, values[-1]) else None
-        for item in objects:
-            is_part = item.kind == kind or (kind == "lww" and builds_on(item.kind, start))
-            if is_part and item.present:
-                shown = layered(item, shown)
+        start = None
+        if values and builds_on(kind, values[-1]):
+            start = plain(values[-1])
+        shown = start
+        for layer in objects:
+            is_part = layer.kind == kind or (kind == "lww" and builds_on(layer.kind, start))
+            if is_part and layer.present:
+                shown = layered(layer, shown)
         return shown
 
     def object_at(self, path: tuple[str, ...], kind: Kind) -> Object:
@@ -117,7 +127,8 @@ class DocumentState:
     def _check_insert(self, edit: Insert, names: Sequence[int], own: int) -> None:
         if isinstance(edit.content, str) != (edit.kind == "text") or not edit.content:
             raise BadEdit("insert a string into a text, or values into a list; never nothing")
-        for value in (edit.content,) if edit.kind == "text" else edit.content:
+        values = (edit.content,) if edit.kind == "text" else edit.content
+        for value in values:
             check_value(value)
         if edit.after is not None and edit.after[0] != ROOT:
             _check_references(edit.after[:1], names)
@@ -146,7 +157,10 @@ class DocumentState:
         reference: int,
         needed: int,
     ) -> None:
-        """Check that an operation inserted at least `needed` elements into this edit's sequence."""
+        """Check that an operation inserted at least `needed` elements into this edit's sequence.
+
+        `own` is the number of elements that the edit's own operation has inserted there so far.
+        """
         _check_references((reference,), names)
         if reference == 0:
             count = own
@@ -167,8 +181,9 @@ class DocumentState:
     def apply(self, edits: Sequence[Edit], names: Sequence[int], concurrent: Concurrent) -> None:
         """Apply checked edits as if in order. `names[0]` is the number of their own operation.
 
-        A removal has to look at everything below its key. To do that only once, however often the
-        operation repeats it, removals come first, and the edits that they undo are left out.
+        A removal has to look at everything below its key. An operation could repeat a removal many
+        times, and make that expensive. So we apply each removal once, before the other edits, and
+        skip the edits that a later removal would undo.
         """
         removals = _Removals()
         undone = [removals.undo(edit) for edit in reversed(edits)]
@@ -187,41 +202,44 @@ class DocumentState:
 
     def _apply_one(self, edit: Edit, names: Sequence[int]) -> None:
         assert not isinstance(edit, Remove), "removals are applied first"
-        item = self.object_at(edit.path, edit.kind)
+        target = self.object_at(edit.path, edit.kind)
         if not isinstance(edit, (Discard, DeleteElements)):  # these never bring back a removed key
-            item.touch(names[0])
-        match edit, item:
+            target.touch(names[0])
+        match edit, target:
             case Insert(), SequenceObject(elements=elements):
                 parent, right = _place(elements, edit, names)
                 elements.insert(names[0], parent, edit.content, right=right)
             case DeleteElements(), SequenceObject(elements=elements):
                 self._delete(elements, edit, names)
             case Assign(), Register():
-                item.assign(names[0], edit.value, [names[k] for k in edit.over])
+                target.assign(names[0], edit.value, [names[k] for k in edit.over])
             case Increment(), Counter():
-                item.increment(names[0], edit.amount)
+                target.increment(names[0], edit.amount)
             case Add(), SetObject():
-                item.add(names[0], edit.value)
+                target.add(names[0], edit.value)
             case Discard(), SetObject():
-                item.discard(names[0], edit.value, [names[k] for k in edit.over])
+                target.discard(names[0], edit.value, [names[k] for k in edit.over])
 
     def _delete(
         self, elements: ElementSequence, edit: DeleteElements, names: Sequence[int]
     ) -> None:
         for reference, offset, count in edit.ranges:
-            if (first := _element(elements, (reference, offset), names)) is not None:
-                # A reference by dot is not checked, and must stay within its operation.
+            first = _element(elements, (reference, offset), names)
+            if first is not None:
+                # `check` skips some references to compacted operations. Limit the range, so that
+                # it cannot reach the elements of another operation.
                 elements.delete(first, min(count, elements.count_of(names[reference]) - offset))
 
 
 class _Removals:
-    """The keys that an operation removes after some edit. It sees the edits from last to first."""
+    """Collects the keys that an operation removes. Pass its edits to `undo` from last to first."""
 
     def __init__(self) -> None:
-        self._tree: dict[str, Any] = {}  # nested by the keys of a path; a removed key has its path
+        # Dicts that are nested like the document's maps. A removed key has its path as its value.
+        self._tree: dict[str, Any] = {}
 
     def undo(self, edit: Edit) -> bool:
-        """Note a removal. True for a removal, and for an edit that a later removal undoes."""
+        """Return True if the edit is a removal, which is noted, or if a later removal undoes it."""
         is_removal = isinstance(edit, Remove)
         place = self._tree
         for depth, key in enumerate(edit.path, 1):
@@ -248,11 +266,15 @@ class _Removals:
 
 
 def _place(elements: ElementSequence, edit: Insert, names: Sequence[int]) -> tuple[int, bool]:
-    """The parent of an insertion, and True for its right side."""
-    if (parent := _element(elements, edit.parent, names)) is not None:
+    """Return the parent element of an insertion, and True if it goes to the parent's right."""
+    parent = _element(elements, edit.parent, names)
+    if parent is not None:
         return parent, edit.right
+    # The parent was forgotten. Try the left neighbour, and then the index at which it was typed.
     after = None if edit.after is None else _element(elements, edit.after, names)
-    return elements.anchor(edit.position) if after is None else after, True
+    if after is None:
+        after = elements.anchor(edit.position)
+    return after, True
 
 
 def _element(elements: ElementSequence, name: Element, names: Sequence[int]) -> int | None:

@@ -1,6 +1,8 @@
-"""Records how conflicts were resolved: a limited history, counts, and a queue for people.
+"""Shows a document with its conflicts resolved, and records how each one was resolved.
 
-The caller passes the time, because this module uses no clock.
+A conflict is a path that several authors wrote at the same time. `show` asks a strategy for the
+value to display. `Resolutions` keeps a limited history, statistics, and a queue of the conflicts
+that a person must decide. The caller passes the time, because this module uses no clock.
 """
 
 from __future__ import annotations
@@ -8,7 +10,6 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any, Final, Literal
 
 from dwcp.crdt.conflicts import (
@@ -28,8 +29,11 @@ from dwcp.crdt.values import BadValue, Value
 HISTORY_MAX: Final = 1000
 QUEUE_MAX: Final = 1000
 KNOWN_MAX: Final = 256
-"""Users' functions may be slow. This many of their results are remembered, and they resolve at most
-this many conflicts of one document. Further conflicts show the last write, and count as failed."""
+"""Limits the calls of users' resolvers, which may be slow.
+
+This many results are cached. Resolvers also get at most this many conflicts of one document.
+Further conflicts show the last write, and count as failed.
+"""
 
 Outcome = Literal["resolved", "failed", "waiting"]
 
@@ -125,9 +129,14 @@ class Resolutions:
 
         Call `answer_of` for each, on any thread, and pass the result to `remember`.
         """
-        asked = ((self.strategies.of(c.document, c.path), c) for c in conflicts(document))
-        custom = islice(((s, c) for s, c in asked if isinstance(s, Custom)), KNOWN_MAX)
-        return [(s, c) for s, c in custom if not self._cached(c)]
+        custom: list[tuple[Strategy, Conflict]] = []
+        for conflict in conflicts(document):
+            strategy = self.strategies.of(conflict.document, conflict.path)
+            if isinstance(strategy, Custom):
+                custom.append((strategy, conflict))
+            if len(custom) == KNOWN_MAX:
+                break
+        return [(strategy, conflict) for strategy, conflict in custom if not self._cached(conflict)]
 
     def remember(self, strategy: Strategy, conflict: Conflict, answer: StrategyResult) -> None:
         """Store the result of `answer_of`."""
@@ -141,7 +150,10 @@ class Resolutions:
 
     def _cached(self, conflict: Conflict) -> StrategyResult | None:
         known = self._known.get((conflict.document, conflict.path))
-        return known[1] if known is not None and known[0] == _values(conflict) else None
+        if known is None:
+            return None
+        values, answer = known
+        return answer if values == _values(conflict) else None
 
     def follow(self, strategies: Strategies) -> None:
         """Replace the strategies and forget all results.
@@ -163,14 +175,16 @@ class Resolutions:
 
     def keep(self, document: str, paths: Collection[Path]) -> None:
         """Forget all conflicts of this document except those at `paths`."""
-        for name, path in [key for key in self._counted if key[0] == document]:
+        counted_paths = [path for name, path in self._counted if name == document]
+        for path in counted_paths:
             if path not in paths:
-                self.settled(name, path)
+                self.settled(document, path)
 
     def forget(self, document: str) -> None:
         """Forget the conflicts and the history of a deleted document."""
         self.keep(document, ())
-        self.history = deque((one for one in self.history if one.document != document), HISTORY_MAX)
+        others = (resolution for resolution in self.history if resolution.document != document)
+        self.history = deque(others, HISTORY_MAX)
 
     def waiting(self) -> list[Conflict]:
         """The conflicts that wait for a person, sorted by document and path."""
@@ -218,6 +232,7 @@ def answer_of(strategy: Strategy, conflict: Conflict) -> StrategyResult:
 
 
 def _values(conflict: Conflict) -> frozenset[bytes]:
+    """Identify a conflict's values by the hashes of the operations that wrote them."""
     return frozenset(candidate.operation for candidate in conflict.candidates)
 
 
@@ -229,15 +244,19 @@ def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:
     resolved: dict[Any, Value] = {}
     strategies = resolutions.strategies
     paths = set()
-    custom = 0
+    custom_count = 0
     for conflict in conflicts(document):
         paths.add(conflict.path)
         if conflict.kind == "mv" and not strategies.has_choice(document.name, conflict.path):
             continue
         is_custom = isinstance(strategies.of(document.name, conflict.path), Custom)
-        custom += is_custom
-        resolve = resolutions.give_up if is_custom and custom > KNOWN_MAX else resolutions.resolve
-        resolved[document.find(conflict.path, conflict.kind)] = resolve(conflict, now_ms)
+        if is_custom:
+            custom_count += 1
+        register = document.find(conflict.path, conflict.kind)
+        if is_custom and custom_count > KNOWN_MAX:
+            resolved[register] = resolutions.give_up(conflict, now_ms)
+        else:
+            resolved[register] = resolutions.resolve(conflict, now_ms)
     resolutions.keep(document.name, paths)
     return document.state.root.view(resolved=resolved)
 
@@ -255,12 +274,12 @@ def describe(resolutions: Resolutions, readable: Callable[[str], bool]) -> dict[
                 "base": conflict.base,
                 "values": [
                     {
-                        "value": c.value,
-                        "client": c.client,
-                        "author": c.author.hex(),
-                        "operation": c.operation.hex(),
+                        "value": candidate.value,
+                        "client": candidate.client,
+                        "author": candidate.author.hex(),
+                        "operation": candidate.operation.hex(),
                     }
-                    for c in conflict.candidates
+                    for candidate in conflict.candidates
                 ],
             }
             for conflict in resolutions.waiting()
@@ -268,15 +287,15 @@ def describe(resolutions: Resolutions, readable: Callable[[str], bool]) -> dict[
         ],
         "history": [
             {
-                "document": one.document,
-                "path": list(one.path),
-                "strategy": one.strategy,
-                "outcome": one.outcome,
-                "values": one.values,
-                "latencyMs": one.latency_ms,
+                "document": resolution.document,
+                "path": list(resolution.path),
+                "strategy": resolution.strategy,
+                "outcome": resolution.outcome,
+                "values": resolution.values,
+                "latencyMs": resolution.latency_ms,
             }
-            for one in resolutions.history
-            if readable(one.document)
+            for resolution in resolutions.history
+            if readable(resolution.document)
         ],
         "strategies": {
             name: {

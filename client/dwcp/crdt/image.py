@@ -1,14 +1,14 @@
-"""Images: a document's state without the operations that led to it.
+"""Encodes and decodes *images*: snapshots that replace a document's old operations (signed edits).
 
-An image replaces the operations up to a frontier. It is made from the last image, whose operations
-are *old*, and the *recent* ones after that. For recent operations it keeps all that a concurrent
-edit can need: deleted elements, replaced values, and who contributed what. For old ones it keeps
-only what is still visible. Its size therefore depends on the content, and not on the history.
+An image is made from the previous image, whose operations are *old*, and from the *recent*
+operations after it. For recent operations it keeps everything that a concurrent edit can need:
+deleted elements, replaced values, and who contributed what. For old operations it keeps only the
+visible content. Its size therefore depends on the content, and not on the history.
 
-Operations are numbers in the image's own table, which has a row only for those that are needed.
-A row keeps its hash only if something still names the operation by it: the heads, each author's
-next operation, and the values in a conflict. The members' agreement on the digest replaces all
-other hashes, and all signatures.
+The image has a table with one *row* for each operation that it still refers to. Only three kinds of
+rows keep their hash: the heads (operations without successors), each author's latest operation, and
+the writes that may become part of a conflict. All other hashes and all signatures can be dropped,
+because the members agree on the image's digest.
 """
 
 from __future__ import annotations
@@ -41,22 +41,25 @@ from dwcp.wire.documents.frontiers import compress_image, decompress_image
 from dwcp.wire.documents.operations import Add, Discard, Edit, Insert, Kind
 from dwcp.wire.signing import Count
 
-_ROW_BYTES: Final = 160
-_ENTRY_BYTES: Final = 400
+# Estimates of memory.
+_ROW_BYTES: Final = 160  # a row of the table
+_ENTRY_BYTES: Final = 400  # a row's hash, or a value in a set
 _OBJECT_BYTES: Final = 800
-_ELEMENT_BYTES: Final = 12
-_NUMBER_BYTES: Final = 8
-"""About what these take in memory: a row of the table, its hash or a member of a set, an object, an
-element of a sequence, and a number in a column."""
+_ELEMENT_BYTES: Final = 12  # an element of a text or list
+_NUMBER_BYTES: Final = 8  # a number in a column
 _SESSION_BYTES: Final = 64
 MEMORY_BYTES_MAX: Final = 2**30
-"""An image that would take more is not decoded. That is four times the share of all documents."""
+"""A larger image is not decoded. This is four times the limit for all documents of a member."""
 
 
 class ObjectImage(Struct, frozen=True, array_like=True):
     """One object: the operations that changed it, and its content, which depends on its kind.
 
-    `writes` are a register's (operation, value, what it replaced, whether it still counts).
+    - A counter has `amounts`: (operation, amount).
+    - A register has `writes`: (operation, value, replaced operations, whether it still counts).
+    - A set has `members`: (value, operations that added it, operations that removed it).
+    - A text or list has a `sequence`.
+    - A map has `children`: (key, objects).
     """
 
     kind: Kind
@@ -117,15 +120,20 @@ def _load(encoded: bytes) -> tuple[Graph, DocumentState, int]:
 
 
 def content_bytes(edits: Iterable[Edit]) -> int:
-    """At least what these edits add to the estimate of an image, besides values and one object.
+    """Estimate the memory that these edits will take in an image.
 
-    If an image could be much larger than its operations, each one would be due later than the last.
+    The caller counts their values and the first object. The estimate must not be too low. The next
+    compaction is due when the operations reach a fraction of the image's size. If images could be
+    much larger than their operations, each compaction would come later than the last.
     """
     objects: set[object] = set()
     size_bytes = 0
     for edit in edits:
-        if (key := (edit.path, getattr(edit, "kind", "map"))) not in objects:
-            objects.update((key, *((edit.path[:end], "map") for end in range(1, len(edit.path)))))
+        target = (edit.path, getattr(edit, "kind", "map"))
+        if target not in objects:
+            objects.add(target)
+            maps_above = ((edit.path[:end], "map") for end in range(1, len(edit.path)))
+            objects.update(maps_above)
         if isinstance(edit, Insert):
             size_bytes += _ELEMENT_BYTES * len(edit.content)
         elif isinstance(edit, Add | Discard):
@@ -134,9 +142,10 @@ def content_bytes(edits: Iterable[Edit]) -> int:
 
 
 def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
-    """About how much of an agreed image's memory each group of authors has caused.
+    """Estimate how much of an image's memory each payer (a group of authors) has caused.
 
-    Each pays in full for what several have touched, so none can add to the sum of another.
+    If several payers have changed an object, each pays for it in full. That way, no payer can raise
+    the sum of another.
     """
     image = _decode(decompress_image(data))
     table = image.table
@@ -155,7 +164,7 @@ def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
 
 
 def _charge_content(image: ObjectImage, rows: Sequence[str], sums: Tally[str]) -> set[str]:
-    """Add what an object contains to `sums`, by the payers of `rows`. Returns who has paid."""
+    """Add an object's content to `sums`, and return who paid. `rows` has the payer of each row."""
     own = Tally[str]()
     for row in (*image.touched.numbers(), *(row for row, _ in image.amounts)):
         own[rows[row]] += _NUMBER_BYTES
@@ -165,7 +174,7 @@ def _charge_content(image: ObjectImage, rows: Sequence[str], sums: Tally[str]) -
         for payer, count in Tally(rows[row] for row in (*added, *removed)).items():
             own[payer] += _ENTRY_BYTES + _value_bytes(value) + _NUMBER_BYTES * count
     for row, count, content in image.sequence.pieces() if image.sequence else ():
-        # Nothing for the piece itself: other authors decide into how many an insertion is cut.
+        # Charge nothing for the piece itself, because other authors can cut it into many pieces.
         is_text = isinstance(content, str)
         size_bytes = 2 * len(str(content).encode()) if is_text else sum(map(_value_bytes, content))
         own[rows[row]] += _ELEMENT_BYTES * count + size_bytes
@@ -182,69 +191,77 @@ def _value_bytes(value: object) -> int:
 
 
 class _Pruner:
-    """Makes the images of objects, without what only old operations needed."""
+    """Makes the images of objects, and leaves out the details of old operations."""
 
     def __init__(self, graph: Graph, coverage: Coverage) -> None:
         self._graph = graph
         self._coverage = coverage
         self.writers: set[int] = set()
-        """The operations whose writes count. Any of them can become part of a conflict."""
+        """The operations whose writes are not replaced yet, and can become part of a conflict."""
 
-    def image(self, item: Object) -> ObjectImage:
-        merged = self._merged(item.touched)
+    def image(self, source: Object) -> ObjectImage:
+        merged = self._merged(source.touched)
         touched = Column.of(merged)
-        match item:
+        match source:
             case Register():
-                self.writers.update(item.writes)
-                return ObjectImage(item.kind, touched, writes=self._writes(item))
+                self.writers.update(source.writes)
+                return ObjectImage(source.kind, touched, writes=self._writes(source))
             case Counter():
-                return ObjectImage(item.kind, touched, amounts=tuple(self._amounts(item)))
+                return ObjectImage(source.kind, touched, amounts=tuple(self._amounts(source)))
             case SetObject():
                 members = tuple(
                     (value, self._merged(added), self._merged(removed))
-                    for value, added, removed in item.contributions()
+                    for value, added, removed in source.contributions()
                 )
-                return ObjectImage(item.kind, touched, members=members)
+                return ObjectImage(source.kind, touched, members=members)
             case SequenceObject():
-                sequence = item.elements.image(self._graph.floor)
-                owners = set(sequence.owner.numbers()).intersection(item.touched)
+                sequence = source.elements.image(self._graph.floor)
+                owners = set(sequence.owner.numbers()).intersection(source.touched)
                 touched = Column.of(sorted(owners.union(merged)))
                 return ObjectImage(
-                    item.kind, touched, sequence=sequence if sequence.owner else None
+                    source.kind, touched, sequence=sequence if sequence.owner else None
                 )
             case MapObject():
                 children = (
-                    (key, self._used(kinds.values())) for key, kinds in item.children.items()
+                    (key, self._used(kinds.values())) for key, kinds in source.children.items()
                 )
-                return ObjectImage(item.kind, touched, children=tuple(c for c in children if c[1]))
+                used = tuple((key, images) for key, images in children if images)
+                return ObjectImage(source.kind, touched, children=used)
             case _:
-                raise AssertionError(f"no image of {type(item).__name__}")
+                raise AssertionError(f"no image of {type(source).__name__}")
 
-    def _used(self, items: Iterable[Object]) -> tuple[ObjectImage, ...]:
-        images = (self.image(item) for item in items)
+    def _used(self, sources: Iterable[Object]) -> tuple[ObjectImage, ...]:
+        """The images of these objects, without the empty ones."""
+        images = (self.image(source) for source in sources)
         return tuple(image for image in images if image != ObjectImage(image.kind))
 
     def _group(self, number: int) -> bytes | int:
-        """Old operations of one session count as one: who saw the newest has seen them all."""
+        """Return a key that is the same for all old operations of a session (a program's run).
+
+        They can count as one, because an author who has seen the newest has seen them all.
+        """
         is_old = number < self._graph.floor
         return self._coverage.group(self._graph.dot(number)) if is_old else number
 
     def _merged(self, numbers: Iterable[int]) -> tuple[int, ...]:
         """The newest operation of each group."""
-        return tuple(sorted({self._group(number): number for number in sorted(numbers)}.values()))
+        newest = {self._group(number): number for number in sorted(numbers)}
+        return tuple(sorted(newest.values()))
 
     def _amounts(self, counter: Counter) -> Iterator[tuple[int, int]]:
+        """Add up the amounts of each group. A sum above CONTRIBUTION_MAX is split into parts."""
         sums: dict[bytes | int, tuple[int, int]] = {}
         for number, amount in sorted(counter.contributions()):
             group = self._group(number)
-            sums[group] = number, amount + sums.get(group, (0, 0))[1]
+            _, total = sums.get(group, (0, 0))
+            sums[group] = number, total + amount
         for number, total in sums.values():
             whole, rest = divmod(abs(total), CONTRIBUTION_MAX)
             for part in (*[CONTRIBUTION_MAX] * whole, rest):
                 yield number, part if total > 0 else -part
 
     def _writes(self, register: Register) -> tuple[tuple[int, Any, tuple[int, ...], bool], ...]:
-        """The writes that count, and those that can be the base of a conflict."""
+        """The current writes, and the replaced ones that a three-way merge may need as its base."""
         history = register.history
         floor = self._graph.floor
         base = register.base()
@@ -264,12 +281,17 @@ class _Pruner:
 
 def _operations(image: ObjectImage) -> set[int]:
     """The operations that an object's image refers to."""
-    numbers = {*image.touched.numbers(), *dict(image.amounts), *(one[0] for one in image.writes)}
+    numbers = set(image.touched.numbers())
+    numbers.update(number for number, _ in image.amounts)
+    numbers.update(number for number, _, _, _ in image.writes)
     for _, added, removed in image.members:
         numbers.update(added, removed)
     if image.sequence is not None:
         numbers.update(image.sequence.owner.numbers())
-    return numbers.union(*(_operations(child) for _, kinds in image.children for child in kinds))
+    for _, kinds in image.children:
+        for child in kinds:
+            numbers |= _operations(child)
+    return numbers
 
 
 def _renumbered(image: ObjectImage, numbers: dict[int, int]) -> ObjectImage:
@@ -284,7 +306,10 @@ def _renumbered(image: ObjectImage, numbers: dict[int, int]) -> ObjectImage:
         image.kind,
         column(image.touched),
         tuple((numbers[number], amount) for number, amount in image.amounts),
-        tuple((numbers[n], value, new(over), counts) for n, value, over, counts in image.writes),
+        tuple(
+            (numbers[writer], value, new(over), counts)
+            for writer, value, over, counts in image.writes
+        ),
         tuple((value, new(added), new(removed)) for value, added, removed in image.members),
         None if sequence is None else replace(sequence, owner=column(sequence.owner)),
         tuple(
@@ -295,7 +320,7 @@ def _renumbered(image: ObjectImage, numbers: dict[int, int]) -> ObjectImage:
 
 
 def _size_bytes(image: ObjectImage, depth: int) -> int:
-    """About what an object takes in memory besides its values. Raises ValueError if too deep."""
+    """Estimate an object's memory, without its values. Raises ValueError if nested too deeply."""
     if depth < 0:
         raise ValueError("its maps are nested too deeply")
     size_bytes = _OBJECT_BYTES + _ENTRY_BYTES * len(image.members)
@@ -307,24 +332,24 @@ def _size_bytes(image: ObjectImage, depth: int) -> int:
     return size_bytes + sum(_size_bytes(child, depth - 1) for child in children)
 
 
-def _fill(item: Object, image: ObjectImage) -> None:
+def _fill(target: Object, image: ObjectImage) -> None:
     """Load an object."""
-    item.touched = image.touched.numbers()
-    match item:
+    target.touched = image.touched.numbers()
+    match target:
         case Register():
             for operation, value, over, counts in image.writes:
-                item.history[operation] = value, set(over)
+                target.history[operation] = value, set(over)
                 if counts:
-                    item.writes[operation] = value
+                    target.writes[operation] = value
         case Counter():
             for operation, amount in image.amounts:
-                item.increment(operation, amount)
+                target.increment(operation, amount)
         case SetObject():
             for value, added, removed in image.members:
-                item.restore(value, added, removed)
+                target.restore(value, added, removed)
         case SequenceObject() if image.sequence is not None:
-            item.restore(image.sequence)
+            target.restore(image.sequence)
         case MapObject():
             for key, kinds in image.children:
                 for child in kinds:
-                    _fill(item.child(key, child.kind), child)
+                    _fill(target.child(key, child.kind), child)

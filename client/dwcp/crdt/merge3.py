@@ -1,4 +1,9 @@
-"""Three-way merge of JSON values: a change that only one side made is kept."""
+"""Three-way merge of JSON values, for the conflict strategy `ThreeWayMerge`.
+
+Two authors have changed the same base value. A change that only one of them made is kept:
+
+    base {"a": 1, "b": 1}, left {"a": 2, "b": 1}, right {"a": 1, "b": 3}  -->  {"a": 2, "b": 3}
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ def merge3(base: Value, left: Value, right: Value, meter: Meter | None = None) -
     same value differently, a change wins over a removal, and of two changes the greater canonical
     JSON wins. Swapping `left` and `right` gives the same result.
 
-    Raises OverBudget. Several merges can share a `meter`.
+    `meter` limits the work, and raises OverBudget. Several merges can share one meter.
     """
     merged = _merge(base, left, right, meter or Meter(MERGE_STEPS_MAX))
     assert not isinstance(merged, _Absent), "two values merge to a value"
@@ -31,17 +36,18 @@ def merge3(base: Value, left: Value, right: Value, meter: Meter | None = None) -
 
 
 def _merge(base: Value, left: Value, right: Value, meter: Meter) -> Value:
-    of_base, of_left, of_right = (_encoded(value) for value in (base, left, right))
-    meter.charge(
-        MERGE_KEY_STEPS + (len(of_base) + len(of_left) + len(of_right)) // MERGE_BYTES_PER_STEP
-    )
-    if of_right in (of_left, of_base):
+    base_json = _encoded(base)
+    left_json = _encoded(left)
+    right_json = _encoded(right)
+    size_bytes = len(base_json) + len(left_json) + len(right_json)
+    meter.charge(MERGE_KEY_STEPS + size_bytes // MERGE_BYTES_PER_STEP)
+    if right_json in (left_json, base_json):
         return left
-    if of_left == of_base:
+    if left_json == base_json:
         return right
     if isinstance(left, dict) and isinstance(right, dict):
         return _merge_objects(base if isinstance(base, dict) else {}, left, right, meter)
-    return left if of_left > of_right else right
+    return left if left_json > right_json else right
 
 
 def _merge_objects(
@@ -49,13 +55,14 @@ def _merge_objects(
 ) -> dict[str, Value]:
     merged = {}
     for key in sorted({*left, *right}):
-        of_base, of_left, of_right = (one.get(key, _ABSENT) for one in (base, left, right))
-        value = _merge(of_base, of_left, of_right, meter)
+        value = _merge(
+            base.get(key, _ABSENT), left.get(key, _ABSENT), right.get(key, _ABSENT), meter
+        )
         if not isinstance(value, _Absent):
             merged[key] = value
     return merged
 
 
 def _encoded(value: Value) -> bytes:
-    """Canonical JSON. That of a missing key is less than all others."""
+    """Encode a value as canonical JSON. A missing key is empty, so it loses against any value."""
     return b"" if isinstance(value, _Absent) else canonical(value)

@@ -1,4 +1,6 @@
-"""Limits the work of merging one operation.
+"""Limits the work of merging one operation (a signed edit) into a document.
+
+Every replica merges every operation, so one hostile author could otherwise keep them all busy.
 
 Work is counted in steps, and only from the operation's bytes. All replicas therefore refuse the
 same operations. A step takes about a microsecond.
@@ -44,9 +46,9 @@ _SIZES: Final = {
     0xD2: 5,
     0xD3: 9,
 }
-"""The bytes of an item whose size is fixed."""
+"""The size in bytes of each item whose size is fixed."""
 _LENGTHS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
-"""The bytes of the length of a binary or a string."""
+"""For binaries and strings: the size in bytes of the length field."""
 _CONTAINERS: Final = {
     **{0x80 + count: (True, count, 0) for count in range(16)},
     **{0x90 + count: (False, count, 0) for count in range(16)},
@@ -55,7 +57,10 @@ _CONTAINERS: Final = {
     0xDE: (True, 0, 2),
     0xDF: (True, 0, 4),
 }
-"""(is a map, number of entries, or else the bytes of that number)."""
+"""For maps and arrays: (is a map, number of entries, size in bytes of the length field).
+
+A small container has no length field. For a large one, the number of entries is in that field.
+"""
 _STRINGS: Final = frozenset((*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB))
 
 
@@ -101,18 +106,21 @@ def _steps_of_items(data: bytes) -> int:
     This must happen before decoding. Python's hashes of other keys can be made to collide, and
     then one map takes minutes to build, during which no other thread runs.
 
-    Without a limit on the depth, the stack would decide whether an operation is refused or held.
+    The depth is limited too. Otherwise the room on Python's stack would decide whether an operation
+    can be decoded, and replicas could decide differently.
     """
-    at = steps = 0
-    left = 1
+    at = 0
+    steps = 0
+    left = 1  # the items that remain in the current container
     is_map = False
-    outer: list[tuple[int, bool]] = []
+    outer: list[tuple[int, bool]] = []  # `left` and `is_map` of the containers around it
     while (left or outer) and steps <= OPERATION_STEPS_MAX:
         if not left:
             left, is_map = outer.pop()
             continue
         first = data[at]
-        if is_map and not left % 2 and first not in _STRINGS:
+        is_key = is_map and left % 2 == 0
+        if is_key and first not in _STRINGS:
             raise BadValue("the keys of a map must be strings")
         left -= 1
         if first in _SIZES:
@@ -129,7 +137,8 @@ def _steps_of_items(data: bytes) -> int:
             is_map, left, width = _CONTAINERS[first]
             if width:
                 left = int.from_bytes(data[at + 1 : at + 1 + width])
-            left *= 1 + is_map
+            if is_map:
+                left *= 2  # each entry is a key and a value
             at += 1 + width
             steps += CONTAINER_STEPS
     return steps

@@ -13,10 +13,11 @@ A dropped contribution never comes back, and dropping it twice changes nothing. 
 2011, "A comprehensive study of Convergent and Commutative Replicated Data Types", sections 3.2 to
 3.4.
 
-A key can hold one object of each kind, and shows them as layers (`LAYERS`). A counter adds to the
-number below it, and a map changes the fields of the dict below it. So a plain value is never
-converted, which two authors could do at the same time, and it counts once. An `lww` register
-without a write marks a field of such a dict as removed.
+A key can hold one object of each kind, and shows them as layers (`LAYERS`). At the bottom is a
+*plain value*: JSON in a last-write-wins (`lww`) register. A counter adds to a plain number, and a
+map changes the fields of a plain dict. We never convert a plain number into a counter, because it
+would count twice if two authors did that at the same time. An `lww` register without a write marks
+a field of a plain dict as removed.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ class Object:
 
     def __init__(self, orders: Orders) -> None:
         self.touched = array("q")
+        """The operations that have changed this object."""
         self._orders = orders
 
     @property
@@ -79,7 +81,7 @@ class Object:
     def contributors(self) -> Iterator[int]:
         """The operations whose changes a removal of this object would drop.
 
-        In an image, `touched` may no longer list them all.
+        After a compaction, `touched` may no longer list them all.
         """
         return iter(self.touched)
 
@@ -94,9 +96,10 @@ class Object:
         raise NotImplementedError
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:  # noqa: ARG002
-        """Make `undo` restore what a local edit is about to change, at about that edit's cost.
+        """Register callbacks with `undo` that take back a local edit. Call this before the edit.
 
-        This covers attributes that are replaced and arrays that grow. Each type adds the rest.
+        Saving must not cost much more than the edit, so the object is not copied. This method
+        covers attributes that are replaced and arrays that grow. Each type saves the rest.
         """
         undo.callback(vars(self).update, dict(vars(self)))
         for numbers in vars(self).values():
@@ -109,7 +112,7 @@ class Object:
 
 
 class Register(Object):
-    """The writes that no other write has replaced. More than one is a conflict."""
+    """Holds one value. `writes` are those that nothing has replaced; several are a conflict."""
 
     kind: Literal["lww", "mv"]
 
@@ -118,22 +121,23 @@ class Register(Object):
         self.kind = kind
         self.writes: dict[int, Value] = {}
         self.history: dict[int, tuple[Value, set[int]]] = {}
-        """Also the replaced writes, each with the operations whose writes it replaced."""
+        """All writes, including replaced ones: (value, the operations whose writes it replaced)."""
 
     @property
     def present(self) -> bool:
-        """False for the mark of a removed field, too."""
+        """True if the register exists, and is not just the mark of a removed field."""
         return bool(self.writes if self.kind == "lww" else self.touched)
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
-        """Also the writes."""
+        """Save the writes for `undo`, too."""
         super().save(undo, edit, operation)
         self.writes = dict(self.writes)
         undo.callback(self.history.pop, operation, None)
 
     def assign(self, operation: int, value: Value, over: Collection[int]) -> None:
         """Write a value and drop the writes of the operations in `over`."""
-        # A write that its own operation has removed must leave no trace: other replicas skip it.
+        # An operation can write, remove the key, and write again. Its first write must then leave
+        # no trace, because other replicas skip that write.
         earlier = self.history[operation][1] if operation in self.writes else set()
         for replaced in over:
             self.writes.pop(replaced, None)
@@ -144,8 +148,9 @@ class Register(Object):
     def base(self) -> int | None:
         """The newest write that all concurrent ones replaced, or None if there is none.
 
-        The search goes back in time from all of them at once. It notes for each write which of
-        them replaced it, directly or indirectly, as one bit for each.
+        The search goes back in Lamport time from all concurrent writes at once. Each of them has
+        one bit. An older write collects the bits of the writes that replaced it, directly or
+        indirectly. A write that has all bits is a base.
         """
         if not 1 < len(self.writes) <= BASE_VALUES_MAX:
             return None
@@ -153,44 +158,57 @@ class Register(Object):
         own = {number: 1 << at for at, number in enumerate(self.writes)}
         everyone = (1 << len(own)) - 1
         replacers = dict.fromkeys(own, 0)
-        queue = sorted((-order(number)[0], number) for number in own)
+
+        def lamport_of(number: int) -> int:
+            return int(order(number)[0])
+
+        queue = sorted((-lamport_of(number), number) for number in own)  # a heap, newest first
         bases: list[int] = []
-        while queue and not (bases and -queue[0][0] < order(bases[0])[0]):
-            _, number = heapq.heappop(queue)
+        while queue:
+            negated_lamport, number = heapq.heappop(queue)
+            if bases and -negated_lamport < lamport_of(bases[0]):
+                break  # all remaining writes are older than a base that we have found
             bits = replacers.pop(number)
             if bits == everyone:
                 bases.append(number)
-            for replaced in self.history[number][1] & self.history.keys():
+            _, over = self.history[number]
+            for replaced in over & self.history.keys():
                 if replaced not in replacers:
-                    heapq.heappush(queue, (-order(replaced)[0], replaced))
+                    heapq.heappush(queue, (-lamport_of(replaced), replaced))
                 replacers[replaced] = replacers.get(replaced, 0) | bits | own.get(number, 0)
         return max(bases, key=order, default=None)
 
     def ordered(self) -> list[tuple[int, Value]]:
         """The remaining writes as (operation, value). The last write comes last."""
-        if len(self.writes) == 1:  # it may be that of an open transaction, which has no order yet
+        # A single write may belong to an open transaction, which has no place in the order yet.
+        if len(self.writes) == 1:
             return list(self.writes.items())
         orders = {number: self._orders.order(number) for number in self.writes}
         highest = {author: lamport for lamport, author, _, _ in sorted(orders.values())}
 
         def position(write: tuple[int, Value]) -> tuple[object, ...]:
-            # A run that has not synced yet has the lowest Lamport time, although it came last. So
-            # an author's clock orders its own writes. It gains nothing against other authors.
-            _, author, dot, _ = order = orders[write[0]]
+            # A program that edits before it has synced has the lowest Lamport time, although it
+            # wrote last. So one author's writes are ordered by that author's clock. The clock does
+            # not count between authors, so a false clock gains nothing.
+            number, _ = write
+            order = orders[number]
+            _, author, dot, _ = order
             return highest[author], author, stamp_of(dot), order
 
         return sorted(self.writes.items(), key=position)
 
     def contributors(self) -> Iterator[int]:
-        """Also the writes."""
+        """The operations that changed the register, including those of its current writes."""
         return chain(self.touched, self.writes)
 
     def _retain(self, operations: Container[int]) -> bool:
-        self.writes = {n: value for n, value in self.writes.items() if n in operations}
+        self.writes = {
+            number: value for number, value in self.writes.items() if number in operations
+        }
         return False
 
     def view(self) -> Value:
-        """lww: the last write, or null. mv: all concurrent values, in order."""
+        """The last write (or None) for an "lww" register, and a list of all writes for "mv"."""
         values = [plain(value) for _, value in self.ordered()]
         if self.kind == "mv":
             return values
@@ -218,11 +236,11 @@ class Counter(Object):
         return zip(self._operations, self._amounts, strict=True)
 
     def contributors(self) -> Iterator[int]:
-        """Also the operations of the amounts."""
+        """The operations that changed the counter, including those of all its amounts."""
         return chain(self.touched, self._operations)
 
     def _retain(self, operations: Container[int]) -> bool:
-        kept = [pair for pair in self.contributions() if pair[0] in operations]
+        kept = [(number, amount) for number, amount in self.contributions() if number in operations]
         self._operations = array("q", [number for number, _ in kept])
         self._amounts = array("q", [amount for _, amount in kept])
         self.total = sum(amount for _, amount in kept)
@@ -255,7 +273,7 @@ class SetObject(Object):
         return self._members.setdefault(canonical(value), _Member(value, {}, {}))
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
-        """Also the value that the edit names, or all for a removal."""
+        """Save the edited value for `undo`, too. Before a removal of the set, save all values."""
         super().save(undo, edit, operation)
         if isinstance(edit, Add | Discard):
             _save_entry(undo, self._members, canonical(edit.value))
@@ -291,7 +309,7 @@ class SetObject(Object):
             yield member.value, list(member.added), list(member.removed)
 
     def contributors(self) -> Iterator[int]:
-        """Also the operations that added a value, or removed one for good."""
+        """The operations that changed the set, including all additions and permanent removals."""
         yield from self.touched
         for member in self._members.values():
             yield from member.added
@@ -310,8 +328,8 @@ class SetObject(Object):
 
     def _retain(self, operations: Container[int]) -> bool:
         for name, member in list(self._members.items()):
-            member.added = {n: None for n in member.added if n in operations}
-            member.removed = {n: None for n in member.removed if n in operations}
+            member.added = {number: None for number in member.added if number in operations}
+            member.removed = {number: None for number in member.removed if number in operations}
             if not member.added and not member.removed:
                 del self._members[name]
         return bool(self._members)
@@ -335,7 +353,7 @@ class SequenceObject(Object):
         self._unloaded: SequenceImage | None = None
 
     def restore(self, image: SequenceImage) -> None:
-        """Start from an image. Its tree is built at the first edit: a reader doesn't need it."""
+        """Start from a snapshot. It is unpacked at the first edit, as reading doesn't need that."""
         self._unloaded = image
 
     @property
@@ -347,7 +365,7 @@ class SequenceObject(Object):
         return self._elements
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
-        """Also the elements that a removal deletes."""
+        """Before a removal of the sequence, save its elements for `undo`, too."""
         elements = self.elements  # loading is never undone
         super().save(undo, edit, operation)
         if isinstance(edit, Remove) and elements:
@@ -381,7 +399,8 @@ class MapObject(Object):
     def __init__(self, orders: Orders) -> None:
         super().__init__(orders)
         self.children: dict[str, dict[Kind, Object]] = {}
-        # Keys that may hold a contribution. Removed keys stay in `children`, and cost no time.
+        # The keys that may have content. Removed keys stay in `children`, so loops use this dict
+        # to skip them.
         self._used: dict[str, None] = {}
 
     @property
@@ -392,7 +411,7 @@ class MapObject(Object):
         )
 
     def contributors(self) -> Iterator[int]:
-        """Also the operations that changed anything in the map."""
+        """The operations that changed the map or anything in it."""
         yield from self.touched
         for key in self._used:
             for child in self.children[key].values():
@@ -419,7 +438,7 @@ class MapObject(Object):
         return [kinds[kind] for kind in LAYERS if kind in kinds]
 
     def along(self, path: tuple[str, ...]) -> Iterator[tuple[Collection[Object], list[Value]]]:
-        """For each key of a path: its `ordered` objects, and the plain values at their bottom.
+        """Walk down a path. For each key, yield its `ordered` objects and its plain values.
 
         There are several values if they are in conflict. The last write comes last.
         """
@@ -427,8 +446,10 @@ class MapObject(Object):
         values: list[Value] = []
         for key in path:
             objects = place.ordered(key) if isinstance(place, MapObject) else ()
-            values = [one[key] for one in values if isinstance(one, dict) and key in one]
-            for place in objects or (None,):  # a map comes last
+            values = [value[key] for value in values if isinstance(value, dict) and key in value]
+            place = None
+            # A map is the top layer. If the key has one, the loop leaves it in `place`.
+            for place in objects:
                 if isinstance(place, Register) and place.kind == "lww" and place.touched:
                     values = [value for _, value in place.ordered()]
             yield objects, values
@@ -445,7 +466,7 @@ class MapObject(Object):
                 child.save_path(undo, edit, operation, depth + 1)
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
-        """For a removal, also everything in the map."""
+        """Before a removal of the map, save everything in it for `undo`, too."""
         super().save(undo, edit, operation)
         if isinstance(edit, Remove):
             self._used = dict(self._used)
@@ -462,11 +483,12 @@ class MapObject(Object):
     def _retain(self, operations: Container[int]) -> bool:
         for key in list(self._used):
             self.remove(key, operations)
-        self._used = dict.fromkeys(list(self._used))  # a dict skips its deleted entries one by one
+        # Build a new dict, because iterating over the old one would still visit its deleted slots.
+        self._used = dict.fromkeys(list(self._used))
         return bool(self._used)
 
     def view(self, below: Value = None, resolved: Mapping[Object, Value] = {}) -> Value:
-        """The map as a dict. If `below` is a dict, that is changed and returned.
+        """Return the map as a dict. If the plain value `below` is a dict, it is updated in place.
 
         `resolved` has the values to show for registers that are in conflict.
         """
@@ -475,34 +497,38 @@ class MapObject(Object):
             for child in self.ordered(key):
                 # Asking a map for `present` would search its content again at every level.
                 if isinstance(child, MapObject):
-                    if (content := child.view(view.get(key), resolved)) or child.touched:
+                    content = child.view(view.get(key), resolved)
+                    if content or child.touched:
                         view[key] = content
                 elif child.present:
                     view[key] = layered(child, view.get(key))
-                    # A counter or a map cannot build on a list of all values, for example.
-                    if child in resolved and (
-                        type(resolved[child]) is type(view[key]) or child is self.kinds(key)[-1]
-                    ):
+                    if child not in resolved:
+                        continue
+                    # A strategy may return another type, such as a list of all values. A counter
+                    # or a map in a higher layer could not build on that.
+                    keeps_type = type(resolved[child]) is type(view[key])
+                    if keeps_type or child is self.kinds(key)[-1]:
                         view[key] = plain(resolved[child])
                 elif child.touched:
                     view.pop(key, None)
         return view
 
 
-def layered(item: Object, below: Value) -> Value:
-    """What an object shows on top of a value, which it may change."""
-    if isinstance(item, Counter) and type(below) is int:
-        return below + item.total
-    return item.view(below) if isinstance(item, MapObject) else item.view()
+def layered(layer: Object, below: Value) -> Value:
+    """Return the value of an object on top of the value `below`, which may be updated in place."""
+    if isinstance(layer, Counter) and type(below) is int:
+        return below + layer.total
+    return layer.view(below) if isinstance(layer, MapObject) else layer.view()
 
 
 def builds_on(kind: Kind, value: Value) -> bool:
-    """True if an object of this kind would hide nothing of a plain value below it."""
+    """True if an object of this kind can lie on top of this plain value without hiding content."""
     if kind in ("g-counter", "pn-counter"):
         return type(value) is int
     if kind == "map":
         return isinstance(value, dict)
-    return kind == "lww" or value == ("" if kind == "text" else [])
+    empty: Value = "" if kind == "text" else []
+    return kind == "lww" or value == empty
 
 
 def make_object(kind: Kind, orders: Orders) -> Object:

@@ -1,7 +1,8 @@
-"""Operations that cannot be validated yet, because a predecessor or an epoch record is missing.
+"""Holds a document's operations (signed edits) that have arrived too early to be validated.
 
-They wait here until the missing part arrives. Each author has a limited share, so that no author
-can push out the operations of others.
+An operation waits here for an operation that it follows, or for the record that lists the writers
+of its epoch. Each author has a limited share, so that no author can push out the operations of
+others. In this module, an operation's `name` is its hash.
 
 For an unknown epoch, it isn't known yet who may write, and an attacker can create any number of
 keys. All operations of unknown epochs therefore share one limit. Operations beyond a limit are
@@ -51,7 +52,8 @@ class PendingOperations:
         return (operation for operation, _ in self._operations.values())
 
     def __getitem__(self, name: bytes) -> Operation:
-        return self._operations[name][0]
+        operation, _ = self._operations[name]
+        return operation
 
     def names(self) -> KeysView[bytes]:
         """The hashes of the waiting operations."""
@@ -67,7 +69,7 @@ class PendingOperations:
         for reason in sorted(name for name in self._waiting if isinstance(name, bytes)):
             if reason not in self._operations:
                 first = next(iter(self._waiting[reason]))
-                author = self._operations[first][0].author
+                author = self[first].author
                 by_author.setdefault(author, []).append(reason)
         turns = zip_longest(*(by_author[author] for author in sorted(by_author)))
         return [name for turn in turns for name in turn if name is not None]
@@ -90,10 +92,15 @@ class PendingOperations:
     def release(
         self, reason: Reason, among: Container[bytes] | None = None
     ) -> list[tuple[bytes, Operation]]:
-        """Remove and return the operations that waited for this, in order of arrival."""
+        """Remove and return the operations that waited for `reason`, in order of arrival.
+
+        If `among` is given, only operations with these hashes are released.
+        """
         names = self._waiting.pop(reason, {})
-        if among is not None and (rest := [name for name in names if name not in among]):
-            self._waiting[reason] = dict.fromkeys(rest)
+        if among is not None:
+            staying = [name for name in names if name not in among]
+            if staying:
+                self._waiting[reason] = dict.fromkeys(staying)
         return [(name, self._take(name)) for name in names if among is None or name in among]
 
     def epochs(self) -> list[int]:

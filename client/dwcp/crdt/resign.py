@@ -1,7 +1,12 @@
-"""Signs an author's unconfirmed edits again: for their document's incarnation, or after a restore.
+"""Signs a client's unconfirmed operations (edits of a document) again.
 
-No member accepts the earlier signatures, so no edit counts twice. The edits stay the same. A
-predecessor that the backup lacks counts as forgotten, so they merge like any late edit.
+A signature is valid for one cluster, and for one *incarnation*: the number that the cluster gives a
+document when it is created. So a client must sign again in two cases. It has edited before it knew
+the incarnation, or the cluster was restored from a backup. No member accepts the earlier
+signatures, so no edit counts twice.
+
+The content of the edits stays the same. But each operation names its predecessors by hash and by
+*dot* (author, session and time stamp), and these names must be updated.
 """
 
 from __future__ import annotations
@@ -23,12 +28,14 @@ def resign(
     epoch: int | None,
     session: int = -1,
 ) -> list[Operation]:
-    """Apply the signer's operations as new ones, in order. Returns those that could be applied.
+    """Sign and apply the operations as new ones, in order. Returns those that could be applied.
 
-    Those of the running `session` get stamps above the image's, so that a wrong clock loses none.
-    Others keep their dots: they come from a file, and a copy of it may have sent them already.
+    If `epoch` is None, each operation keeps its epoch. `session` identifies this run of the
+    program. Its operations get stamps above those in the document, so that a slow clock cannot make
+    them look like old ones. Operations of earlier runs keep their stamps. They come from a file,
+    and a client with a copy of that file may have sent them already.
     """
-    renamed: dict[bytes, tuple[bytes, bytes]] = {}
+    renamed: dict[bytes, tuple[bytes, bytes]] = {}  # the new hash and dot, by the old hash
     applied = []
     for operation in operations:
         body = decode_operation_body(operation.body)
@@ -40,7 +47,9 @@ def resign(
             if name in renamed:
                 names[at], dots[at] = renamed[name]
             elif name not in graph and not graph.coverage.covers(dots[at]):
-                names[at], dots[at] = ZERO_HASH, NO_DOT
+                # The backup lacked this predecessor. Mark it as forgotten, so nobody waits for it.
+                names[at] = ZERO_HASH
+                dots[at] = NO_DOT
         known = (graph.links(graph.numbers[name]) for name in names if name in graph)
         body = msgspec.structs.replace(
             body,

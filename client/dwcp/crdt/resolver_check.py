@@ -1,6 +1,7 @@
 """Tests whether a user's resolver is commutative, associative and idempotent.
 
-Such a resolver shows the same value on every replica. The test tries all combinations of the
+A resolver is a function that turns the conflicting values in a document into the one value to show.
+If it obeys these laws, it shows the same value on every replica. The test tries combinations of the
 samples that the user provides. It cannot prove the laws for other values, so choose samples that
 look like real data.
 """
@@ -72,8 +73,8 @@ def _checked(resolver: Resolver) -> Resolver:
     return resolve
 
 
-def _differ(one: Value, other: Value) -> bool:
-    return canonical(one) != canonical(other)
+def _differ(result: Value, wanted: Value) -> bool:
+    return canonical(result) != canonical(wanted)
 
 
 def _idempotent(resolver: Resolver, samples: Sequence[Value]) -> Iterator[Violation]:
@@ -86,20 +87,20 @@ def _idempotent(resolver: Resolver, samples: Sequence[Value]) -> Iterator[Violat
 
 def _commutative(resolver: Resolver, samples: Sequence[Value]) -> Iterator[Violation]:
     for values in islice(product(samples, repeat=3), TRIPLES_MAX):
-        for some in (values[:2], values):
-            wanted = resolver(some)
-            for order in permutations(some):
+        for group in (values[:2], values):
+            wanted = resolver(group)
+            for order in permutations(group):
                 result = resolver(order)
                 if _differ(result, wanted):
                     yield Violation("commutative", order, (result, wanted))
 
 
 def _associative(resolver: Resolver, samples: Sequence[Value]) -> Iterator[Violation]:
-    for one, two, three in islice(product(samples, repeat=3), TRIPLES_MAX):
-        wanted = resolver((one, two, three))
+    for first, second, third in islice(product(samples, repeat=3), TRIPLES_MAX):
+        wanted = resolver((first, second, third))
         for result in (
-            resolver((resolver((one, two)), three)),
-            resolver((one, resolver((two, three)))),
+            resolver((resolver((first, second)), third)),
+            resolver((first, resolver((second, third)))),
         ):
             if _differ(result, wanted):
-                yield Violation("associative", (one, two, three), (result, wanted))
+                yield Violation("associative", (first, second, third), (result, wanted))

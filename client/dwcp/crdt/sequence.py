@@ -8,18 +8,19 @@ same order, and texts that two people type at the same time are not mixed letter
 
 A replica numbers the elements in the order in which they arrive. Usually element e+1 is the right
 child of e, so only the exceptions are stored (`_parents`). Text typed in one go therefore needs
-only one span, however many operations it came in. A deleted element keeps its number and loses its
-content.
+only one *span* (a run of neighbours with consecutive numbers), however many operations it came in.
+A deleted element keeps its number and loses its content.
 
-An author chooses the shape of the tree, so nothing here walks it. A new child goes directly after
-the subtree of the sibling before it, or directly before that of the sibling after it. Count the
-right children on the way from the root to an element e. Everything that follows e inside its
-subtree has more of them than e, and the first element after the subtree does not. The same holds
-for left children and the elements before e. `Spans` finds these places in logarithmic time.
+A hostile author could make the tree very deep, so nothing here walks it. But a new child goes next
+to a sibling's subtree, so we must find where that subtree ends. For that, each element has a depth
+`rights`: the number of steps to a right child on the way from the root. After an element, the
+elements of its subtree have a greater depth, and the first element outside it does not. `lefts`
+finds the start of a subtree in the same way. `Spans` searches by depth in logarithmic time.
 
-An image makes old elements *flat*: each is the right child of the flat one before it, and ranks
-after all its siblings. No flat element's place depends on a deleted one then, so these can be
-forgotten. Recent elements keep their parents, and merge with concurrent ones exactly as before.
+An *image* is a snapshot, in which deleted elements should take no room. It makes old elements
+*flat*: each becomes the right child of the flat element before it, and ranks after all its
+siblings. Their places then no longer depend on deleted elements, which can be forgotten. Recent
+elements keep their parents, so that they merge with concurrent edits exactly as before.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ from dwcp.wire.signing import Count
 Ranker = Callable[[int], Any]
 """Maps an operation's local number to the sort key of its elements among siblings."""
 ROOT_ELEMENT = 0
-_VISIBLE, _FLAT = 1, 2
+# The flags of a span in an image.
+_VISIBLE = 1
+_FLAT = 2
 
 
 class SequenceImage(Struct, frozen=True, array_like=True):
@@ -51,7 +54,7 @@ class SequenceImage(Struct, frozen=True, array_like=True):
 
     - `content` is all that is visible, so a reader needs nothing else.
     - `starts`, `lengths` and `flags` describe the spans, in reading order.
-    - `first` and `owner` describe the insertions.
+    - `first` and `owner` have each insertion's first element and its operation.
     - `children`, `distances` and `rights` describe `_parents`. A distance is child minus parent.
     """
 
@@ -94,7 +97,7 @@ class SequenceImage(Struct, frozen=True, array_like=True):
 def _without_collector() -> Iterator[None]:
     """Pause the garbage collector while we create many objects, none of which is garbage.
 
-    They would start a search of the program's whole heap, which takes longer than creating them.
+    Otherwise the collector would search the whole heap, which takes longer than creating them.
     """
     was_enabled = gc.isenabled()
     gc.disable()
@@ -116,16 +119,20 @@ class ElementSequence:
         self._ranker = ranker
         self.spans = Spans()
         self._span_of: list[Span | None] = [None]
-        self._visible = bytearray(1)  # by element, to skip deleted ones in any number of spans
-        # by element of the image: whether it is flat, and whether it was visible there
-        self._flat = self._was_visible = bytearray(1)
+        # One flag for each element. A search in it skips any number of deleted spans at once.
+        self._visible = bytearray(1)
+        # One flag for each element of the loaded image.
+        self._flat = bytearray(1)
+        self._was_visible = bytearray(1)
         self._anchors: list[tuple[int, int]] = []  # the image's visible spans: (position, start)
-        self._first = array("q")  # for each inserting operation, its first element
-        self._owner = array("q")  # and the operation's number. Both lists ascend.
+        # For each operation that inserted here: its first element, and its number. Both ascend.
+        self._first = array("q")
+        self._owner = array("q")
+        # The place of an element is (parent, True if it is a right child).
         self._parents: dict[int, tuple[int, bool]] = {}
-        # for each (parent, side): the child that came first, unless it only continues a run
+        # The child that came first at each place, unless that child only continues a run.
         self._first_child: dict[tuple[int, bool], int] = {}
-        # and, if there are several: one (rank, child) for each operation, sorted (`_adopt`)
+        # For places with several children: one (rank, child) for each operation, sorted.
         self._siblings: dict[tuple[int, bool], list[tuple[Any, int]]] = {}
 
     def __len__(self) -> int:
@@ -139,12 +146,12 @@ class ElementSequence:
 
     def content(self) -> Content:
         """The visible content, in order."""
-        return self._join_content([one.content for one in self.spans if one.content is not None])
+        return self._join_content([span.content for span in self.spans if span.content is not None])
 
     def _join_content(self, parts: list[Content]) -> Content:
         if isinstance(self._empty, str):
             return "".join(parts)
-        return tuple(item for part in parts for item in part)
+        return tuple(value for part in parts for value in part)
 
     # names: (operation, offset) <-> element
 
@@ -169,7 +176,8 @@ class ElementSequence:
 
     def anchor(self, position: int) -> int:
         """The element before a position in the image. Later edits don't change the answer."""
-        position = min(position, self._anchors[-1][0] if self._anchors else 0)
+        image_length, _ = self._anchors[-1] if self._anchors else (0, 0)
+        position = min(position, image_length)
         if not position:
             return ROOT_ELEMENT
         at, start = self._anchors[bisect_left(self._anchors, (position, 0)) - 1]
@@ -183,7 +191,7 @@ class ElementSequence:
         return span.start + offset
 
     def place(self, position: int) -> tuple[int, bool]:
-        """Where to insert an element before `position`: the parent, and True for its right side."""
+        """Choose the place for a new element at `position`: (parent, True for a right child)."""
         left = ROOT_ELEMENT if position == 0 else self.element_at(position - 1)
         if not self._has_right(left):
             return left, True
@@ -217,7 +225,8 @@ class ElementSequence:
         if not self._owner or self._owner[-1] != operation:
             self._owner.append(operation)
             self._first.append(first)
-        if right and parent == first - 1 and (parent, True) not in self._first_child:
+        continues_run = right and parent == first - 1 and (parent, True) not in self._first_child
+        if continues_run:
             self._extend(parent, content)
             return first
         neighbour = self._adopt(first, parent, right=right)
@@ -240,13 +249,13 @@ class ElementSequence:
             self._join_deleted(span)
 
     def _replace(self, element: int, end: int, content: Content | None) -> Span:
-        """Delete visible elements, or restore deleted ones, up to `end` or their span's end."""
+        """Set the content from `element` up to `end`, but within one span. None deletes it."""
         span = self._span(element)
         if element > span.start:
             span = self._cut(span, element - span.start)
         if end < span.end:
             self._cut(span, end - span.start)
-        span.content = content and content[: span.length]
+        span.content = None if content is None else content[: span.length]
         self._visible[element : span.end] = (b"\x01" if content else b"\x00") * span.length
         self.spans.grow(span.leaf, span.length if content else -span.length)
         return span
@@ -266,32 +275,37 @@ class ElementSequence:
             content = content[span.length :]
 
     def uninsert(self, first: int) -> None:
-        """Forget the newest run. `place` must have chosen its parent, so that it has no sibling."""
+        """Remove the newest insertion. It must have no siblings, which `place` guarantees."""
         element = first
         end = len(self._span_of)
         while element < end:
             span = self._replace(element, end, None)
             self.spans.remove(span)
             element = span.end
-        del self._span_of[first:], self._visible[first:]
+        del self._span_of[first:]
+        del self._visible[first:]
         if self._first[-1] == first:
-            del self._first[-1], self._owner[-1]
+            del self._first[-1]
+            del self._owner[-1]
         if first in self._parents:
             del self._first_child[self._parents.pop(first)]
 
     # images
 
     def image(self, floor: int = 0) -> SequenceImage:
-        """Export the sequence. Operations below `floor` are old: those of the image it loaded."""
+        """Export the sequence. Operations below `floor` came from the last image, and are old."""
+        # Insertion i has the elements from bounds[i] up to bounds[i + 1].
         bounds = [*self._first, len(self._span_of)]
         old_end = bounds[bisect_left(self._owner, floor)]
         flattened = self._siblings_of_old(old_end)
         shifts = self._shifts(bounds, old_end, flattened)
 
         def renumbered(element: int) -> int:
-            return element and element - shifts[bisect_right(bounds, element) - 1]
+            if element == ROOT_ELEMENT:
+                return ROOT_ELEMENT
+            return element - shifts[bisect_right(bounds, element) - 1]
 
-        spans: list[tuple[int, int, Content | None, bool]] = []
+        spans: list[tuple[int, int, Content | None, bool]] = []  # (start, length, content, is flat)
         parents: list[tuple[int, int, bool]] = []
         last_flat = ROOT_ELEMENT
         for index, element, length, content in self._pieces(bounds, flattened):
@@ -315,9 +329,12 @@ class ElementSequence:
         parents.sort()
         return SequenceImage(
             self._join_content([content for _, _, content, _ in spans if content is not None]),
-            Column.of([span[0] for span in spans]),
-            tuple(span[1] for span in spans),
-            bytes(_VISIBLE * (span[2] is not None) + _FLAT * span[3] for span in spans),
+            Column.of([start for start, _, _, _ in spans]),
+            tuple(length for _, length, _, _ in spans),
+            bytes(
+                _VISIBLE * (content is not None) + _FLAT * is_flat
+                for _, _, content, is_flat in spans
+            ),
             Column.of([bounds[index] - shift for index, shift in shifts.items()]),
             Column.of([self._owner[index] for index in shifts]),
             Column.of([child for child, _, _ in parents]),
@@ -337,12 +354,23 @@ class ElementSequence:
             continues = right and parent + 1 < old_end and self._run_continues(parent)
             return (parent, right) in places or (continues and not self._flat[parent + 1])
 
-        recent = (item for item in self._parents.items() if item[0] >= old_end)
-        return {child for child, place in recent if has_old_child(*place)}
+        return {
+            child
+            for child, place in self._parents.items()
+            if child >= old_end and has_old_child(*place)
+        }
 
     def _shifts(self, bounds: list[int], old_end: int, flattened: set[int]) -> dict[int, int]:
-        """For the index of each insertion that stays: how many elements before it are forgotten."""
-        parents = [p for c, (p, _) in self._parents.items() if c >= old_end and c not in flattened]
+        """Map each insertion that the next image keeps to the count of dropped elements before it.
+
+        An insertion is kept if it is recent, if it contains the parent of a recent element, or if
+        part of it was visible in the last image.
+        """
+        parents = [
+            parent
+            for child, (parent, _) in self._parents.items()
+            if child >= old_end and child not in flattened
+        ]
         if self._run_continues(old_end - 1):
             parents.append(old_end - 1)
         needed = {bisect_right(bounds, parent) - 1 for parent in parents}
@@ -373,14 +401,16 @@ class ElementSequence:
     def load(self, image: SequenceImage) -> None:
         """Import an image. The sequence must be new."""
         assert not self.elements, "only a new sequence loads an image"
-        self._first, self._owner = image.first.numbers(), image.owner.numbers()
+        self._first = image.first.numbers()
+        self._owner = image.owner.numbers()
         places = zip(image.children.numbers(), image.distances, image.rights, strict=True)
         self._parents = {
             child: (child - distance, bool(right)) for child, distance, right in places
         }
         count = 1 + sum(image.lengths)
         self._span_of = [None] * count
-        self._visible, self._flat = bytearray(count), bytearray(count)
+        self._visible = bytearray(count)
+        self._flat = bytearray(count)
         spans = []
         flat = []
         recent = []
@@ -404,7 +434,8 @@ class ElementSequence:
                 recent.append(span)
         self._anchors.append((position, count))
         self._was_visible = self._visible.copy()
-        # parents first: flat spans in reading order, and then the others by number
+        # A span's depth follows from its parent's, so parents must come first. They do if flat
+        # spans are taken in reading order, and then the others by number.
         for span in flat + sorted(recent, key=attrgetter("start")):
             parent, right = self._parents.get(span.start) or (span.start - 1, True)
             lefts, rights = self._depth(parent)
@@ -451,10 +482,10 @@ class ElementSequence:
         return is_flat, self._ranker(self._owner[bisect_right(self._first, element) - 1])
 
     def _adopt(self, child: int, parent: int, *, right: bool) -> int | None:
-        """Record a child. Returns the sibling between it and the parent that is nearest to it.
+        """Record a child. Returns its next sibling in the direction of the parent, or None.
 
-        The children of one operation arrive in order and stay together. Only the last one on the
-        right, and the first one on the left, can be that sibling of a later child.
+        The children of one operation arrive in order and stay together. A later child can only be
+        next to the one that is farthest from the parent, so `_siblings` lists only that one.
         """
         place = self._parents[child] = (parent, right)
         siblings = self._siblings.get(place)
@@ -466,9 +497,9 @@ class ElementSequence:
             siblings = self._siblings[place] = [(self._rank(first_child), first_child)]
         rank = self._rank(child)
         at = bisect_left(siblings, (rank, child))
-        before = siblings[at - 1][1] if at else None
-        after = siblings[at][1] if at < len(siblings) else None
-        if not at or siblings[at - 1][0] != rank:
+        rank_before, before = siblings[at - 1] if at else (None, None)
+        _, after = siblings[at] if at < len(siblings) else (None, None)
+        if rank_before != rank:
             siblings.insert(at, (rank, child))
         elif right:
             siblings[at - 1] = (rank, child)
@@ -506,7 +537,7 @@ class ElementSequence:
             self._join(leaf.spans[index - 1], span)
 
     def _join(self, left: Span, right: Span) -> Span:
-        """Merge two spans if possible. Returns the span that contains the right part."""
+        """Merge two spans if possible. Returns the span that now has the elements of `left`."""
         deleted = left.content is None and right.content is None
         chained = left.end == right.start and right.start not in self._parents
         # Without the limit, each cut of a long deleted span would renumber all its elements.
@@ -514,7 +545,8 @@ class ElementSequence:
             return left
         small, large = (left, right) if left.length < right.length else (right, left)
         self._span_of[small.start : small.end] = [large] * small.length
-        large.start, large.rights = left.start, left.rights
+        large.start = left.start
+        large.rights = left.rights
         large.length = left.length + right.length
         small.leaf.spans.remove(small)
         return large
@@ -550,9 +582,12 @@ class ElementSequence:
 def _joined(
     left: tuple[int, int, Any, bool], right: tuple[int, int, Any, bool]
 ) -> tuple[int, int, Any, bool] | None:
-    """One span of an image for two, or None if they must stay apart."""
+    """Join two spans of an image into one. Returns None if they must stay apart."""
     start, length, content, is_flat = left
-    is_alike = (start + length, content is None, is_flat) == (right[0], right[2] is None, right[3])
-    if not is_alike or length + right[1] > SPAN_ELEMENTS_MAX:
+    next_start, next_length, next_content, next_is_flat = right
+    is_adjacent = start + length == next_start
+    is_alike = (content is None) == (next_content is None) and is_flat == next_is_flat
+    if not is_adjacent or not is_alike or length + next_length > SPAN_ELEMENTS_MAX:
         return None
-    return start, length + right[1], content and content + right[2], is_flat
+    joined_content = None if content is None else content + next_content
+    return start, length + next_length, joined_content, is_flat

@@ -1,11 +1,12 @@
-"""An ordered list of spans that finds a visible position in logarithmic time.
+"""Stores the elements of a shared text or list, and finds a position in logarithmic time.
 
 A span is a run of neighbouring elements with consecutive numbers. Either all of them are visible or
 all are deleted. The spans are the leaves of a B+ tree in which each node knows the number of
 visible elements below it. Spans of deleted elements stay, because edits may still refer to them.
 
-Each node also knows the smallest `lefts` and `rights` of the spans below it. With these, `sequence`
-finds the ends of a subtree in logarithmic time, however deep it is.
+The module `sequence` orders the elements by another tree, that of the Fugue algorithm. `lefts` and
+`rights` are a span's depth in that tree. Each node here knows the smallest depths below it, so
+`sequence` can find the ends of a Fugue subtree in logarithmic time, however deep the subtree is.
 """
 
 from __future__ import annotations
@@ -152,14 +153,19 @@ class Spans:
         return None if leaf.before is None else leaf.before.spans[-1]
 
     def last_deeper(self, span: Span, rights: int) -> Span:
-        """The last span of the unbroken run after `span` whose `rights` are greater, or `span`."""
+        """Go forward from `span` while the spans are deeper than `rights`. Returns the last one.
+
+        If the very next span is not deeper, the result is `span` itself.
+        """
         node: Any = span
         parent: Any = span.leaf
         boundary: Any = None
+        # Climb until a later node contains a span that is not deeper. Then descend to that span.
         while boundary is None and parent is not None:
             around = _below(parent)
             boundary = _first_within(around[around.index(node) + 1 :], rights)
-            node, parent = parent, parent.parent
+            node = parent
+            parent = node.parent
         if boundary is None:
             while not isinstance(node, Span):
                 node = _below(node)[-1]
@@ -169,14 +175,15 @@ class Spans:
         return self.preceding(boundary) or span
 
     def before_deeper(self, span: Span, lefts: int) -> Span | None:
-        """The nearest span before this one that has at most `lefts`, or None."""
+        """Return the nearest earlier span that is not deeper than `lefts`, or None."""
         node: Any = span
         parent: Any = span.leaf
         boundary: Any = None
         while boundary is None and parent is not None:
             around = _below(parent)
             boundary = _last_within(around[: around.index(node)], lefts)
-            node, parent = parent, parent.parent
+            node = parent
+            parent = node.parent
         while boundary is not None and not isinstance(boundary, Span):
             boundary = _last_within(_below(boundary), lefts)
         return boundary
@@ -208,7 +215,8 @@ class Spans:
             self.grow(leaf, span.length)
         node: Leaf | Branch | None = leaf
         while node is not None and (span.lefts < node.lefts or span.rights < node.rights):
-            node.lefts, node.rights = min(node.lefts, span.lefts), min(node.rights, span.rights)
+            node.lefts = min(node.lefts, span.lefts)
+            node.rights = min(node.rights, span.rights)
             node = node.parent
         if len(leaf.spans) > LEAF_SPANS_MAX:
             self._split_leaf(leaf)
@@ -248,7 +256,8 @@ class Spans:
                 _below(parent).remove(node)
             if rest := _below(parent):
                 parent.lefts, parent.rights = _shallowest(rest)
-            node, parent = parent, parent.parent
+            node = parent
+            parent = node.parent
         if not self.first.spans:
             self._root = self.first
 
@@ -265,7 +274,8 @@ class Spans:
         half = len(leaf.spans) // 2
         new.set_spans(leaf.spans[half:])
         leaf.set_spans(leaf.spans[:half])
-        new.before, new.after = leaf, leaf.after
+        new.before = leaf
+        new.after = leaf.after
         if leaf.after is not None:
             leaf.after.before = new
         leaf.after = new

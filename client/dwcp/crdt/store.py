@@ -1,4 +1,8 @@
-"""A collection of documents with common rules."""
+"""Holds all shared documents of one client or member in memory, by name.
+
+The store passes each operation (a signed edit) to its document. It makes sure that only authors who
+may write can create documents, and limits the number of documents.
+"""
 
 from __future__ import annotations
 
@@ -68,9 +72,8 @@ class DocumentStore:
         """
         if document.name in self._documents:
             return True
-        has_content = bool(len(document.graph)) or (
-            len(document.held) and not document.held.epochs()
-        )
+        holds_authorized = len(document.held) > 0 and not document.held.epochs()
+        has_content = len(document.graph) > 0 or holds_authorized
         if not has_content or len(self._documents) >= self._documents_max:
             return False
         self._documents[document.name] = document
@@ -95,9 +98,17 @@ class DocumentStore:
         return received
 
     def reset(self, name: str, incarnation: int) -> Document:
-        """Replace a document by an empty one of this incarnation. With 0, it is removed."""
-        document = self._documents[name] = Document(name, self.rules, incarnation)
-        return document if incarnation else self._documents.pop(name)
+        """Replace a document by an empty one, and return the empty one.
+
+        `incarnation` is the number that the cluster gave the document when it was created. 0 means
+        that the document does not exist, so it is removed from the store.
+        """
+        document = Document(name, self.rules, incarnation)
+        if incarnation:
+            self._documents[name] = document
+        else:
+            self._documents.pop(name, None)
+        return document
 
     def put(self, document: Document) -> None:
         """Add a document that was read from our own disk."""

@@ -1,11 +1,12 @@
-"""Collects a user's edits and turns them into one operation.
+"""Collects the edits of a `with doc.edit()` block into one *operation*, which the author signs.
 
-Each edit is applied to the document at once. The user works with positions and values, and the
-operation refers to earlier operations. Text that is typed letter by letter becomes a single
-insertion, and letters deleted one after another become a single range.
+Each edit is applied to the local document at once. The user works with positions, but concurrent
+edits shift these. So the operation names elements by the earlier operations that created them. A
+*reference* is an index into its list of these operations, and 0 is the operation itself. Text that
+is typed letter by letter becomes a single insertion, and adjacent deletions become a single range.
 
-An edit either shows, or is refused before it changes anything. Each one notes how to undo it, so a
-block that fails costs about as much as one that succeeds, however long the history is.
+An edit either takes effect, or is refused before it changes anything. Each edit records how to undo
+it, so a block that fails is rolled back without replaying the document's history.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ def path_of(path: Path) -> tuple[str, ...]:
         check_text(key)
         if len(key) > KEY_MAX:
             raise BadEdit(f"a key has at most {KEY_MAX} characters, this one {len(key)}")
-    return tuple(map(str.__str__, keys))  # without subclasses, as other replicas see them
+    # Convert subclasses of str to plain strings, because that is how other replicas see the keys.
+    return tuple(map(str.__str__, keys))
 
 
 class _Run:
@@ -104,10 +106,10 @@ class Transaction:
     A path is a key, or a tuple of keys in nested maps. Objects and the maps above them are created
     when they are first changed. A transaction cannot be used after its block.
 
-    `set` and `remove` replace whatever a key holds. The other methods raise `BadEdit` if it holds
-    another type, and all do if a key above it is not a map. A path has 1 to 32 keys, each of at
-    most 256 characters. A key that is not valid Unicode raises `BadValue`. A call that raises one
-    of these errors changes nothing.
+    `set` and `remove` replace whatever a key holds. The other methods raise `BadEdit` if the key
+    holds another type. All methods raise `BadEdit` if an earlier key of the path is not a map. A
+    path has 1 to 32 keys, each of at most 256 characters. A key that is not valid Unicode raises
+    `BadValue`. A call that raises one of these errors changes nothing.
 
     Attributes:
         operation: After the block, the signed edit. None if nothing was changed.
@@ -137,7 +139,7 @@ class Transaction:
         self._undo.pop_all()
 
     def _roll_back(self) -> bool:
-        """Undo all edits. False if one was interrupted, as by a signal, and cannot be undone."""
+        """Undo all edits. Returns False if it cannot, for example if a signal interrupted one."""
         if self._is_half_done or len(self._graph) != self._number:
             return False
         self._undo.close()
@@ -169,7 +171,7 @@ class Transaction:
         register = self._state.find(keys, kind)
         over = register.writes if isinstance(register, Register) else ()
         write = Assign(keys, kind, value, tuple(map(self._reference, over)))
-        if any(item.present for item in objects if item is not register):
+        if any(layer.present for layer in objects if layer is not register):
             self._apply(self._removal(keys), write)
         else:
             self._apply(write)
@@ -200,7 +202,8 @@ class Transaction:
             >>> doc.view()
             {'stock': 7}
         """
-        self._at(keys := path_of(path), kind)
+        keys = path_of(path)
+        self._at(keys, kind)
         self._apply(Increment(keys, kind, int(amount)))
 
     def add(
@@ -262,7 +265,10 @@ class Transaction:
         value = checked_copy(value)
         self._at(keys, kind)
         members = self._state.find(keys, kind)
-        if isinstance(members, SetObject) and (additions := members.additions(value)):
+        if not isinstance(members, SetObject):
+            return
+        additions = members.additions(value)
+        if additions:
             over = tuple(map(self._reference, additions)) if kind == "or-set" else ()
             self._apply(Discard(keys, kind, value, over))
 
@@ -283,7 +289,8 @@ class Transaction:
             >>> doc.view()
             {'body': ''}
         """
-        _, values = self._at(keys := path_of(path), kind)
+        keys = path_of(path)
+        _, values = self._at(keys, kind)
         if kind != "lww":
             self._apply(Make(keys, kind))
         elif not values:
@@ -309,10 +316,11 @@ class Transaction:
         """
         keys = path_of(path)
         parent = self._state.find(keys[:-1], "map") if keys[:-1] else None
-        was_present = parent and parent.present
+        was_present = parent is not None and parent.present
         self._apply(self._removal(keys))
         *_, (_, values) = self._state.root.along(keys)
-        if values:  # a field of a plain dict
+        if values:
+            # The key is a field of a dict that was set as a whole. An empty register hides it.
             self._apply(Make(keys[:-1], "map"), Make(keys, "lww"))
         elif parent and was_present and not parent.present:  # a map stays when its last key goes
             self._apply(Make(keys[:-1], "map"))
@@ -432,32 +440,39 @@ class Transaction:
     def _at(
         self, keys: tuple[str, ...], kind: Kind | None = None
     ) -> tuple[Collection[Object], list[Value]]:
-        """The objects and plain values at a path, for an edit of this kind (None: it replaces all).
+        """Return the objects at a path, and the plain JSON values that were set there.
 
-        Raises BadEdit if the edit would be hidden, or would hide something.
+        Raises BadEdit if the path has content that does not fit an edit of this `kind`. None stands
+        for an edit that replaces the content, and therefore fits any type.
         """
         assert self._open, "the transaction has ended: begin another"
         for depth, (objects, values) in enumerate(self._state.root.along(keys), 1):
-            if (wanted := kind if depth == len(keys) else "map") is not None:
-                others = [f"plain {type(v).__name__}" for v in values if not builds_on(wanted, v)]
-                others += [item.kind for item in objects if item.kind != "lww" and item.present]
-                if others and others[-1] != wanted:
-                    raise BadEdit(
-                        f"{'/'.join(keys[:depth])!r} has the type {others[-1]}, not {wanted}: "
-                        "set a new value for it, or remove it first"
-                    )
+            wanted = kind if depth == len(keys) else "map"
+            if wanted is None:
+                continue
+            types = [
+                f"plain {type(value).__name__}" for value in values if not builds_on(wanted, value)
+            ]
+            types += [layer.kind for layer in objects if layer.kind != "lww" and layer.present]
+            if types and types[-1] != wanted:
+                raise BadEdit(
+                    f"{'/'.join(keys[:depth])!r} has the type {types[-1]}, not {wanted}: "
+                    "set a new value for it, or remove it first"
+                )
         return objects, values
 
     def _removal(self, keys: tuple[str, ...]) -> Remove:
-        """Prepare a removal: name the newest operation of each session that changed the key.
+        """Prepare a removal, which must drop only the changes that its author has seen.
 
-        An image has no edges. These names tell a replica which of its rows the author had seen.
+        A replica that has compacted its history cannot work out which those are. So the removal
+        names the newest change of the key from each session (one run of an author's program).
         """
         objects, _ = self._at(keys)
-        numbers = {number for item in objects for number in item.contributors()} - {self._number}
-        # By stamp, as other replicas compare them. A liar's stamps need not rise.
+        numbers = {number for layer in objects for number in layer.contributors()} - {self._number}
+        # Choose by time stamp, as other replicas do. A liar's later operation may have a lower one.
         dots = sorted((self._graph.dot(number), number) for number in numbers)
-        for number in {session_of(dot): number for dot, number in dots}.values():
+        newest_by_session = {session_of(dot): number for dot, number in dots}
+        for number in newest_by_session.values():
             self._reference(number)
         return Remove(keys)
 
@@ -471,27 +486,33 @@ class Transaction:
         latest = self._graph.latest(author)
         previous = 0 if latest is None else self._reference(latest)
         dot = make_dot(author, session, 0)
-        # An image that has this operation counts the session's earlier ones as covered.
-        if (before := self._graph.newest_in_session(dot)) is not None:
+        # Follow the session's previous operation. A snapshot that contains this operation is
+        # assumed to contain all earlier ones of its session.
+        before = self._graph.newest_in_session(dot)
+        if before is not None:
             self._reference(before)
         numbers = self._numbers[1:]
         links = [self._graph.links(number) for number in numbers]
+        counter = 1 if latest is None else self._graph.links(latest).counter + 1
+        lamport = 1 + max((link.lamport for link in links), default=0)
+        stamp = max(now_ms, 1 + self._graph.last_stamp(dot))
         return OperationBody(
             document,
             epoch,
-            1 if latest is None else self._graph.links(latest).counter + 1,
-            1 + max((link.lamport for link in links), default=0),
+            counter,
+            lamport,
             previous,
             self._heads,
             tuple(self._names),
             session,
-            max(now_ms, 1 + self._graph.last_stamp(dot)),
+            stamp,
             b"".join(link.dot for link in links),
-            tuple(e.edit() if isinstance(e, _Run | _Cut) else e for e in self._edits),
+            tuple(edit.edit() if isinstance(edit, _Run | _Cut) else edit for edit in self._edits),
         )
 
     def _apply(self, *edits: Edit) -> None:
         """Apply edits at once, or refuse them all. No operation can be concurrent with them."""
+        # Decode the edits as other replicas will, so that we refuse what they would refuse.
         try:
             _decode_edits(msgspec.msgpack.encode(edits))
         except (msgspec.DecodeError, OverflowError) as error:
@@ -505,7 +526,7 @@ class Transaction:
         self._is_half_done = False
 
     def _reference(self, number: int) -> int:
-        """Return the reference number of an operation. It gets one if it has none yet."""
+        """Return the reference to an operation, and add the operation to the list if it is new."""
         known = self._references.get(number)
         if known is None:
             known = self._references[number] = len(self._references)

@@ -1,5 +1,7 @@
 """A Bloom filter over operation hashes. It answers "certainly not" or "probably".
 
+A replica sends such a filter to tell a peer, in few bytes, which edits of a document it has.
+
 Operation hashes are uniform, so the filter uses their bits directly, mixed with a salt. Without the
 salt, an author could craft an operation that collides with others in every filter. The probes use
 double hashing (Kirsch and Mitzenmacher 2008, "Less Hashing, Same Performance").
@@ -20,6 +22,7 @@ _MASK: Final = 2**64 - 1
 
 
 def _steps(name: bytes, salt: int) -> tuple[int, int]:
+    """Return the first bit to probe for a hash, and the distance between the probes."""
     first = int.from_bytes(name[:8], "big") ^ salt
     second = int.from_bytes(name[8:16], "big") ^ (salt * 0x9E3779B97F4A7C15 & _MASK)
     return (first * 0xBF58476D1CE4E5B9) & _MASK, second | 1
@@ -49,7 +52,8 @@ def may_hold(filter_: BloomFilter, name: bytes) -> bool:
     place, step = _steps(name, filter_.salt)
     for _ in range(filter_.probes):
         at = place % size
-        if not filter_.bits[at >> 3] >> (at & 7) & 1:
+        is_set = filter_.bits[at >> 3] & (1 << (at & 7))
+        if not is_set:
             return False
         place += step
     return True

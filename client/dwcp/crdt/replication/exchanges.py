@@ -1,16 +1,18 @@
 """Synchronizes many documents over many connections.
 
-`sync` handles one document and one peer. This module runs it for all documents, over links to
-members, clients and other replicas. The documents of a link take turns. Messages are not queued:
-the shell calls `next_frame` whenever a connection can send. Each frame is therefore up to date, and
-a slow link delays nobody else.
+`sync` handles one document and one peer, which is called an *exchange*. This module runs the
+exchanges of all documents over all *links* (connections). Clients and members both use it, and do
+the I/O for it. The documents of a link take turns. Messages are not queued: the caller asks for
+`next_frame` whenever a connection can send. Each frame is therefore up to date, and a slow link
+delays nobody else.
 
 At most WINDOW_BYTES are in flight on a link. The other side reports how many bytes it has processed
 (`Processed`). If two sides still differ and nothing arrives, a message was lost. The exchange then
 restarts after RETRY_MS, with growing delays. After TRIES_MAX attempts it waits for the next change.
 
-On a slow link, nothing arrives for a long time either. So a restart repeats operations only after
-the other side has processed them, or after the slowest link must have delivered them.
+A slow link looks like a loss, and repeating operations would make it slower still. So a restart
+repeats them only once the other side has processed them, or once even the slowest supported link
+would have delivered them.
 """
 
 from __future__ import annotations
@@ -30,14 +32,14 @@ from dwcp.wire.documents.operations import SyncMessage
 from dwcp.wire.signing import ZERO_HASH
 
 Link = int
-"""The number of a connection, chosen by the shell."""
+"""The number of a connection, chosen by the caller."""
 
 WINDOW_BYTES: Final = 4 * 1024 * 1024
 REPORT_BYTES: Final = 16 * 1024
 EXCHANGES_MAX: Final = 4096
 """The maximum number of exchanges per link.
 
-Beyond it, the one that was idle for the longest time is forgotten. Its next summary is longer.
+Beyond it, the exchange that was idle longest is forgotten. That only makes its next message larger.
 """
 RETRY_MS: Final = 1_000
 RETRY: Final = Backoff(RETRY_MS, 5_000)
@@ -49,9 +51,11 @@ CONVERGENCES_MAX: Final = 4096
 class Exchange:
     """The exchange about one document over one link.
 
-    If nothing arrives until `due_ms`, a message was lost. `since_ms` is the time since when the two
-    sides have differed. The last operations were sent when the link's count had reached
-    `sent_bytes`, and arrive by `arrival_ms`.
+    - `due_ms`: if nothing has arrived by then, a message was lost.
+    - `since_ms`: when the two sides began to differ.
+    - `sent_bytes`: the link's count of sent bytes just after our last operations.
+    - `arrival_ms`: when these operations must have arrived, even on a slow link.
+    - `their_incarnation`: the number that tells the peer's document from deleted ones of its name.
     """
 
     state: SyncState = field(default_factory=SyncState)
@@ -66,6 +70,8 @@ class Exchange:
 
 @dataclass(slots=True)
 class _Outflow:
+    """The sending side of a link. `ready` has the documents that may have something to send."""
+
     exchanges: OrderedDict[str, Exchange] = field(default_factory=OrderedDict)
     ready: OrderedDict[str, None] = field(default_factory=OrderedDict)
     retrying: dict[str, None] = field(default_factory=dict)
@@ -102,10 +108,10 @@ class Exchanges:
         self.convergence_ms: deque[int] = deque(maxlen=CONVERGENCES_MAX)
         """How long it took until both sides had the same version, newest last.
 
-        The shell removes entries.
+        The caller removes the entries that it has read.
         """
         self.may_read: Callable[[Link], bool] = lambda _link: True
-        """Whether a link gets operations. The shell can replace it."""
+        """Whether a link gets operations. The caller can replace this function."""
         self._wake = wake
         self._links: dict[Link, _Outflow] = {}
         self._inflow: dict[Link, _Inflow] = {}
@@ -154,7 +160,8 @@ class Exchanges:
         if outflow is None:
             return
         exchange = self._exchange(outflow, name)
-        if now_ms - exchange.received_ms < RETRY_MS and exchange.received_ms:
+        is_active = exchange.received_ms != 0 and now_ms - exchange.received_ms < RETRY_MS
+        if is_active:
             return
         exchange.state.again()
         exchange.tries = 0
@@ -184,7 +191,8 @@ class Exchanges:
         exchange = self._exchange(outflow, message.document)
         document = self.store.find(message.document)
         exchange.their_incarnation = message.incarnation
-        if message.incarnation != document.incarnation:  # one side has yet to hear from the log
+        if message.incarnation != document.incarnation:
+            # One side has not learned yet that the document was created or deleted.
             exchange.state.their_state = ZERO_HASH
             return DocumentUpdate(message.document)
         exchange.received_ms = now_ms
@@ -217,13 +225,12 @@ class Exchanges:
         outflow = self._links.get(link)
         if outflow is not None:
             # A liar must not open the window in advance by confirming bytes that were never sent.
-            outflow.confirmed_bytes = max(
-                outflow.confirmed_bytes, min(message.bytes, outflow.sent_bytes)
-            )
+            confirmed_bytes = min(message.bytes, outflow.sent_bytes)
+            outflow.confirmed_bytes = max(outflow.confirmed_bytes, confirmed_bytes)
             self._wake(link)
 
     def next_frame(self, link: Link, now_ms: int) -> bytes | None:
-        """Return the next frame for this link. None: nothing to send, or the window is full."""
+        """Return a link's next frame, or None if there is nothing to send or its window is full."""
         outflow = self._links.get(link)
         if outflow is None:
             return None
@@ -245,8 +252,9 @@ class Exchanges:
             frame = encode_gossip(message)
             outflow.sent_bytes += len(frame)
             if message.operations:
-                exchange.sent_bytes = sent_bytes = outflow.sent_bytes
-                exchange.arrival_ms = now_ms + transfer_ms(sent_bytes - outflow.confirmed_bytes)
+                exchange.sent_bytes = outflow.sent_bytes
+                in_flight_bytes = outflow.sent_bytes - outflow.confirmed_bytes
+                exchange.arrival_ms = now_ms + transfer_ms(in_flight_bytes)
             return frame
         return None
 
@@ -288,7 +296,7 @@ class Exchanges:
     def _update_timers(
         self, outflow: _Outflow, name: str, document: Document, exchange: Exchange, now_ms: int
     ) -> None:
-        """Stop the retry timer if both sides are equal, or else restart it."""
+        """Stop the retry timer if both sides have the same version. Otherwise restart it."""
         if sync.is_equal(document, exchange.state):
             exchange.due_ms = None
             outflow.retrying.pop(name, None)

@@ -1,4 +1,6 @@
-"""Transfer of an image in parts, for replicas that lack a document's deleted operations.
+"""Transfers a document's image in parts. An image is a snapshot that replaces old edits.
+
+A replica needs the image if it lacks edits that the others have already deleted.
 
 The members agreed on the image's digest through the log, so the source need not be trusted. If the
 parts don't match the digest, they are thrown away, and another source is asked.
@@ -19,7 +21,7 @@ class WrongImage(Exception):  # noqa: N818 - the name says what happened
 
 
 class ImageDownload:
-    """The download of one image from one source."""
+    """The download of one image from one source. `image` is the digest that it must have."""
 
     def __init__(self, document: str, image: bytes) -> None:
         self._document = document
@@ -53,17 +55,20 @@ class Images:
     def __init__(self, store: DocumentStore) -> None:
         self._store = store
         self._known: WeakKeyDictionary[Document, tuple[bytes, bytes]] = WeakKeyDictionary()
+        """For each document, the image that was last hashed, and its digest."""
 
     def part(self, ask: ImageRequest) -> ImagePart:
         """Return the requested part, or an empty one if the document has no such image."""
-        image = (document := self._store.find(ask.document)).image
+        document = self._store.find(ask.document)
+        image = document.image
         if image is None or self._digest(document, image) != ask.image:
             return ImagePart(ask.document, ask.image, ask.offset, 0, b"")
         data = image[ask.offset : ask.offset + IMAGE_PART_BYTES]
         return ImagePart(ask.document, ask.image, ask.offset, len(image), data)
 
     def _digest(self, document: Document, image: bytes) -> bytes:
-        known = self._known.get(document)
-        if known is None or known[0] is not image:
-            known = self._known[document] = image, image_digest(image)
-        return known[1]
+        hashed_image, digest = self._known.get(document, (None, b""))
+        if hashed_image is not image:
+            digest = image_digest(image)
+            self._known[document] = image, digest
+        return digest

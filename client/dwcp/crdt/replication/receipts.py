@@ -1,8 +1,8 @@
-"""An author's outbox: it keeps operations until d+1 members have confirmed that they stored them.
+"""A client's outbox, which keeps its operations (signed edits) until enough members have them.
 
-A single member may lie or lose an operation. If d+1 members signed a receipt, at least one of them
-works, and it passes the operation on to the others. Until then, the author sends the operation
-again.
+A member signs a *receipt* when it has stored an operation. Up to d members may lie or be down. So
+if d+1 members have signed, at least one of them works, and passes the operation on to the others.
+The operation is then *safe*. Until then, the client sends it again.
 """
 
 from __future__ import annotations
@@ -70,6 +70,7 @@ class Outbox:
     voters: Voters
     verifier: Verifier
     doubtful: int = 0
+    """How many operations have left the outbox without proof that they are stored."""
     reported: int = 0
     """How many of the `doubtful` operations the application has been told about."""
     is_deleted: bool = False
@@ -89,9 +90,10 @@ class Outbox:
         self.doubtful += len(old) - len(new)
 
     def compacted(self, coverage: Coverage) -> None:
-        """Remove the operations that an agreed image covers.
+        """Remove the operations that are covered by a snapshot on which the members have agreed.
 
-        They are safe, except for those of a forgotten session, which add to `doubtful`.
+        They are usually safe. But for very old ones, the snapshot can no longer prove that it
+        contains them (see `coverage`). These add to `doubtful`.
         """
         for name, waiting in list(self._waiting.items()):
             dot = dot_of(waiting.operation.author, decode_operation_header(waiting.operation.body))
@@ -117,8 +119,8 @@ class Outbox:
         if waiting is None or not self._valid(receipt):
             return False
         waiting.members.add(receipt.member)
-        # A liar can confirm an operation and then lose it, and so can a zone that burns down. With
-        # one more receipt, every quorum has the operation. Backups and new members rely on that.
+        # Up to d members may confirm an operation and then lose it. With d+1 receipts, every quorum
+        # includes a member that has confirmed it. Backups and new members rely on that.
         if len(waiting.members) <= self.voters.faults_max:
             return False
         del self._waiting[receipt.operation]

@@ -1,5 +1,8 @@
 """Synchronizes one document between two replicas. Replicas with the same version send nothing.
 
+A document is a graph of *operations* (signed edits). Its *heads* are the operations without
+successors, and their digest is its version. `generate` and `receive` do no I/O.
+
 Each side sends a *summary* of what it has: its heads, and a Bloom filter over the operations beyond
 a version that both have (Kleppmann and Howard 2020, "Byzantine Eventual Consistency", algorithm 2).
 The other side answers with the operations that are missing, in an order in which they can be
@@ -13,9 +16,8 @@ operations. It names the last summary that the sender received (`seen`). The oth
 which operations are still on their way and need not be sent again.
 
 `again` makes the next `generate` send a summary even if nothing changed. Call it after a loss, and
-periodically. Of a peer, only the last summary and the remaining operations to send are kept, so a
-new connection starts with a new state. Two replicas that cannot become equal, because one has
-operations of a future epoch, stop sending.
+periodically. A `SyncState` lasts for one connection. Two replicas may be unable to become equal,
+because one cannot validate the other's operations yet. They then stop sending.
 
 A lying peer can make us send operations that it already has, or ask us for some that nobody has. It
 cannot make us accept an invalid operation, because `Document.receive` validates each one. A false
@@ -60,20 +62,33 @@ class SyncState:
     """What we know about one peer and one document since the connection began."""
 
     shared: list[bytes] = field(default_factory=list)
+    """The hashes of the newest operations that both sides are known to have."""
     their_state: bytes = ZERO_HASH
+    """The version in the peer's last summary, or ZERO_HASH before the first."""
     their_unknown: list[bytes] = field(default_factory=list)
+    """The peer's heads that we lack."""
     their_seen: bytes = ZERO_HASH
+    """The last version of ours that the peer has heard of."""
     their_compactions: int = 0
     announced: bytes | None = None
+    """The version in our last summary, or None if a summary is due in any case."""
     asked: tuple[bytes, bytes] | None = None
+    """Our version and the peer's at our last summary. We ask only once for each such pair."""
     expecting: bool = False
+    """The peer is in the middle of a stream of operations."""
     queue: deque[int] = field(default_factory=deque)
+    """The local numbers of the operations to send."""
     sending: list[int] = field(default_factory=list)
+    """The operations that were sent since our last summary."""
     flights: deque[Flight] = field(default_factory=lambda: deque(maxlen=FLIGHTS_MAX))
     queued_count: int = 0
+    """How many operations the document had when we last filled `queue`."""
     from_them: set[int] = field(default_factory=set)
+    """New operations that came from this peer, and need not go back to it."""
     retry: bool = False
+    """Our next summary asks the peer to treat its operations in flight as lost."""
     generation: int = 0
+    """The `Document.generation` in which the local numbers are valid."""
 
     def again(self) -> None:
         """Make the next `generate` send a summary even if nothing has changed."""
@@ -144,7 +159,9 @@ def _queue_new_operations(document: Document, state: SyncState) -> None:
         _forget_numbers(document, state)
     count = len(document.graph)
     if state.their_state != ZERO_HASH:
-        new = [n for n in range(state.queued_count, count) if n not in state.from_them]
+        new = [
+            number for number in range(state.queued_count, count) if number not in state.from_them
+        ]
         if len(new) <= PUSH_MAX:
             state.queue.extend(new)
     state.queued_count = count
@@ -193,7 +210,7 @@ def _summary(document: Document, state: SyncState) -> Summary:
     ours = graph.state()
     state.their_unknown = [name for name in state.their_unknown if name not in graph]
     since = state.shared
-    # A peer that only lacks operations, or none at all, has no use for a filter.
+    # If we have everything that the peer has, it will send nothing, and needs no filter.
     peer_is_known = state.their_state != ZERO_HASH and not state.their_unknown
     filtered: list[int] = []
     if not peer_is_known:
@@ -203,15 +220,18 @@ def _summary(document: Document, state: SyncState) -> Summary:
         since = [*since, *graph.prefix_heads(filtered[0])]
     need = dict.fromkeys((*state.their_unknown, *document.held.missing()))
     wanted = [name for name in need if name not in document.held]
-    retry, state.retry = state.retry, False
-    state.announced, state.asked = ours, (ours, state.their_state)
+    retry = state.retry
+    state.retry = False
+    state.announced = ours
+    state.asked = (ours, state.their_state)
     state.flights.append(Flight(ours, state.sending))
     state.sending = []
+    salt = int.from_bytes(ours[:7], "big")
     return Summary(
         ours,
         tuple(document.heads[:MAX_HEADS]),
         tuple(since[:MAX_HEADS]),
-        filter_of((graph.hashes[number] for number in filtered), int.from_bytes(ours[:7], "big")),
+        filter_of((graph.hashes[number] for number in filtered), salt),
         tuple(wanted[:MAX_NEEDED]),
         state.their_state,
         retry,
@@ -223,7 +243,8 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
     graph = document.graph
     if state.generation != document.generation:
         _forget_numbers(document, state)
-    state.their_state, state.their_seen = summary.state, summary.seen
+    state.their_state = summary.state
+    state.their_seen = summary.seen
     state.their_compactions = summary.compactions
     state.their_unknown = [name for name in summary.heads if name not in graph]
     known = [name for name in summary.heads if name in graph]
@@ -233,7 +254,8 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
         in_flight = set(state.sending).union(*(flight.numbers for flight in state.flights))
         lacking = _lacking(document, state, summary, known)
         state.queue = deque(number for number in lacking if number not in in_flight)
-    # The peer has all operations that it named, and their predecessors. The newest cover the most.
+    # The peer has the operations that it named, and all their predecessors. Keep the newest ones,
+    # because they stand for the most history.
     shared = {graph.numbers[name] for name in (*known, *state.shared) if name in graph}
     newest = sorted(shared, reverse=True)[:SHARED_HEADS_MAX]
     state.shared = [graph.hashes[number] for number in newest]
@@ -255,7 +277,10 @@ def _drop_flights(state: SyncState, summary: Summary) -> None:
 def _lacking(
     document: Document, state: SyncState, summary: Summary, known: list[bytes]
 ) -> list[int]:
-    """Find the operations that the peer lacks, by its heads or else by its filter (ascending)."""
+    """Find the numbers of the operations that the peer lacks, in ascending order.
+
+    If we have all of the peer's heads, they give the exact answer. Otherwise we ask its filter.
+    """
     graph = document.graph
     shared = [*known, *(name for name in summary.since if name in graph)]
     base = {graph.numbers[name] for name in shared}
