@@ -1,4 +1,6 @@
-"""Evaluates CEL expressions with `cel-python`, within a number of steps.
+"""Evaluates a user's CEL expression with `cel-python`, and stops it after a number of steps.
+
+Such expressions (Common Expression Language) resolve conflicts in documents: see `resolvers`.
 
 A step is one visit of a node of the expression. The input, each node's result and each regular
 expression cost more steps, according to their size. The count depends only on the expression and
@@ -38,10 +40,10 @@ DEPTH_MAX: Final = 200
 PATTERN_BYTES_MAX: Final = 1 << 20
 """The memory of a compiled regular expression."""
 PATTERN_STEPS_MAX: Final = 4096
-"""The cost of trying to compile one that is too large."""
+"""The cost of trying to compile a regular expression that is invalid or too large."""
 COMPILED_PER_STEP: Final = 16
 MATCHED_PER_STEP: Final = 1024
-"""Matching takes at most the characters of the text times the instructions of the pattern."""
+"""The work of matching that counts as one step. Work is text length times pattern size."""
 TIME_CHARACTERS_MAX: Final = 64
 MESSAGE_CHARACTERS_MAX: Final = 200
 
@@ -58,7 +60,8 @@ class Expression:
             self._tree = self._environment.compile(text)
         except CELParseError as error:
             raise BadValue(str(error)) from None
-        # Otherwise the caller's stack would decide whether the expression works.
+        # Limit the depth. Otherwise the room on the caller's stack would decide whether the
+        # expression works.
         level: list[Any] = [self._tree]
         for _ in range(DEPTH_MAX):
             level = [child for node in level for child in getattr(node, "children", ())]
@@ -108,7 +111,7 @@ class _Steps:
             raise _StepsExceeded
 
     def take_for(self, value: Any, factor: int = 1) -> None:
-        """Spend steps for the size of a value, unless a node only passes it on."""
+        """Spend steps for a value's size. It is free if a node passes on its child's result."""
         if value is self._last:
             return
         self._last = value
@@ -128,7 +131,7 @@ class _Steps:
             size %= CHARACTERS_PER_STEP
 
     def forget(self) -> None:
-        """Count the next value even if it was the last one."""
+        """Make `take_for` charge for the next value, even if it is the same as the last."""
         self._last = None
 
 
@@ -140,7 +143,9 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
         self._steps = steps
 
     def visit_children(self, tree: Any) -> Any:  # the library's method bypasses `visit`
-        return [self.visit(one) if hasattr(one, "children") else one for one in tree.children]
+        return [
+            self.visit(child) if hasattr(child, "children") else child for child in tree.children
+        ]
 
     def visit(self, tree: Any) -> Any:
         self._steps.take(1)
@@ -176,7 +181,7 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
 
 @cache
 def is_metered() -> bool:
-    """False if the installed library gets past `_Metered`, which would remove the limit."""
+    """Test that the step limit works with the installed version of the library."""
     try:
         # This stays within its steps only if the nodes inside the macro are not counted.
         Expression("values.all(a, a == 0)", 300).evaluate([0] * 30)
@@ -193,7 +198,7 @@ def _of_numbers(function: Callable[[Any, Any], Any], left: Any, right: Any) -> A
 
 
 def _duration(value: Any) -> Any:
-    """The library's own pattern takes exponential time to refuse a text."""
+    """Parse a duration. Check it first, as the library takes exponential time on invalid text."""
     if isinstance(value, str) and not _DURATION.fullmatch(_short(value)):
         raise ValueError("not a duration")
     return celtypes.DurationType(value)

@@ -1,4 +1,4 @@
-"""The errors of documents, on clients and on members."""
+"""Errors of the file in which a client or member saves documents, and a log for failed merges."""
 
 from __future__ import annotations
 
@@ -22,6 +22,6 @@ class DocumentFileBusy(DocumentFileError, NotExecuted):  # noqa: N818 - a tempor
 
 
 def log_failure(document: str, operation: bytes, error: Exception) -> None:
-    """Log that an operation was left out because of a bug (dwcp.crdt.Rules.on_failure)."""
+    """Log that a bug kept an edit from being merged. Use this as `dwcp.crdt.Rules.on_failure`."""
     extra = {"document": document, "operation": operation.hex()}
     _log.error("document-operation-failed", exc_info=error, extra=extra)

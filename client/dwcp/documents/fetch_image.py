@@ -1,9 +1,12 @@
-"""Downloads an agreed image in parts, from any source (dwcp.crdt.replication.image_transfer).
+"""Downloads a document's *image*, the snapshot that replaces its old edits, from the members.
 
-All sources are asked for the first part at once. The download continues with the one that answers
-first, so a source that hangs delays nothing. A liar could answer first, and then send a huge false
-image slowly. So each other source waits only as long as it would need for the whole image, judging
-by its first part. It then continues at the same time.
+The members have agreed on the image's digest, so any member can be the source. All sources are
+asked for the first part at once. The first to answer gets the *turn* to send the rest, so a source
+that hangs delays nothing.
+
+A liar could answer first, and then send a huge false image slowly. So the other downloads wait for
+the turn only for a limited time, and then continue in parallel. Each waits about as long as it
+would need for the whole image, judging by its first part.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ class ImageFetcher:
     async def obtain(
         self, sources: Iterable[int], document: Document, frontier: Frontier
     ) -> bytes | None:
-        """An agreed image: computed from the document's operations if possible, or else fetched."""
+        """Compute the image that `frontier` names from our own edits. If that fails, fetch it."""
         if frontier.number == document.compactions + 1:
             with suppress(OperationRefused):
                 compute = document.image_input(frontier.heads).image
@@ -43,9 +46,11 @@ class ImageFetcher:
         return await self.fetch(sources, document.name, frontier.image)
 
     async def fetch(self, sources: Iterable[int], document: str, image: bytes) -> bytes | None:
-        """The image from the first source that has it; None when none does."""
+        """Download the image whose digest is `image`. Returns None if no source delivers it."""
         turn = asyncio.Lock()
-        downloads = (self._download(one, ImageDownload(document, image), turn) for one in sources)
+        downloads = (
+            self._download(source, ImageDownload(document, image), turn) for source in sources
+        )
         async with as_answered(downloads) as answers:
             for answer in answers:
                 if (whole := await answer) is not None:
@@ -66,16 +71,17 @@ class ImageFetcher:
         part = await self._ask(source, download.ask())
         if part is None:
             return None
-        own_s = (time.monotonic() - began_s) * part.total / IMAGE_PART_BYTES
+        estimate_s = (time.monotonic() - began_s) * part.total / IMAGE_PART_BYTES
         has_turn = False
         with suppress(TimeoutError):
-            async with asyncio.timeout(self._part_s + own_s):
+            async with asyncio.timeout(self._part_s + estimate_s):
                 has_turn = await turn.acquire()
         with suppress(WrongImage):
             while part is not None:
                 if (whole := download.take(part)) is not None:
                     return whole
                 part = await self._ask(source, download.ask())
+        # Pass the turn on only after a failure. After a success, no other download is needed.
         if has_turn:
             turn.release()
         return None

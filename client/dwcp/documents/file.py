@@ -1,14 +1,17 @@
-"""Documents on disk: every operation in an SQLite file, durable when `append` returns.
+"""Saves the shared documents of a client or a member in an SQLite file.
 
-SQLite in WAL mode with synchronous=FULL syncs every commit, and after a crash at any point holds
-exactly what was committed. Rows carry a CRC-32, which SQLite does not have: a damaged row is left
-out and counted, operations that depend on it wait, and anti-entropy fetches both again.
+SQLite in WAL mode with synchronous=FULL syncs every commit, so a write is durable when it returns.
+SQLite has no checksums, so our rows carry a CRC-32. A damaged row is skipped and counted, and
+synchronization fetches its content again. A lock file allows only one process at a time, because
+two processes would replace each other's rows. The tables are:
 
-`waiting` is a client's outbox: operations that d+1 members have not confirmed yet. A lock file
-allows only one process at a time: each would replace the rows that the other has added.
-
-`clusters` has the genesis with which a client last used the file, under the empty name, and that of
-each document which is still from another cluster.
+- `operations`: the signed edits of all documents.
+- `documents`: each document's *image*, a snapshot that replaces its old operations, and its
+  *incarnation*, a number that tells it apart from deleted documents with the same name.
+- `ages`: when a member received the operations, so that it knows when to compact them.
+- `waiting`: a client's outbox, the operations that not enough members have confirmed yet.
+- `clusters`: the row with the empty name identifies the cluster that a client last used. The other
+  rows list documents that are still from another cluster, such as the one before a restore.
 """
 
 from __future__ import annotations
@@ -46,8 +49,9 @@ CREATE TABLE IF NOT EXISTS clusters(name TEXT PRIMARY KEY, genesis BLOB NOT NULL
 
 
 Marks = tuple[tuple[float, bytes], ...]
-"""A member's running times in seconds, each with the newest local operation at that time."""
+"""Pairs of a member's running time in seconds, and the hash of its newest operation then."""
 _Head = tuple[str, bytes | None, int, int]
+"""A row of the table `documents`: (name, image, incarnation, CRC)."""
 _NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
 
 
@@ -85,7 +89,7 @@ class DocumentFile:
         system.private_files[self._lock_path] = lambda: self._lock
 
     def load(self, rules: Rules) -> Loaded:
-        """All documents. Raises DocumentFileError."""
+        """Read all documents. Raises DocumentFileError."""
         store = DocumentStore(rules)
         damaged = 0
         with _as_file_errors(self.path):
@@ -100,7 +104,8 @@ class DocumentFile:
     def enter(self, genesis: bytes, names: Iterable[str]) -> set[str]:
         """Note that the file is now used with this cluster. Raises DocumentFileError.
 
-        Returns those of its documents, `names`, that are from another cluster until `replace`.
+        `names` are all documents in the file. Returns the names of those that are from another
+        cluster. A document counts as such until `replace` is called for it.
         """
         with self._transaction() as db:
             last = db.execute("SELECT genesis FROM clusters WHERE name = ''").fetchone()
@@ -113,15 +118,22 @@ class DocumentFile:
 
     def _load_one(self, store: DocumentStore, rules: Rules, name: str, head: _Head | None) -> int:
         """Load one document into the store. Returns the number of damaged rows."""
-        _, image, incarnation, _ = head = head or _head(name, None, 0)
-        if damaged := int(head != _head(name, image, incarnation)):
-            image = None  # if the incarnation is wrong, no operation's signature verifies
+        if head is None:
+            head = _head(name, None, 0)
+        _, image, incarnation, _ = head
+        damaged = 0
+        if head != _head(name, image, incarnation):
+            # The incarnation can stay. If it is wrong, no operation's signature will verify.
+            image = None
+            damaged = 1
         operations, lost = self._operations(name)
         damaged += lost
         dump = Dump(name, image, () if damaged else operations, (), incarnation)
         document = Document.restore(msgspec.msgpack.encode(dump), rules)
-        for operation in operations if damaged else ():
-            document.receive(operation)
+        if damaged:
+            # `restore` trusts its operations. After damage, each one must be validated again.
+            for operation in operations:
+                document.receive(operation)
         if not damaged or len(document.graph) or len(document.held):
             store.put(document)
         else:
@@ -145,22 +157,26 @@ class DocumentFile:
         waiting: Iterable[bytes] = (),
         incarnations: Mapping[str, int] | None = None,
     ) -> None:
-        """Add operations by document. They are durable on return.
+        """Save pairs of a document's name and an operation. They are durable on return.
 
-        `incarnations` are noted for the documents that are new to the file.
+        The hashes in `waiting` are added to the outbox.
+        `incarnations` are saved for the documents that are new to the file.
         Raises DocumentFileError. After DocumentFileFull, nothing was written.
         """
         with self._transaction() as db:
-            # Read under the lock: before a `replace`, the caller may take operations back.
+            # Read `operations` only now, under the lock. Another thread may have removed some from
+            # the list, because it has replaced their document.
             _insert(db, list(operations))
             heads = (_head(name, None, number) for name, number in (incarnations or {}).items())
             db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
-            db.executemany("INSERT OR IGNORE INTO waiting VALUES (?)", [(h,) for h in waiting])
+            db.executemany(
+                "INSERT OR IGNORE INTO waiting VALUES (?)", [(digest,) for digest in waiting]
+            )
 
     def replace(
         self, dump: Dump, gone: Iterable[bytes] = (), waiting: Iterable[bytes] = ()
     ) -> None:
-        """Replace a document's rows. `gone` leave the outbox, and `waiting` join it.
+        """Replace a document's rows. Remove the hashes `gone` from the outbox, and add `waiting`.
 
         An empty document without an incarnation leaves no row.
         """
@@ -168,14 +184,17 @@ class DocumentFile:
             db.execute("DELETE FROM operations WHERE name = ?", (dump.name,))
             db.execute("DELETE FROM ages WHERE name = ?", (dump.name,))
             db.execute("DELETE FROM clusters WHERE name = ?", (dump.name,))
-            db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in gone])
-            db.executemany("INSERT OR IGNORE INTO waiting VALUES (?)", [(h,) for h in waiting])
+            db.executemany("DELETE FROM waiting WHERE hash = ?", [(digest,) for digest in gone])
+            db.executemany(
+                "INSERT OR IGNORE INTO waiting VALUES (?)", [(digest,) for digest in waiting]
+            )
             db.execute("DELETE FROM documents WHERE name = ?", (dump.name,))
             if dump.image or dump.incarnation:
                 row = _head(dump.name, dump.image, dump.incarnation)
                 db.execute("INSERT INTO documents VALUES (?, ?, ?, ?)", row)
-            _insert(db, ((dump.name, one) for one in dump.operations))
-        # Only a checkpoint shortens the file. Without room for it, the next one does.
+            _insert(db, ((dump.name, operation) for operation in dump.operations))
+        # The file shrinks only at a checkpoint. If the disk has no room for one now, a later
+        # checkpoint will do it.
         with self._write_lock, suppress(sqlite3.Error):
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
@@ -197,9 +216,9 @@ class DocumentFile:
             db.execute("INSERT OR REPLACE INTO ages VALUES (?, ?, ?)", row)
 
     def safe(self, hashes: Iterable[bytes]) -> None:
-        """Remove operations from the outbox, because d+1 members have stored them."""
+        """Remove operations from the outbox, because enough members have stored them."""
         with self._transaction() as db:
-            db.executemany("DELETE FROM waiting WHERE hash = ?", [(h,) for h in hashes])
+            db.executemany("DELETE FROM waiting WHERE hash = ?", [(digest,) for digest in hashes])
 
     def close(self) -> None:
         """Close the file. Waits for a write that another thread has started."""
@@ -222,13 +241,15 @@ class DocumentFile:
 
 
 def _insert(db: sqlite3.Connection, operations: Iterable[tuple[str, Operation]]) -> None:
-    encoded = ((name, msgspec.msgpack.encode(one)) for name, one in operations)
+    encoded = ((name, msgspec.msgpack.encode(operation)) for name, operation in operations)
     rows = ((name, data, zlib.crc32(data)) for name, data in encoded)
     db.executemany("INSERT INTO operations(name, operation, crc) VALUES (?, ?, ?)", rows)
 
 
 def _head(name: str, image: bytes | None, incarnation: int) -> _Head:
-    return name, image, incarnation, zlib.crc32(image or b"", zlib.crc32(str(incarnation).encode()))
+    crc = zlib.crc32(str(incarnation).encode())
+    crc = zlib.crc32(image or b"", crc)
+    return name, image, incarnation, crc
 
 
 @contextmanager
@@ -245,6 +266,7 @@ def _as_file_errors(path: Path) -> Iterator[None]:
 
 
 def _locked(path: Path) -> int:
+    """Open and lock the lock file, and return its descriptor."""
     try:
         path.parent.mkdir(0o700, parents=True, exist_ok=True)
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
@@ -252,8 +274,10 @@ def _locked(path: Path) -> int:
         raise DocumentFileError(f"cannot open {path}: {error}") from error
     try:
         system.lock(fd)
-        # It was open when this process was forked. SQLite would reuse the parent's outdated index.
-        if path in system.private_files and system.private_files[path]() < 0:
+        # Refuse a file that was open when this process was forked. SQLite would reuse the parent's
+        # outdated index.
+        was_open_at_fork = path in system.private_files and system.private_files[path]() < 0
+        if was_open_at_fork:
             raise BlockingIOError  # noqa: TRY301
     except BlockingIOError:
         os.close(fd)

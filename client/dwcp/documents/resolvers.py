@@ -1,9 +1,11 @@
-"""Users' conflict resolvers: Python entry points, and CEL expressions bounded by steps.
+"""Loads users' resolvers, which choose the value to show if several authors wrote at once.
 
-An installed distribution offers a function under the entry point group `dwcp.resolvers`; its name
-there is the strategy's name. A CEL expression sees `values`, the concurrent values in the
-document's order, and returns the one to show. Either way the result is a view: it is never stored,
-and replicas need not agree on it.
+A resolver gets the conflicting values, with the last write last. There are two kinds:
+
+- A Python function that an installed package offers in the entry point group `dwcp.resolvers`.
+- An expression in CEL (Common Expression Language), which reads the variable `values`.
+
+The result is only shown and never stored, so replicas need not agree on it.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ class ResolverError(ValueError):
 
 
 def load_resolvers(installed: Sequence[EntryPoint] | None = None) -> dict[str, Custom]:
-    """Every installed resolver by name. Raises ResolverError for one that does not load."""
+    """Return all installed resolvers by name. Raises ResolverError if one does not load."""
     points = list(entry_points(group=GROUP)) if installed is None else list(installed)
     resolvers: dict[str, Custom] = {}
     for point in sorted(points, key=lambda point: (point.name, point.value)):
@@ -41,7 +43,7 @@ def load_resolvers(installed: Sequence[EntryPoint] | None = None) -> dict[str, C
 
 
 def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Custom:
-    """A resolver from a CEL expression; more than `steps_max` evaluation steps are a failure.
+    """Make a resolver from a CEL expression. It fails if it needs more than `steps_max` steps.
 
     `_metered_cel.py` says what a step is. Raises ResolverError if the extra `cel` is
     not installed, or the expression is invalid, too long or nested too deeply.

@@ -1,4 +1,7 @@
-"""Builds the local conflict strategies from the agreed rules.
+"""Builds the conflict strategies of a client or member from the rules in the cluster's settings.
+
+If several authors write one value of a document at once, a strategy chooses the value to show. A
+rule names the strategy for some documents and paths.
 
 If a resolver is not installed here, or an expression does not compile, the conflict shows the last
 write and counts as failed. The reason is in `problems`.
@@ -69,7 +72,9 @@ def _priority(rule: StrategyRule, record: EpochRecord, problems: list[str]) -> S
     priorities: dict[str, int] = {}
     for ranked in rule.priorities:
         names = [ranked.client]
-        if founder:  # rules are from before the first policy, when names had no site in them
+        # When a cluster is shared between sites, its clients are renamed to NAME.SITE. The rules
+        # are older than that, and mean the clients of the founding site.
+        if founder:
             names.append(f"{ranked.client}.{founder}")
         priorities |= dict.fromkeys(names, ranked.priority)
         if current.isdisjoint(names):

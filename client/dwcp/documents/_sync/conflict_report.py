@@ -1,4 +1,7 @@
-"""Fetches a document's conflict history from one member. The answer is not verified."""
+"""Fetches a report on a document's conflicts from the members, for `Doc.conflict_report`.
+
+Each member keeps its own history of conflicts, so the answers cannot be compared or verified.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +26,10 @@ _decode: Callable[[bytes], dict[str, Any]] = json_decoder_of(dict[str, Any])
 async def conflict_report(
     hooks: Hooks, document: str, via: Collection[str] | None
 ) -> dict[str, Any]:
-    """Open conflicts, history and strategy statistics of one document.
+    """Return a document's open conflicts, their history, and statistics of the strategies.
 
-    Uses the first member that answers. Raises TimedOut if none does.
+    Asks the members named in `via`, or all members, and uses the first answer. Raises TimedOut if
+    no member answers.
     """
     expires_ms = time.time_ns() // 1_000_000 + TOKEN_MS
     signer, _ = hooks.author()
@@ -36,8 +40,8 @@ async def conflict_report(
     async with http_session() as http:
         reports, problems = await ask_all(
             clients_of(http, peers, hooks.trust),
-            lambda one: one.fetch(path, _decode, headers=headers, bytes_max=REPORT_BYTES_MAX),
-            is_enough=bool,
+            lambda member: member.fetch(path, _decode, headers=headers, bytes_max=REPORT_BYTES_MAX),
+            is_enough=bool,  # stop as soon as there is any report
         )
     if not reports:
         raise errors.TimedOut(f"no member reports its conflicts: {'; '.join(problems.values())}")
