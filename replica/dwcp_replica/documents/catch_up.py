@@ -1,8 +1,12 @@
 """Tracks from which peers this replica has received all documents since it started.
 
-Documents are not in the log, so a learner that has executed the log may still lack them. If all
-members were replaced then, the documents would be lost. This replica has caught up with a peer once
-it has had each of the peer's documents in a version that the peer has named since.
+Documents are not in the log, so a new member that has executed the log may still lack them. If all
+old members were removed at that moment, the documents would be lost.
+
+Documents are divided into *parts* by the hash of their names, and peers exchange a digest for each
+part. A part is done when the digests are equal. If they differ, we go through the part's documents
+in the order of their names. A document is done once we have all edits of some version that the peer
+has reported. We have caught up with a peer when all parts are done.
 """
 
 from __future__ import annotations
@@ -21,14 +25,16 @@ ASK_MS: Final = 1_000
 
 @dataclass(slots=True)
 class _Peer:
-    """`open` has the first name of each part that is not done. `heads` are the peer's versions."""
+    """How far this replica has caught up with one peer."""
 
     open: dict[int, str] = field(default_factory=lambda: dict.fromkeys(range(PARTS), ""))
+    """For each part that is not done, the name from which its documents must still be checked."""
     heads: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
+    """For each document, the hashes of the newest edits that the peer has reported."""
 
 
 class DocumentCatchUp:
-    """`done` are the peers whose documents are all here. Any thread may read it."""
+    """Collects in `done` the peers whose documents have all arrived. Any thread may read `done`."""
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
@@ -63,12 +69,14 @@ class DocumentCatchUp:
             name = version.document
             if name < first or self._gossip.parts.state(name) == version.state:
                 continue
-            # A document that is edited all the time is never equal, but its earlier heads arrive.
+            # If a document is edited all the time, the versions may never be equal. It is enough
+            # that we have the edits which the peer reported earlier.
             heads = peer.heads.pop(name, ())
             graph = self._gossip.store.find(name).graph
             if not heads or not all(head in graph for head in heads):
                 behind.append(name)
-        if behind or message.high:
+        has_more_names = bool(message.high)
+        if behind or has_more_names:
             peer.open[message.part] = max(first, min(behind, default=message.high))
         else:
             del peer.open[message.part]
@@ -80,7 +88,7 @@ class DocumentCatchUp:
         self._ask_at_ms = now_ms + ASK_MS
         for link in set(self._gossip.members()) - self.done:
             parts = self._peers.setdefault(link, _Peer()).open
-            # A peer answers only for digests that differ from its own.
+            # A peer answers only for digests that differ from its own, so send false ones.
             ours = enumerate(self._gossip.parts.digests())
             digests = tuple(ZERO_HASH if part in parts else digest for part, digest in ours)
             self._gossip.send_control(link, Digests(digests))

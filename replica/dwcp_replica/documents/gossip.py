@@ -1,13 +1,16 @@
-"""Decides which members and clients receive which document operations.
+"""Spreads the operations (signed edits) of documents from one member to its peers and clients.
 
 New operations are sent at once to FANOUT random members, which do the same (rumor mongering: Demers
-and others 1987). Periodic rounds find everything that this misses. Every ROUND_MS, a member sends a
-digest of all its documents to FANOUT others. Those with another digest answer with one for each
-part, and get the versions of the parts that differ (anti-entropy). Then documents are synchronized
-(`dwcp.crdt.replication.exchanges`). This also happens whenever a member connects.
+and others 1987). Every ROUND_MS, a round finds anything that this has missed (anti-entropy):
 
-The links 0 to CLIENTS-1 are members, by number. Links from CLIENTS on are connections of clients. A
-client receives the documents that it opened, and takes no part in rounds.
+1. A member sends one digest of all its documents to FANOUT others.
+2. A member whose digest differs answers with a digest for each *part*, a fixed group of documents.
+3. The first member sends the versions of its documents in the parts that differ.
+4. The two synchronize each document that differs (`dwcp.crdt.replication.exchanges`).
+
+Members also compare their documents when they connect. A *link* is the number of a connection.
+Links below CLIENTS lead to members, and the rest to clients. A client receives the documents that
+it opened, and takes no part in rounds. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -100,7 +103,7 @@ class Gossip:
             self._open.pop(name, None)
 
     def reset(self, name: str, incarnation: int) -> None:
-        """See DocumentStore.reset. Its clients get a summary, which makes them ask the log."""
+        """Create or delete a document (DocumentStore.reset), and tell the clients that use it."""
         self.store.reset(name, incarnation)
         self.parts.remove(name)
         self.exchanges.reset(name)
@@ -117,7 +120,7 @@ class Gossip:
     ) -> DocumentUpdate:
         """Process a message.
 
-        Applied operations must be stored before anybody is told about them.
+        The caller must save the applied operations before it signs receipts for them.
         """
         match message:
             case SyncMessage():
@@ -144,9 +147,8 @@ class Gossip:
         if name is None:
             return DocumentUpdate("", (), ("malformed",))
         received = self.store.receive(operation)
-        update = DocumentUpdate(
-            name, received.applied, (received.reason,) if received.reason else ()
-        )
+        refused = (received.reason,) if received.reason else ()
+        update = DocumentUpdate(name, received.applied, refused)
         self._changed(update, None)
         return update
 
@@ -187,11 +189,9 @@ class Gossip:
         return [link for link in self.exchanges.links if link < CLIENTS]
 
     def renewed(self, name: str) -> None:
-        """Update the digest of a document whose operations were replaced by an image.
-
-        Its clients get a summary, which tells them about the image.
-        """
-        if len((document := self.store.find(name)).graph):
+        """Update the digest of a document that was loaded or compacted, and tell its clients."""
+        document = self.store.find(name)
+        if len(document.graph):
             self.parts.note(document)
         self.exchanges.announce(name, self.opened(name))
 
@@ -200,11 +200,10 @@ class Gossip:
             return
         self.parts.note(self.store.document(update.document))
         members = [link for link in self.members() if link != source]
-        # if no other member is connected, a later round will tell them
+        # Members that are not connected now learn of the change when they compare documents.
         self.exchanges.announce(update.document, self._choose(members))
-        self.exchanges.announce(
-            update.document, (x for x in self.opened(update.document) if x != source)
-        )
+        clients = (link for link in self.opened(update.document) if link != source)
+        self.exchanges.announce(update.document, clients)
 
     def _choose(self, links: Iterable[Link]) -> list[Link]:
         """Choose up to FANOUT links at random."""
@@ -214,25 +213,24 @@ class Gossip:
         return pool
 
     def send_control(self, link: Link, message: Control) -> None:
-        """Send a message to a link before all others."""
+        """Queue a message for a link. It is sent ahead of any operations."""
         control = self._control.get(link)
         if control is not None:
             control.append(message)
             self._wake(link)
 
     def _send_image_part(self, link: Link, ask: ImageRequest) -> None:
-        """Send a part of an image.
+        """Send a piece of a document's image, the snapshot that replaces its old operations.
 
-        Only one part waits for each link, however many were requested.
+        Only one piece waits for each link, however many were requested.
         """
         control = self._control.get(link)
-        if control is not None and not any(isinstance(one, ImagePart) for one in control):
+        if control is not None and not any(isinstance(queued, ImagePart) for queued in control):
             self.send_control(link, self.images.part(ask))
 
     def _compare(self, link: Link, message: Digests) -> None:
-        for part, (ours, theirs) in enumerate(
-            zip(self.parts.digests(), message.parts, strict=True)
-        ):
+        pairs = zip(self.parts.digests(), message.parts, strict=True)
+        for part, (ours, theirs) in enumerate(pairs):
             if ours != theirs:
                 for versions in self.parts.versions(part):
                     self.send_control(link, versions)

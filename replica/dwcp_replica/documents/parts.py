@@ -1,6 +1,8 @@
 """Digests of a member's documents, which two members compare to find differences.
 
-The documents are divided into parts, with one digest each.
+Sending the version of every document in each round of gossip would cost too much. So the documents
+are divided into PARTS groups by the hash of their names, and each part has one digest. Members list
+their versions only for the parts whose digests differ.
 """
 
 from __future__ import annotations
@@ -67,9 +69,10 @@ class Parts:
     def _digest(self, part: int) -> bytes:
         known = self._digests[part]
         if known is None:
-            versions = {name: one.graph.state() for name, one in self._documents[part].items()}
-            pairs = (
-                piece for name in sorted(versions) for piece in (name.encode(), versions[name])
-            )
-            known = self._digests[part] = digest("document-versions", *pairs)
+            documents = self._documents[part]
+            pieces = []
+            for name in sorted(documents):
+                pieces += [name.encode(), documents[name].graph.state()]
+            known = digest("document-versions", *pieces)
+            self._digests[part] = known
         return known

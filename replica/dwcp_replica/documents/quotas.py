@@ -1,11 +1,11 @@
-"""Limits what a member accepts: from each client, and for all documents together.
+"""Limits the operations (signed edits of documents) that a member accepts.
 
-A limit does not affect validity: usage differs between members, but all must agree on which
-operations are valid. So limits, like roles, apply only on admission. A refused operation stays
-`local` with its author, or with the member that has it, and is sent again until there is room.
+There is a quota for each client, and a *share* of memory for all documents together. Usage differs
+between members, but all must agree on which operations are valid. So an operation above a limit is
+not invalid. It is only refused for now, and its sender repeats it until there is room.
 
-Clients may fill the documents' share. Above it there is room for what other members have accepted
-at the same time, and above that for removals, so that users can always free space.
+Clients may fill 100% of the share. Other members may fill 125%, because they accept operations at
+the same time as we do. Removals may fill 150%, so that users can always free space.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 SHARE_BYTES_MAX: Final = 256 * MIB
 """Members hold all documents in memory."""
 BEFORE_REMOVAL: Final = 1.125
-"""For edits that the removal of a key builds on. Otherwise their author could not free space."""
+"""The limit for edits that come before a removal, which cannot be applied without them."""
 FROM_MEMBERS: Final = 1.25
 REMOVALS: Final = 1.5
 FULL: Final = (
@@ -36,14 +36,16 @@ FULL: Final = (
 
 def share_bytes(quota_bytes: int) -> int:
     """The share of all documents, by `Document.size_bytes`, for a cluster with this quota."""
-    # With REMOVALS, that is half of their space. The rest is for SQLite's pages and its log.
+    # Removals may fill 1.5 shares, which is half of the file's space. The other half is for
+    # SQLite's own overhead and its log.
     return min(documents_file_bytes(quota_bytes) // 3, SHARE_BYTES_MAX)
 
 
 class Quotas:
-    """The size of all documents, and the bytes of each client's operations that were not deleted.
+    """Tracks the size of all documents, and of each client's operations that are not compacted.
 
-    The documents' thread counts them. Any thread may call `within` and `usage`.
+    Only the documents' thread changes the counts. Any thread may call `within` and `usage`. Some
+    parameters are used only by the subclass `SiteQuotas`.
     """
 
     refusal = FULL
@@ -64,7 +66,7 @@ class Quotas:
             self.renew(document)
 
     def add(self, document: str, operation: Operation) -> None:
-        """Count a stored operation for its author's name, so a new key brings no new quota."""
+        """Count a stored operation by its client's name, so that a new key brings no new quota."""
         client = self._name_of(operation.author)
         self._documents.setdefault(document, Counter())[client] += len(operation.body)
         self._clients[client] += len(operation.body)
@@ -91,16 +93,16 @@ class Quotas:
         return self._clients[self._name_of(author)]
 
     def usage(self, member: bytes) -> tuple[int, int]:  # noqa: ARG002
-        """The used and the allowed bytes of the share that concerns this member's operator."""
+        """The used bytes and the allowed bytes of the share."""
         return self.used_bytes, self.share_bytes
 
     def fullness(self, document: str) -> float:  # noqa: ARG002
-        """The used part of the share towards which a document counts."""
+        """The used fraction of the share that this document counts towards."""
         return self.used_bytes / self.share_bytes
 
     def by_urgency(self, documents: Sequence[Document]) -> list[Document]:
-        """The order in which to compact. Sizes are rounded, so that members choose alike."""
-        return sorted(documents, key=lambda one: -one.operations_bytes.bit_length())
+        """Sort documents for compaction, largest first. Rounding helps members to sort alike."""
+        return sorted(documents, key=lambda document: -document.operations_bytes.bit_length())
 
     def fitting(
         self,
@@ -124,14 +126,17 @@ class Quotas:
         return tuple(kept)
 
     def _limits(self, operations: Sequence[Operation], *, from_member: bool) -> list[float]:
-        """The part of a share that each operation may fill."""
+        """For each operation, the multiple of the share up to which it is accepted."""
         limit = FROM_MEMBERS if from_member else 1.0
         limits = []
+        # Go backwards, because a removal raises the limit for the operations before it.
         for operation in reversed(operations):
-            kinds = _kinds_of_edits(operation, self._store.find(document_of(operation) or ""))
+            name = document_of(operation)
+            kinds = _kinds_of_edits(operation, self._store.find(name or ""))
+            only_removes = bool(kinds) and kinds <= {Remove, DeleteElements, Discard}
             # A new document takes room, even if its only edit is a removal.
-            frees = kinds and kinds <= {Remove, DeleteElements, Discard}
-            limits.append(REMOVALS if frees and document_of(operation) in self._sizes else limit)
+            frees_space = only_removes and name in self._sizes
+            limits.append(REMOVALS if frees_space else limit)
             if kinds == {Remove}:
                 limit = max(limit, BEFORE_REMOVAL)
         return limits[::-1]
@@ -152,7 +157,7 @@ class Quotas:
         return tuple(kept)
 
     def follow(self, keys: KeyStore | None) -> None:
-        """Read the agreed quota, if there is a state. Call this on the loop that owns the store."""
+        """Read the clients' quota from the cluster's settings. Call this on the main loop."""
         if keys is not None and keys.strategies.version != self._version:
             self._version = keys.strategies.version
             self.bytes_max = keys.strategies.settings.author_bytes
@@ -167,8 +172,12 @@ def edits_of(operation: Operation) -> Sequence[Edit]:
 
 
 def _kinds_of_edits(operation: Operation, document: Document) -> set[type]:
-    edits = edits_of(operation)
-    # The removal of a map's last key comes with a Make that keeps the map, and adds nothing.
-    edits = [e for e in edits if not (isinstance(e, Make) and document.find(e.path, e.kind))]
-    # A 2P-set keeps each value that is discarded, even one that it never had.
-    return {Add if getattr(edit, "kind", "") == "2p-set" else type(edit) for edit in edits}
+    kinds: set[type] = set()
+    for edit in edits_of(operation):
+        # The removal of a map's last key comes with a Make that keeps the map, and adds nothing.
+        if isinstance(edit, Make) and document.find(edit.path, edit.kind):
+            continue
+        # A 2P-set remembers every discarded value, so discarding takes room just as adding does.
+        is_2p_set = getattr(edit, "kind", "") == "2p-set"
+        kinds.add(Add if is_2p_set else type(edit))
+    return kinds

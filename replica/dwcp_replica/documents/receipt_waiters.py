@@ -3,8 +3,12 @@
     client ──Claim(others)──> member ──Claim──> other members
     client <────Receipt────── member <─Receipts─┘
 
-Receipts are signed, so any member can relay them. A member answers other members only for
-operations that are already durable, and keeps no state for them: the client retries.
+A *receipt* is a member's signed promise that an operation (an edit of a document) is on its disk. A
+client asks for receipts with a `Claim`. If it cannot reach enough members, it sets `others`, and
+this member asks them on its behalf. Receipts are signed, so any member can relay them.
+
+A member remembers a client's claim until the operation is on disk. It does not remember a claim
+that another member has passed on, because the client repeats such claims.
 """
 
 from __future__ import annotations
@@ -40,21 +44,23 @@ class ReceiptWaiters:
         self._make = make
         self._send = send
         self._waiting: dict[bytes, dict[Link, str]] = {}
+        """By operation hash: the clients that wait, each with the document that it named."""
         self._claimed: dict[Link, set[bytes]] = {}
+        """By client: the operations that it waits for."""
         self._count = 0
         self._passed_on: dict[Link, dict[bytes, set[Link]]] = {}
+        """By client and operation: the members whose receipts we have relayed."""
 
     def claim(self, link: Link, claim: Claim) -> None:
-        """Send a client the receipts that it asks for, now or as soon as the operations are
-        durable.
-        """
+        """Send a client the receipts that it asks for, as soon as the operations are durable."""
         own = self._claimed.setdefault(link, set())
         for operation in claim.operations:
             receipt = self._make(claim.document, operation)
             if receipt is not None:
                 self._send(link, receipt)
             elif self._count < WAITING_MAX or len(own) < WAITING_RESERVED:
-                self._count += operation not in own
+                if operation not in own:
+                    self._count += 1
                 own.add(operation)
                 self._waiting.setdefault(operation, {})[link] = claim.document
         if claim.others:
@@ -83,7 +89,7 @@ class ReceiptWaiters:
         for receipt in receipts:
             for link, asked in self._passed_on.items():
                 relayed_from = asked.get(receipt.operation)
-                # Otherwise a lying member could flood the client with receipts.
+                # Relay one receipt for each member, so that a liar cannot flood the client.
                 if relayed_from is not None and member not in relayed_from:
                     relayed_from.add(member)
                     self._send(link, receipt)

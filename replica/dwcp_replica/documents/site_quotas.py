@@ -1,11 +1,15 @@
-"""Gives each site a share of the documents (docs/design/documents.md, Sites). Sans-IO.
+"""Limits the memory that each site's edits of documents may take (docs/design/documents.md, Sites).
 
-One limit for each site would not do. A hostile site could fill it with different edits at each
-member. These could then never take each other's, nor the honest edits that build on them.
+A *site* is one of several organizations that run a cluster together, and it may be hostile. Each
+site *pays* for the operations (signed edits) of its clients out of its *share* of memory.
 
-So a site's share, and its current rights, apply where an edit *enters*: when it comes from a
-client, the log, or a member of its author's site. A member of another site has applied them
-already, and there is room for all that the members together can let in.
+One limit for each site would not be enough. A hostile site could fill it with different edits at
+each member. The members could then never accept each other's edits, nor the honest edits that build
+on them. So the limit depends on the sender:
+
+- From a client, the log, or a member of the author's site: the site's share and rights apply.
+- From a member of another site: that member has checked them already, and *vouches* for the edit.
+  A higher limit applies, with room for everything that all members together can have accepted.
 """
 
 from __future__ import annotations
@@ -24,26 +28,30 @@ from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
 from dwcp_replica.store.kv.keystore import KeyStore
 
 _KEPT_BYTES: Final = 512
-"""Added for each operation, so that it does not cost more once it is in an image."""
+"""Added to each operation's cost, so that compacting the operation does not raise the bill."""
 _UNCHECKED_BYTES_MAX: Final = 1024
-"""A larger body can take longer to decode than its signature takes to check."""
+"""Above this size, check the signature first. Decoding the body could take longer than that."""
 _NOBODY: Final = ""
-"""Pays for authors from before a restore."""
+"""The payer for authors without a site, whose edits came from a restored backup."""
 
 
 @dataclass(slots=True)
 class _Bill:
-    """What each site pays for one document: in `total`, and for its first `count` `operations`."""
+    """The bytes that each site pays for one document."""
 
     generation: int = -1
+    """The `Document.generation` that was counted. A rebuilt document is counted again."""
     count: int = 0
+    """How many of the document's operations have been counted."""
     total: Counter[str] = field(default_factory=Counter)
     operations: Counter[str] = field(default_factory=Counter)
+    """The part of `total` that is for applied operations, which compaction can replace."""
     held: dict[bytes, tuple[str, int]] = field(default_factory=dict)
+    """The site and the cost of each operation that cannot be applied yet, by hash."""
 
 
 class SiteQuotas(Quotas):
-    """The quotas of a cluster whose `authors` have a policy."""
+    """Replaces `Quotas` once the cluster has a policy, which lists its sites."""
 
     refusal = (
         "the author's site has used up its share of the documents, or may no longer write this "
@@ -58,43 +66,44 @@ class SiteQuotas(Quotas):
 
     @property
     def site_bytes(self) -> int:
-        """A site's share. The whole is enough even if one site gets it once at each member."""
+        """A site's share. There is room for one hostile site to fill a share at every member."""
         policy = self._owners.policy
         assert policy is not None, "a cluster never loses its policy"
         return max(1, self.share_bytes // (policy.size + len(policy.sites) - 1))
 
     @property
     def site_bytes_max(self) -> int:
-        """The limit for edits that a member of another site sends. It holds if sites collude."""
+        """The limit for edits that another site vouches for. It bounds memory if sites collude."""
         assert self._owners.policy is not None, "a cluster never loses its policy"
         return int(self._owners.policy.size * REMOVALS * self.site_bytes)
 
     def follow(self, keys: KeyStore | None) -> None:
-        """Ignore a founder's limit for each author, because nobody could change it any more."""
+        """Ignore the quota for each client. With sites, nobody could change that setting."""
 
     def usage(self, member: bytes) -> tuple[int, int]:
-        """See Quotas."""
+        """The used bytes and the allowed bytes of this member's site."""
         return self.by_site[self._payer(member)], self.site_bytes
 
     def fullness(self, document: str) -> float:
-        """See Quotas: of the fullest site that pays for the document."""
+        """The highest used fraction of a share, among the sites that pay for this document."""
         sites = self._bills.get(document, _Bill()).total
         return max((self.by_site[site] for site in sites if site), default=0) / self.site_bytes
 
     def by_urgency(self, documents: Sequence[Document]) -> list[Document]:
-        """See Quotas. The sites take turns, so that none can keep the others waiting."""
+        """Sort documents for compaction. Sites take turns, so none can keep the others waiting."""
         queues: defaultdict[str, list[tuple[int, int]]] = defaultdict(list)
         for at, document in enumerate(documents):
             bill = self._bills.get(document.name, _Bill())
             for site in bill.total:
                 queues[site].append((-bill.operations[site].bit_length(), at))
-        turns = chain.from_iterable(zip_longest(*(sorted(queues[site]) for site in sorted(queues))))
-        return list(dict.fromkeys(documents[turn[1]] for turn in turns if turn))
+        largest_first = [sorted(queues[site]) for site in sorted(queues)]
+        turns = filter(None, chain.from_iterable(zip_longest(*largest_first)))
+        return list(dict.fromkeys(documents[at] for _, at in turns))
 
     def fitting(
         self, operations: Sequence[Operation], *, from_member: bool, sender: bytes = b""
     ) -> tuple[Operation, ...]:
-        """See Quotas."""
+        """Return the operations that their sites may write, and have room for."""
         kept = []
         used = self.by_site.copy()
         paid: set[tuple[str, str]] = set()
@@ -102,7 +111,7 @@ class SiteQuotas(Quotas):
         for at, operation in enumerate(operations):
             site = self._owners.site_of(operation.author)
             name = document_of(operation)
-            # An unknown key must not even wait for its epoch: nobody would pay for that.
+            # Don't keep an unknown key's operation for later, because no site would pay for it.
             if site is None or name is None:
                 continue
             is_vouched = self._owners.vouches(sender, operation.author)
@@ -110,14 +119,19 @@ class SiteQuotas(Quotas):
                 continue
             bill = self._bills.get(name) or _Bill()
             if operation.hash() in bill.held or self._is_large_forgery(name, operation):
-                kept.append(operation)  # it will change nothing
+                kept.append(operation)  # it takes no room: the document has it, or will refuse it
                 continue
             is_new = site not in bill.total and (site, name) not in paid
-            after_bytes = used[site] + _cost_bytes(operation) + DOCUMENT_BYTES * is_new
+            after_bytes = used[site] + _cost_bytes(operation)
+            if is_new:
+                after_bytes += DOCUMENT_BYTES
             if is_vouched:
                 fits = after_bytes <= self.site_bytes_max
-            elif not (fits := after_bytes <= self.site_bytes):
-                limits = limits or self._limits(operations, from_member=from_member)
+            elif after_bytes <= self.site_bytes:
+                fits = True
+            else:
+                if not limits:  # computed only when needed, because it decodes all operations
+                    limits = self._limits(operations, from_member=from_member)
                 fits = after_bytes <= limits[at] * self.site_bytes
             if fits:
                 used[site] = after_bytes
@@ -130,12 +144,12 @@ class SiteQuotas(Quotas):
         return is_large and not self._store.find(name).is_signed(operation)
 
     def remove(self, name: str) -> None:
-        """See Quotas."""
+        """Stop counting a deleted document, for all sites."""
         super().remove(name)
         self.by_site.subtract(self._bills.pop(name, _Bill()).total)
 
     def measure(self, document: Document) -> None:
-        """See Quotas."""
+        """Bring a document's bill up to date."""
         super().measure(document)
         bill = self._bills.setdefault(document.name, _Bill())
         if bill.generation != document.generation:
@@ -156,10 +170,11 @@ class SiteQuotas(Quotas):
             self._charge(bill, *bill.held[name])
 
     def _start_again(self, bill: _Bill, document: Document) -> None:
-        """Count only the document's name and its image."""
+        """Reset a bill to the cost of the empty document, plus that of its snapshot (image)."""
         for site, size_bytes in list(bill.total.items()):
             self._charge(bill, site, DOCUMENT_BYTES - size_bytes)
-        bill.generation, bill.count = document.generation, document.graph.floor
+        bill.generation = document.generation
+        bill.count = document.graph.floor
         bill.operations.clear()
         bill.held.clear()
         if document.image is not None:
@@ -167,8 +182,10 @@ class SiteQuotas(Quotas):
                 self._charge(bill, site, size_bytes)
 
     def _charge(self, bill: _Bill, site: str, size_bytes: int) -> None:
-        # Each site pays for the name. It stays, even if the site's waiting operations are dropped.
-        size_bytes += DOCUMENT_BYTES * (site not in bill.total)
+        # Each site also pays once for the empty document. That cost is never refunded, because the
+        # document stays even if the site's waiting operations are dropped.
+        if site not in bill.total:
+            size_bytes += DOCUMENT_BYTES
         bill.total[site] += size_bytes
         self.by_site[site] += size_bytes
 

@@ -51,12 +51,13 @@ from dwcp_runtime.wire.backup import Versions, Witness
 from dwcp_runtime.wire.gossip import GossipMessage
 
 REQUEST_BYTES: Final = 8192
-"""What an HTTP request counts in addition to its body."""
+"""The size that an HTTP request counts for in the queue, in addition to its body."""
 READY_BYTES: Final = 65_536
 """Frames for a connection are made in advance, until they have this size together."""
 RECEIPTS_MAX: Final = 4096
 """Beyond this many frames for a client, receipts are dropped. The client claims them again."""
 STOP_S_MAX: Final = 5.0
+# The owners in the queue for jobs that come from no known member or client.
 _LOG: Final = "log"
 _BACKUPS: Final = "backups"
 _STRANGERS: Final = "strangers"
@@ -119,7 +120,8 @@ class _Lane:
 
     def _add(self, frame: bytes) -> None:
         self._frames.append(frame)
-        # Checked afterwards: the connection may take the other frames at any moment, and then wait.
+        # Check only after appending. The connection may take the last frame at any moment, and
+        # would then wait without being woken.
         if len(self._frames) == 1:
             self._ready()
 
@@ -148,7 +150,7 @@ class DocumentThread:
         self._loop = asyncio.SelectorEventLoop()
         self._loop.set_default_executor(ThreadPoolExecutor(2, "dwcp-documents-slow"))
         self._loop.set_exception_handler(self._callback_failed)
-        # a daemon, so that an endless merge cannot keep the process from ending
+        # The thread is a daemon, so that an endless merge cannot keep the process from ending.
         self._thread = threading.Thread(target=self._main, name="dwcp-documents", daemon=True)
         self._queued = asyncio.Event()
         self._stop = asyncio.Event()
@@ -185,11 +187,11 @@ class DocumentThread:
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
         """Add an epoch record, for signing receipts and checking authors."""
-        self._read_agreed()  # a new member must know the frontiers before it signs receipts
+        self._read_agreed()  # a new member must know of compactions before it signs receipts
         _post(self._loop, self.member.enter, record, me, signer)
 
     async def hand_over(self) -> bool:
-        """See MemberDocuments. Returns True."""
+        """After this member's removal, wait until the others have its documents. Returns True."""
         await self._run_in_turn("hand-over", self.member.hand_over)
         return True
 
@@ -203,21 +205,22 @@ class DocumentThread:
                 _post(self._loop, self.member.follow, name, table.agreed(name), newest)
             return
         self.member.quotas.follow(self._keys())
-        self._offer(_LOG, partial(self.member.deliver, request), sum(map(len, request.operations)))
+        size_bytes = sum(map(len, request.operations))
+        self._offer(_LOG, partial(self.member.deliver, request), size_bytes)
 
     # --- members (mesh.PeerDocuments) -----------------------------------------------------------
 
     def connected(self, member: int) -> None:
-        """See LowPriorityFrames."""
+        """Start sending to a member, because our connection to it is up."""
         self._put(member, self._open_lane(member, partial(self._wake_member, member)))
 
     def lost(self, member: int) -> None:
-        """See LowPriorityFrames."""
+        """Stop sending to a member, because our connection to it has ended."""
         self._close_lane(member)
         self._put(member, partial(self.member.disconnect, member))
 
     def next_frame(self, member: int) -> bytes | None:
-        """See LowPriorityFrames; for a client's connection too."""
+        """Take the next frame for a member or a client, or return None if none is ready."""
         lane = self._lanes.get(member)
         return None if lane is None else lane.next()
 
@@ -228,9 +231,8 @@ class DocumentThread:
 
     def receive(self, member: Link, message: GossipMessage, size_bytes: int) -> None:
         """Queue a member's message about documents, or drop and count it."""
-        if not self._offer(
-            member, partial(self.member.take, member, message, size_bytes), size_bytes
-        ):
+        take = partial(self.member.take, member, message, size_bytes)
+        if not self._offer(member, take, size_bytes):
             self._dropped_bytes[member] += size_bytes
         elif dropped_bytes := self._dropped_bytes.pop(member, 0):
             self._put(member, partial(self.member.dropped, member, dropped_bytes))
@@ -242,7 +244,7 @@ class DocumentThread:
     # --- clients (api.host.DocumentService) -----------------------------------------------------
 
     def join(self, client: bytes, wake: Callable[[], None]) -> Link | None:
-        """See DocumentService."""
+        """Add a client's connection. Returns its number, or None if the client's queue is full."""
         owner = self._owner(client)
         if not self.queue.fits(owner, 0):
             return None
@@ -252,53 +254,55 @@ class DocumentThread:
         return self._next_link
 
     def _owner(self, client: bytes) -> Hashable:
-        """Whose turn a client uses. A site must not get more turns by creating clients."""
+        """The client's owner in the queue. A site's clients share one, so more gain it nothing."""
         site = self.member.authors.site_of(client)
         return client if site is None else ("site", site)
 
     def leave(self, link: Link) -> None:
-        """See DocumentService."""
+        """Remove a client's connection."""
         self._close_lane(link)
         self._put(self._clients.pop(link), partial(self.member.disconnect, link))
 
     def receive_from_client(self, link: Link, message: ClientGossip, size_bytes: int) -> bool:
-        """See DocumentService."""
+        """Queue a client's message. Returns False if the client's queue is full."""
         take = partial(self.member.take, link, message, size_bytes)
         return self._offer(self._clients[link], take, size_bytes)
 
     def allows(self, client: bytes, document: str, *, write: bool) -> bool:
-        """See DocumentService: roles on the key documents/NAME."""
+        """True if the client has this right on the key documents/NAME."""
         keys = self._keys()
         if keys is None:
-            # During a state transfer the roles are unknown, and doubt means no.
+            # During a state transfer the roles are unknown, so refuse.
             return False
         return keys.access.covers(client, document_key(document), b"", write=write)
 
     def within_quota(self, operations: Sequence[Operation]) -> tuple[Operation, ...]:
-        """See DocumentService."""
+        """Return the operations that fit their authors' quotas."""
         self.member.quotas.follow(self._keys())
         return self.member.quotas.within(operations)
 
     def rights(self, client: bytes) -> bytes | None:
-        """See DocumentService."""
-        if (keys := self._keys()) is None:
+        """Return the client's encoded rights, or None during a state transfer."""
+        keys = self._keys()
+        if keys is None:
             return None
         return encode(keys.access.of(client).rights)
 
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
-        """See DocumentService. Nobody has checked the authors' signatures yet."""
+        """Apply operations from an HTTP request, and return receipts for the valid ones."""
+        # The signatures are not checked yet, so the job must not count towards the named authors.
         size_bytes = sum(len(operation.body) for operation in operations)
         work = partial(self.member.submit, document, operations)
         return await self._run_in_turn(_STRANGERS, work, size_bytes)
 
     def count(self) -> int:
-        """See DocumentService."""
+        """The number of documents."""
         return len(self.member.store)
 
     async def holdings(
         self, state: bytes, site: str | None = None, known: Versions | None = None
     ) -> tuple[list[Holding], Witness]:
-        """See DocumentService."""
+        """Return the documents for a backup, and this member's signed list of their versions."""
 
         async def copy() -> tuple[list[Holding], Witness]:
             member = self.member
@@ -310,13 +314,13 @@ class DocumentThread:
         return await self._run_in_turn(("site", site) if site else _BACKUPS, copy)
 
     async def view(self, client: bytes, document: str) -> bytes | None:
-        """See DocumentService."""
+        """Return a document as JSON, or None if it does not exist."""
         return await self._run_in_turn(
             self._owner(client), partial(self.member.views.view, document, self._rules())
         )
 
     async def conflicts(self, client: bytes, document: str | None) -> bytes:
-        """See DocumentService."""
+        """Return a JSON report on conflicts, for one document or all that the client may read."""
         keys = self._keys()
         may_read = None if keys is None else keys.access.reader(client)
 
@@ -329,7 +333,7 @@ class DocumentThread:
         )
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
-        """See DocumentService."""
+        """Wait until the document has another version than this one, and return the new version."""
         return await self._run_in_turn(
             self._owner(client), partial(self.member.views.changed, document, version)
         )
@@ -341,8 +345,14 @@ class DocumentThread:
     # --- from the main loop to the documents' loop ----------------------------------------------
 
     def _read_agreed(self) -> FrontierVotes | None:
-        """Also tells the member, in order with `deliver`: a state transfer skips entries."""
-        if (keys := self._keys()) is None:
+        """Read from the store which documents exist, and the votes on compacting them.
+
+        This also creates and deletes the member's documents to match. `deliver` alone would miss
+        the log entries that a state transfer skips. Both post from the main loop, so they stay in
+        order.
+        """
+        keys = self._keys()
+        if keys is None:
             return None
         agreed = FrontierVotes.of(keys)
         newest = keys.frontiers.registry().incarnation
@@ -423,7 +433,7 @@ class DocumentThread:
                 owner, job = taken
                 began_s = time.thread_time()
                 self._supervisor.guard("documents", job)()
-                await asyncio.sleep(0)  # what the job has started belongs to its cost
+                await asyncio.sleep(0)  # let tasks that the job started run, and count their time
                 self.queue.charge(owner, time.thread_time() - began_s)
             await self._queued.wait()
 

@@ -1,12 +1,15 @@
-"""Votes for which old edits of documents can be deleted, and deletes them once members agree.
+"""Votes on deleting the old edits of documents, and deletes them once the members agree.
+
+A snapshot, the *image*, replaces a document's operations (signed edits) up to a *frontier*. A vote
+names the frontier's newest operations, its *heads*, and the digest of the image.
 
     due (documents.compaction) ──> image made on a thread ──> vote ──log──> FrontierTable
                                                                                  │
     rows replaced <── our own image, or one from another member <── agreed <─────┘
 
 A member votes for every frontier that it finds acceptable, so a liar cannot split the votes. It
-proposes one itself if there is none, or if those that there are find no quorum. Ages are measured
-in the time that this member has been running. No wall clock has a say.
+proposes its own frontier if none is acceptable, or if none finds a quorum for several rounds. Ages
+are measured in this member's running time, so a wrong wall clock cannot delete edits early.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ VOTE_PAUSE_S: Final = 0.1
 DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
 """How many documents a member votes on in a round. All members choose in the same order."""
 _CLOCK: Final = ""
-"""The running time is saved like the ages of a document, under a name that none can have."""
+"""The running time is saved like a document's ages, under this name that no document can have."""
 
 _log = logging.getLogger(__name__)
 
@@ -55,26 +58,29 @@ class FrontierVotes:
 
     @classmethod
     def of(cls, keys: KeyStore) -> FrontierVotes:
-        """Copy it from the store."""
+        """Copy the frontiers and votes from the store."""
         retention_s = keys.strategies.settings.retention_s or compaction.RETENTION_S
         return cls(keys.frontiers.all(), keys.frontiers.votes(), retention_s)
 
 
 @dataclass(slots=True)
 class _Attempt:
-    """The work on a document's next frontier: images' digests by heads, and the newest image."""
+    """The progress towards one document's next frontier."""
 
     rounds: int = 0
     proposed: tuple[bytes, ...] | None = None
     digests: dict[tuple[tuple[bytes, ...], bool], bytes] = field(default_factory=dict)
+    """The digests of the images that we have computed, by (heads, `Frontier.forgets`)."""
     image: bytes = b""
+    """The image that we computed last. If it wins, it need not be computed again."""
 
 
 class OperationAges:
     """Tracks the age of a document's operations, across restarts.
 
-    A mark records the newest operation at a given time. All earlier operations were here too,
-    unless the document was renumbered. `saved` are the marks from before a restart.
+    A *mark* is a time, and the hash of the document's newest operation at that time. All operations
+    before it are at least as old. Rebuilding a document can change their order, and so drops its
+    marks. `saved` are the marks from before a restart.
     """
 
     def __init__(self, saved: Mapping[str, Marks]) -> None:
@@ -84,10 +90,11 @@ class OperationAges:
         self._changes: dict[str, tuple[bytes, float]] = {}
 
     def idle_s(self, document: Document, now_s: float) -> float:
-        """For how long the calls since this member's start have seen the same version."""
+        """The time since a call of this method first saw the document's current version."""
         version, since_s = self._changes.get(document.name, (b"", now_s))
         if version != document.graph.state():
-            version, since_s = self._changes[document.name] = document.graph.state(), now_s
+            since_s = now_s
+            self._changes[document.name] = (document.graph.state(), since_s)
         return now_s - since_s
 
     def keep(self, names: Collection[str]) -> None:
@@ -100,29 +107,39 @@ class OperationAges:
         return self._marks.setdefault(name, deque(self._saved.get(name, ())))
 
     def count_old(self, document: Document, now_s: float, retention_s: float) -> int:
-        """The number of the document's first operations that were stored `retention_s` ago."""
+        """Count the document's first operations that have been here for at least `retention_s`."""
         marks = self._of(document.name)
         generation = self._generations.setdefault(document.name, document.generation)
-        if generation != document.generation or (marks and marks[-1][0] > now_s):
-            marks.clear()  # renumbered, or the saved running time was lost
+        has_lost_clock = bool(marks) and _time_s(marks[-1]) > now_s
+        if generation != document.generation or has_lost_clock:
+            marks.clear()
             self._generations[document.name] = document.generation
-        while len(marks) > 1 and now_s - marks[1][0] >= retention_s:
+        # Of the marks that are old enough, only the newest matters.
+        while len(marks) > 1 and now_s - _time_s(marks[1]) >= retention_s:
             marks.popleft()
-        if not marks or now_s - marks[0][0] < retention_s:
+        if not marks or now_s - _time_s(marks[0]) < retention_s:
             return 0
-        return document.graph.numbers.get(marks[0][1], -1) + 1
+        _, last_old = marks[0]
+        return document.graph.numbers.get(last_old, -1) + 1
 
     def mark(self, document: Document, now_s: float, retention_s: float) -> Marks | None:
-        """Mark the current operations, all durable. Returns the marks to save if one is new."""
+        """Add a mark if one is due. Returns all marks to save, or None if nothing has changed."""
         marks = self._of(document.name)
         graph = document.graph
         if not len(graph):
             return None
         newest = graph.hashes[len(graph) - 1]
-        if marks and (marks[-1][1] == newest or now_s - marks[-1][0] < retention_s / MARKS_MAX):
-            return None
+        if marks:
+            marked_s, marked_hash = marks[-1]
+            if marked_hash == newest or now_s - marked_s < retention_s / MARKS_MAX:
+                return None
         marks.append((now_s, newest))
         return tuple(marks)
+
+
+def _time_s(mark: tuple[float, bytes]) -> float:
+    time_s, _ = mark
+    return time_s
 
 
 class FrontierVoter:
@@ -150,10 +167,11 @@ class FrontierVoter:
     async def run(self) -> None:
         """Check periodically, until cancelled."""
         ages = self._documents.ages
-        saved_s = max((marks[-1][0] for marks in ages.values() if marks), default=0.0)
+        saved_s = max((_time_s(marks[-1]) for marks in ages.values() if marks), default=0.0)
         began_s = time.monotonic() - saved_s
         while True:
-            await asyncio.sleep(self.check_every_s * random.uniform(0.5, 1.5))  # noqa: S311 not all at once
+            # The pause is random, so that the members don't all check at the same moment.
+            await asyncio.sleep(self.check_every_s * random.uniform(0.5, 1.5))  # noqa: S311
             now_s = time.monotonic() - began_s
             if now_s - saved_s >= SAVE_CLOCK_S and len(self._documents.store):
                 saved_s = now_s
@@ -167,7 +185,10 @@ class FrontierVoter:
         """Apply the agreed frontiers, and then vote. `now_s` is this member's running time."""
         documents = self._documents
         retention_s = agreed.retention_s
-        behind = {name for name, one in agreed.frontiers if not await self._follow(name, one)}
+        behind = set()
+        for name, frontier in agreed.frontiers:
+            if not await self._follow(name, frontier):
+                behind.add(name)
         documents.make_room()
         self._ages.keep(documents.store.names())
         dues: dict[Document, compaction.Due] = {}
@@ -185,7 +206,7 @@ class FrontierVoter:
                 await documents.writer.keep_ages(document.name, marks)
             await asyncio.sleep(0)
         work = documents.quotas.by_urgency(list(dues))[:DOCUMENTS_AT_ONCE]
-        self._attempts = {one: self._attempts.get(one, _Attempt()) for one in work}
+        self._attempts = {document: self._attempts.get(document, _Attempt()) for document in work}
         for document in work:
             try:
                 await self._vote(agreed.votes, document, dues[document])
@@ -203,19 +224,24 @@ class FrontierVoter:
         attempt = self._attempts[document]
         own = votes.get(self._documents.signer.public_key, Votes(0, ()))
         self._counter = max(self._counter, own.stamp_ms)
-        # Only each member's newest vote: a liar must not make us compute any number of images.
-        newest = (dict(one.votes).get(name) for one in votes.values())
-        wanted = dict.fromkeys(one.heads for one in newest if one is not None)
+        # Look only at each member's newest vote, so that a liar cannot make us compute many images.
+        newest = (dict(member_votes.votes).get(name) for member_votes in votes.values())
+        wanted = dict.fromkeys(frontier.heads for frontier in newest if frontier is not None)
         if attempt.proposed is not None:
             wanted[attempt.proposed] = None
         acceptable = [heads for heads in wanted if compaction.is_acceptable(document, due, heads)]
         attempt.rounds += 1
-        if not acceptable or not attempt.rounds % compaction.STALLED_ROUNDS:
+        is_stalled = attempt.rounds % compaction.STALLED_ROUNDS == 0
+        if not acceptable or is_stalled:
             attempt.proposed = compaction.proposal(document, due)
             acceptable.append(attempt.proposed)
-        attempt.digests = {k: v for k, v in attempt.digests.items() if k[0] in acceptable}
+        attempt.digests = {
+            (heads, forgets): digest
+            for (heads, forgets), digest in attempt.digests.items()
+            if heads in acceptable
+        }
         for heads in dict.fromkeys(acceptable):
-            # Computed here, and not believed: a liar's image would replace the document for good.
+            # Always compute the image ourselves. A liar's image would replace the document forever.
             forgets = compaction.may_forget(document, heads, attempt.rounds)
             if (heads, forgets) not in attempt.digests:
                 compute = document.image_input(heads).image

@@ -1,7 +1,8 @@
-"""A queue of jobs between two threads, in which no owner can crowd out the others.
+"""The queue through which a member's main loop hands jobs to the thread for documents.
 
-Each owner may queue a limited number of bytes. The next job is that of the owner who has used the
-least processor time while it was waiting.
+Each job has an *owner*, such as the client or member that caused it. No owner can crowd out the
+others. Each may queue only a limited number of bytes, and the next turn goes to the waiting owner
+whose jobs have used the least processor time.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ Job = Callable[[], None]
 
 
 class JobQueue:
-    """Jobs by owner, in order for each. There must be a limited number of owners."""
+    """Keeps each owner's jobs in order. The caller must limit the number of owners."""
 
     def __init__(self, share_bytes: int) -> None:
         self.bytes = 0
@@ -30,7 +31,7 @@ class JobQueue:
         self._held_bytes: Counter[Hashable] = Counter()
 
     def fits(self, owner: Hashable, size_bytes: int) -> bool:
-        """True if the owner may queue this much more. One job always fits."""
+        """True if the owner may queue a job of this size. An owner without jobs always may."""
         held_bytes = self._held_bytes[owner]
         return not held_bytes or held_bytes + size_bytes + JOB_BYTES <= self._share_bytes
 
