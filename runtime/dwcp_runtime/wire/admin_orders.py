@@ -1,6 +1,8 @@
 """Creates the admin's signed orders to change members, clients and settings.
 
-Pure: no clock, no randomness, no I/O. docs/how-to/members.md describes the changes.
+A cluster's configuration is fixed for one *epoch*, and written in that epoch's record. The first
+record is the *genesis*. An order, signed with the admin key, asks the members to start the next
+epoch with a changed record. docs/how-to/members.md describes the changes. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -23,17 +25,18 @@ from dwcp_runtime.wire.switch import AdminOrder
 def admin_change(
     genesis: EpochRecord, record: EpochRecord, admin: Signer, successor: Signer
 ) -> AdminChange:
-    """Sign that `successor` is the admin key from the epoch after `record` on."""
+    """Make `successor` the admin key from the next epoch on. The old and the new key both sign."""
     epoch = record.epoch + 1
     key = successor.public_key
-    signed = AdminChange(epoch, key, bytes(64), bytes(64)).signing_bytes(genesis.hash())
+    unsigned = AdminChange(epoch, key, bytes(64), bytes(64))
+    signed = unsigned.signing_bytes(genesis.hash())
     return AdminChange(epoch, key, admin.sign(signed), successor.sign(signed))
 
 
 def signed_order(chain: RecordChain, admin: Signer, **changes: Any) -> AdminOrder:
-    """Sign an order that keeps everything but these fields of AdminOrder.
+    """Sign an order. `changes` are fields of AdminOrder, and everything else stays as it is.
 
-    They must include `expires_ms`, or the order has expired from the start.
+    `changes` must include `expires_ms`. With its default of 0, the order has already expired.
     """
     record = chain.current
     unchanged = AdminOrder(record.epoch, record.protocol, record.members, bytes(64))
@@ -43,6 +46,6 @@ def signed_order(chain: RecordChain, admin: Signer, **changes: Any) -> AdminOrde
 
 
 def invitation(genesis: SignedGenesis, chain: RecordChain, admin: Signer) -> Invitation:
-    """Build the invitation for a new replica, with the admin's anchor of the current record."""
+    """Build what a new replica needs to join: the records, with the newest signed by the admin."""
     anchor = sign_anchor(chain.genesis, chain.current, admin)
     return Invitation(genesis, PackedRecords.of(chain.certified), anchor)

@@ -1,4 +1,8 @@
-"""The backup format: a cluster's genesis, epoch records, certified state and later log entries.
+"""The format of a backup, and the permit that allows taking one.
+
+A backup contains the cluster's configurations (its *epoch records*, of which the first is the
+*genesis*), its state at a checkpoint, the log entries after that, and its shared documents. A
+document consists of a snapshot, its *image*, and the signed edits after it, its *operations*.
 
 A backup is a sequence of parts. Each part is preceded by its length (4 bytes, big endian):
 
@@ -12,8 +16,8 @@ DOCUMENTS is BackupWitnesses, and then for each document, in the order of their 
 
     BackupDocument, BackupImage ..., BackupOperations ...
 
-An incremental backup leaves out the images and operations that its chain already has. A member
-sends its state and its documents separately, each with a BackupEnd.
+An incremental backup leaves out the images and operations that earlier backups already have. A
+member sends its state and its documents separately, each with a BackupEnd.
 
 A backup that was cut at a point in time has BackupLinks between its last entry and BackupEnd.
 
@@ -28,7 +32,7 @@ the cluster's genesis:
 - Authors sign the operations of documents, and the state contains the digests of their images.
 - Members sign which versions of which documents they have.
 
-Former members' keys can make all these signatures too: see dwcp/trusted_history.py.
+The keys of former members could forge such a history. dwcp/trusted_history.py deals with that.
 """
 
 from __future__ import annotations
@@ -53,19 +57,19 @@ PART_BYTES_MAX: Final = 32 * 1024 * 1024
 PERMIT_MS_MAX: Final = 3_600_000
 """The longest time for which a permit is valid: one hour."""
 WITNESSES_MAX: Final = 1024
-"""Far more than a cluster has members."""
+"""A limit for decoding, far above the number of members of any cluster."""
 RESULT_MARKS_MAX: Final = 16_384
-"""Far more entries than a restart executes again."""
+"""A limit for decoding, far above the number of entries that a restart executes again."""
 RESULTS_HASH_BYTES: Final = 16
 _LENGTH_BYTES: Final = 4
 
 
 class ResultMark(Struct, frozen=True, array_like=True):
-    """The hash of all results of a user's machine, up to step `place` of entry `index`.
+    """The hash of all results of a user's state machine, up to step `place` of entry `index`.
 
     It also has the keys' revision, the machine's size and the quota's alarm at that point. Marks
-    are signed only where commands are skipped. Otherwise a false one can only make a backup fail,
-    as any other damage can.
+    are signed only in a backup with `SkippedCommands`. In other backups they need no signature,
+    because a false mark can only make the backup fail, like any other damage.
     """
 
     index: Count
@@ -82,8 +86,8 @@ ResultMarks = Annotated[tuple[ResultMark, ...], Meta(max_length=RESULT_MARKS_MAX
 class SkippedCommands(Struct, frozen=True, array_like=True):
     """Says that the machine's commands in entry `first_index` and later ones are not restored.
 
-    It is signed with the key on the volume that was read, so that whoever stores a backup cannot
-    add it. Every command that reads such a backup warns of the loss.
+    It is signed by the member from whose volume the backup was read, so whoever stores the backup
+    cannot add it. Every command that reads such a backup warns of the loss.
     """
 
     first_index: Count
@@ -165,11 +169,11 @@ class Witness(Struct, frozen=True, array_like=True):
 class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
     """The start of the documents: the members whose edits are all in the backup.
 
-    The first `others` of them belong to other sites. They were asked earlier, and sent no edits.
+    The first `others` witnesses belong to other sites. They were asked earlier, and sent no edits.
 
-    With `is_unmerged`, the backup was taken without the earlier documents of its chain. A restore
-    then ignores invalid edits, and the witnesses whose versions it cannot reach. A forger gains
-    nothing by setting this, because it could also remove those witnesses.
+    `is_unmerged` means that this incremental backup was taken without reading the documents of the
+    earlier backups. A restore then ignores invalid edits, and witnesses whose versions it cannot
+    rebuild. A forger gains nothing by setting the flag, as it could also remove those witnesses.
     """
 
     witnesses: tuple[Witness, ...]
@@ -183,9 +187,9 @@ class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesse
 
 
 class HeldVersion(Struct, frozen=True, array_like=True):
-    """What a witness has of a document: its image's number and digest, and its heads.
+    """A witness's version of a document: its image's number and digest, and its newest operations.
 
-    Without an image, the number is 0 and the digest is that of no bytes.
+    Without an image, `compactions` is 0, and `image` is the digest of an empty byte string.
     """
 
     compactions: Count
@@ -199,7 +203,7 @@ Versions = dict[str, HeldVersion | None]
 
 
 class BackupDocument(Struct, frozen=True, array_like=True, tag="backup-document"):
-    """The start of one document, and its version at each witness, or None if it lacks it."""
+    """The start of a document. `versions` has one entry for each witness, None if it has none."""
 
     name: DocumentName
     versions: Annotated[tuple[HeldVersion | None, ...], Meta(max_length=WITNESSES_MAX)]
@@ -290,7 +294,8 @@ def parts_of(pieces: Iterable[bytes]) -> Iterator[BackupPart]:
 
 
 def _decoded(body: bytes) -> BackupPart:
-    if body.startswith(_HEAD, 1) and not body.startswith(_HEAD + _encoder.encode(FORMAT), 1):
+    is_head = body.startswith(_HEAD, 1)
+    if is_head and not body.startswith(_HEAD + _encoder.encode(FORMAT), 1):
         raise OtherBackupFormatError(OTHER_FORMAT)
     try:
         return _decode(body)
@@ -301,9 +306,10 @@ def _decoded(body: bytes) -> BackupPart:
 class Permit(Struct, frozen=True, array_like=True):
     """The admin's permission to read the whole state until `expires_ms` (Unix milliseconds).
 
-    `witness_sig` allows only reading the documents' names and versions. A site shows nothing else
-    to other sites, because they could replay `sig` at its own members. It ends with the version
-    of the policy, so that an evicted site cannot replay it either.
+    `witness_sig` allows only reading the documents' names and versions. If several organizations
+    (sites) run the cluster, they show each other only this signature. Another site could use `sig`
+    to read the state from the signer's members. `witness_sig` is valid for one version of the
+    sites' policy, so a site cannot use it after its eviction.
     """
 
     expires_ms: Count
@@ -312,8 +318,9 @@ class Permit(Struct, frozen=True, array_like=True):
 
     def signed(self, genesis: bytes, signer: Signer, policy_version: int = 0) -> Permit:
         """A copy with both signatures."""
-        texts = self.signing_bytes(genesis), self.witness_bytes(genesis, policy_version)
-        return Permit(self.expires_ms, *map(signer.sign, texts))
+        sig = signer.sign(self.signing_bytes(genesis))
+        witness_sig = signer.sign(self.witness_bytes(genesis, policy_version))
+        return Permit(self.expires_ms, sig, witness_sig)
 
     def witness_bytes(self, genesis: bytes, policy_version: int) -> bytes:
         """The bytes that `witness_sig` covers."""

@@ -1,5 +1,17 @@
 """Messages that end an epoch and start the next one (epochs.md, Switching).
 
+An *epoch* is a period with fixed members and one protocol, Raft or PBFT. Its *record* lists them.
+An epoch ends in four steps:
+
+1. A *trigger* proves that it must end: a committed SWITCH entry, proof that the leader lied, or the
+   complaints of d+1 members. Here, d is the number of members that may lie or be down.
+2. Each member stops voting, and signs a `Seal` that shows its log.
+3. The members agree on the next record, which is computed from a quorum's seals. They use a PBFT
+   instance that decides only this one value, the *slot*.
+4. Each member of the new epoch announces that it is ready.
+
+The design page uses other names for the messages:
+
 | epochs.md | here |
 |---|---|
 | PANIC | `Panic`. d+1 of them are a trigger: `Panics` |
@@ -34,19 +46,19 @@ from dwcp_runtime.wire.switch import AdminOrder, SwitchRequest, VersionOffer
 
 
 class Panic(Struct, frozen=True, array_like=True, tag="panic"):
-    """A member wants `epoch` to end, because it sees no progress or a proof that somebody lied."""
+    """A member wants `epoch` to end, because progress has stopped or somebody provably lied."""
 
     epoch: Count
     member: MemberId
     sig: Signature
 
     def signing_bytes(self, scope: Scope) -> bytes:
-        """What the member signs."""
+        """The bytes that the member signs."""
         return scope.signing_bytes("panic", self.epoch.to_bytes(8, "big"))
 
 
 class Panics(Struct, frozen=True, array_like=True, tag="panics"):
-    """PANICs of d+1 members."""
+    """The PANICs of d+1 members, which are enough to end the epoch."""
 
     panics: Annotated[tuple[Panic, ...], Meta(max_length=VOTES_MAX)]
 
@@ -70,7 +82,7 @@ Trigger = Panics | Equivocation | Fork | SwitchProof
 class Seal(Struct, frozen=True, array_like=True, tag="seal"):
     """The log that a member holds when it ends `epoch`.
 
-    Afterwards it signs nothing else in that log.
+    Afterwards the member signs nothing else for that log.
 
     The fields are those of a VIEW-CHANGE, plus the trigger that ended the epoch. A member signs one
     SEAL per epoch and repeats the same bytes.

@@ -1,11 +1,15 @@
 """The messages with which members find out which of their documents differ.
 
-member A                         member B
-                             <-- RootDigest (if A has the same, that is all)
-Digests (one for each part) -->
-                             <-- Versions (of the parts that differ)
-Sync (a summary)            -->
-                             <-- Sync (what A lacks, and a summary) ...
+Documents are divided into PARTS groups, so that members need not list all their versions:
+
+    member A                         member B
+                                 <-- RootDigest (the exchange ends here if A has the same)
+    Digests (one for each part)  -->
+                                 <-- Versions (of the documents in the parts that differ)
+    SyncMessage (what A has)     -->
+                                 <-- SyncMessage (the edits that A lacks, and what B has) ...
+
+This module also has the decoder for all frames between members.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ class Digests(Struct, frozen=True, array_like=True, tag="doc-digests"):
 
 
 class Version(Struct, frozen=True, array_like=True):
-    """A document, and a digest of its heads."""
+    """A document's name, and the digest of its newest edits, which identifies its version."""
 
     document: DocumentName
     state: Hash
@@ -64,7 +68,7 @@ class Versions(Struct, frozen=True, array_like=True, tag="doc-versions"):
 
 
 class Receipts(Struct, frozen=True, array_like=True, tag="doc-receipts"):
-    """A member's receipts, for the client that asked for them."""
+    """A member's signed confirmations of stored edits. The receiver passes them on to a client."""
 
     receipts: Annotated[tuple[Receipt, ...], Meta(max_length=CLAIMS_MAX)]
 
@@ -80,7 +84,7 @@ GossipMessage = (
     | Claim
     | Receipts
 )
-"""Sent between members."""
+"""All messages about documents that members send each other."""
 PeerFrame = Frame | GossipMessage | StateSamples
 """Everything that can arrive on a connection between members."""
 

@@ -1,4 +1,4 @@
-"""Pings between members, which measure the links between them, and the union of all peer frames.
+"""The pings with which members measure the round-trip time and the bandwidth between them.
 
 The ping travels on the connection that the asking member opened, and the pong on the one that the
 other member opened. The pong is signed over the nonce and both members' keys. A lying member can
@@ -54,7 +54,7 @@ class Pong(Struct, frozen=True, array_like=True, tag="pong"):
 
 LinkMessage = Ping | Pong
 Frame = PeerMessage | LinkMessage
-"""Everything that can arrive on a peer connection after the handshake."""
+"""A message of the consensus protocol, a ping or a pong."""
 
 
 def pong_signing_bytes(genesis: bytes, nonce: bytes, asked_by: bytes, answered_by: bytes) -> bytes:

@@ -1,4 +1,9 @@
-"""The entries of the log, and proofs that a member lied. Headers are in `dwcp.wire.chain`."""
+"""The entries of the consensus log, and proofs that a member lied.
+
+An entry has a header (see `dwcp.wire.chain`), which the leader signs, and a body with a batch of
+*envelopes*: signed requests. A proof consists of signed statements of one member that contradict
+each other, so anybody can check it.
+"""
 
 from __future__ import annotations
 
@@ -101,9 +106,9 @@ class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
 class Fork(Struct, frozen=True, array_like=True, tag="fork"):
     """Proof that a leader signed entries of the same epoch and term on two different chains.
 
-    `other` is a sequence of linked headers. It begins at the index of `first` with a different
-    hash, and its last header is of the same term. `Equivocation` alone would miss a primary that
-    starts one view twice, from logs of different length (epochs.md, Equivocation proof).
+    `other` is a sequence of linked headers. Its first header has the same index as `first`, but a
+    different hash. Its last header has the same term as `first`. `Equivocation` alone would miss a
+    leader that starts a term twice, from logs of different length (epochs.md, Equivocation proof).
     """
 
     first: EntryHeader

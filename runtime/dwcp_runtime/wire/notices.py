@@ -1,4 +1,9 @@
-"""What a site's operator tells the other sites, through its members (docs/design/sites.md)."""
+"""The signed notices through which the operators of several sites coordinate.
+
+A *site* is one of several organizations that run a cluster together, under a common *policy*. Each
+site's operator puts a notice on its own members, and the other operators read it there. That is how
+they collect the signatures to found the cluster or to change the policy (docs/design/sites.md).
+"""
 
 from __future__ import annotations
 
@@ -19,13 +24,16 @@ NONCE_HEADER: Final = "DWCP-Nonce"
 
 
 class Notice(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a site wants, and what it has signed for that.
+    """The policy that a site wants, and the signatures that it contributes.
 
-    - `policy`: the one in its manifest.
-    - `genesis`: the hash of its genesis, or of the one with which it is ready to found the cluster.
-    - `signatures`: those of members on the genesis, in their order.
-    - `configuration`: that of its newest record, once the cluster is founded. New sites rely on it.
-    - `obstacle`: why it does not go ahead.
+    - `policy`: the policy in the site's manifest.
+    - `genesis`: the hash of the cluster's first record. Before the founding, this is the record
+      that the site is ready to use.
+    - `signatures`: the members' signatures on that record, in the order of the members.
+    - `configuration`: the hash of the configuration in the newest record. New sites rely on it.
+    - `approval`: the site's signed consent to a new policy.
+    - `listed`: the site's signed list of its members and clients.
+    - `obstacle`: the reason why the site does not go ahead, if there is one.
     """
 
     cluster: str
@@ -43,18 +51,20 @@ _decode: Callable[[bytes], Notice] = canonical_decoder_of(Notice)
 
 
 def sign_notice(notice: Notice, signer: Signer) -> bytes:
-    """The signature, then the notice."""
+    """Encode a notice, with its signature in front."""
     body = msgspec.msgpack.encode(notice)
     return signer.sign(unscoped("notice", body)) + body
 
 
 def read_notice(signed: bytes, key: bytes, verifier: Verifier) -> Notice | None:
-    """The notice, or None if this key has not signed it. Raises msgspec.DecodeError."""
+    """Decode a notice. Returns None if this key has not signed it. Raises msgspec.DecodeError."""
     sig = signed[:SIGNATURE_BYTES]
     body = signed[SIGNATURE_BYTES:]
-    return _decode(body) if body and verifier.verify(key, unscoped("notice", body), sig) else None
+    if not body or not verifier.verify(key, unscoped("notice", body), sig):
+        return None
+    return _decode(body)
 
 
 def put_signing_bytes(nonce: str, signed: bytes) -> bytes:
-    """What a site signs to replace the notice at the member that has chosen this nonce."""
+    """The bytes that a site signs to store a notice. The member's nonce prevents a replay."""
     return unscoped("put-notice", msgspec.msgpack.encode((nonce, signed)))

@@ -1,8 +1,12 @@
-"""Messages between replicas.
+"""The messages with which replicas agree on the log, in PBFT and in Raft.
 
-One chain entry is a header and a body. The term's leader signs the header (epochs.md: APPEND);
-every vote names an entry by its hash, and the hash covers all earlier entries. In a PBFT epoch, the
-term is the view. The paper's messages have these names:
+An *epoch* is a period with fixed members and one of these protocols. A log entry has a header and a
+body, and the leader signs the header. A vote names an entry by its hash, which also covers all
+earlier entries. A quorum's votes form a *certificate*. An entry is *prepared* after a quorum of
+`Prepare` votes, and *final* after a quorum of `Commit` votes.
+
+In a PBFT epoch, the leader is called the primary, the other members are backups, and a term is a
+view. The paper's messages have these names:
 
 | paper (Castro and Liskov 1999) | here |
 |---|---|
@@ -10,7 +14,7 @@ term is the view. The paper's messages have these names:
 | PREPARE | `Prepare`: echoes the signed header, so that equivocation shows at once |
 | COMMIT | `Commit` |
 | CHECKPOINT | `CheckpointVote` |
-| VIEW-CHANGE | `ViewChange`: the fields of a SEAL, plus the view |
+| VIEW-CHANGE | `ViewChange`: the new view, and the sender's log |
 | NEW-VIEW | `NewView`: the election certificate and the view's first, empty entry |
 
 In a Raft epoch, each term belongs to one member, like a view in PBFT (`EpochRecord.primary`). A
@@ -18,7 +22,7 @@ member is a candidate only in its own terms. Raft's messages (Ongaro 2014) have 
 
 | epochs.md | here |
 |---|---|
-| VOTE | `VoteRequest` shows a log, `Vote` binds it; q of those are a `VoteCertificate` |
+| VOTE | `VoteRequest` and `Vote`. A quorum's votes are a `VoteCertificate` |
 | APPEND | `Append`: entries for one follower, with certificates and heartbeats |
 | ACK, CERT-ACK | `Prepare` and `Commit`, to the leader only |
 """
@@ -241,12 +245,12 @@ class PreVote(Struct, frozen=True, array_like=True, tag="pre-vote"):
 class Append(Struct, frozen=True, array_like=True, tag="append"):
     """The leader of `term` sends one follower entries, certificates and a heartbeat.
 
-    Ongaro 2014, section 3.5. The entries follow the entry `prev`.
+    Ongaro 2014, section 3.5. The `prev_` fields name the entry that comes before `entries`.
 
     - `certificates` are the newest prepared certificate and final certificate, if the follower may
       not have them yet.
-    - `elections` are the certificates of the terms that begin in `entries`, and that of `term`
-      until the follower has joined it.
+    - `elections` are the election certificates of the terms that begin in `entries`. The
+      certificate of `term` is included until the follower has joined that term.
     - `beat` is a number that the follower repeats in its answer, or 0 if no answer is needed.
     """
 
@@ -285,7 +289,8 @@ class Appended(Struct, frozen=True, array_like=True, tag="appended"):
 class Forward(Struct, frozen=True, array_like=True, tag="forward"):
     """A backup forwards clients' requests, and its own, to the primary.
 
-    The first `overdue` of them have waited for a while, and the backup is timing them.
+    The first `overdue` requests have waited for a while. The backup measures how long the primary
+    takes to order them.
     """
 
     envelopes: tuple[Envelope, ...]
@@ -310,11 +315,12 @@ class Status(Struct, frozen=True, array_like=True, tag="status"):
 
     - `last`, `prepared`, `final` and `stable` are log indexes.
     - `mute`: the replica signs nothing, so nobody should wait for it as a primary.
-    - `proven`: the number of members of which the replica can prove that they lied in this epoch.
-    - `suspect`: the leader that the replica wants to replace, if any. `is_echo`: it has no reason
-      of its own, and only supports others.
-    - `clock_ms`: its reading of the cluster's clock. `wall_ms`: its wall clock, for the skew.
-    - `downloads`: it is receiving large messages, which may fill the links of its sources.
+    - `proven`: how many members have lied in this epoch, according to the replica's proofs.
+    - `suspect`: the leader that the replica wants to replace, if any.
+    - `is_echo`: the replica has no reason of its own for that, and only supports others.
+    - `clock_ms`: the replica's reading of the cluster's clock.
+    - `wall_ms`: its wall clock, from which others compute the clock skew.
+    - `downloads`: it is receiving large messages, which may fill the links to their senders.
     """
 
     epoch: Count
@@ -430,7 +436,8 @@ decode_message: Callable[[bytes], PeerMessage] = canonical_decoder_of(PeerMessag
 
 
 def is_proposal(message: PeerMessage) -> bool:
-    """True if a message extends the log. If it overtook another, the receiver would see a gap."""
+    """True if a message extends the log. Such messages must stay in order, or they leave a gap."""
     if type(message) is Append:
-        return not message.beat  # the leader knows that a numbered heartbeat can be early
+        # A numbered heartbeat may overtake entries, and the leader allows for that.
+        return not message.beat
     return type(message) in (PrePrepare, NewView)

@@ -1,9 +1,9 @@
 """Messages that replace a member's identity key (docs/how-to/members.md).
 
 The admin asks a member to create its next key. The member answers with the new public key, signed
-with both keys. The next epoch record then lists the new key under the member's name. Until then the
-member signs with its current key. The current key is erased once a quorum is ready in the new
-epoch.
+with both keys. The cluster then starts a new *epoch*, a period with fixed members and keys. That
+epoch's record lists the new key under the member's name. Until then the member signs with its
+current key. The current key is erased once a quorum is ready in the new epoch.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def request_fault(
 
     Returns None if the request is valid, otherwise a fixed word that names the fault.
     """
-    # Otherwise an old request of the admin could be replayed in a later epoch.
+    # Without this check, an old request of the admin could be replayed in a later epoch.
     if request.epoch != record.epoch:
         return "key-epoch"
     signed = request.signing_bytes(scope)
@@ -83,7 +83,7 @@ def next_key_fault(
 ) -> str | None:
     """Check a member's answer to `request`.
 
-    Returns None if it is valid, otherwise what is wrong.
+    Returns None if the answer is valid, and otherwise a description of the fault.
     """
     if (next_key.epoch, next_key.member) != (request.epoch, request.member):
         return "it answers another request"

@@ -1,7 +1,14 @@
-"""What sites may change, alone and together (docs/design/sites.md).
+"""The rules for what sites may change, alone and together (docs/design/sites.md).
 
-Members check these rules before they vote, and operators before they sign. Each rule is one
-function that returns what is wrong, or None. Pure: the time is an argument.
+A *site* is one of several organizations that run a cluster together without trusting each other.
+
+- The *policy* names the sites, and gives each a number of members and the right to write some key
+  prefixes. Changing it needs the *approvals* of sites that together have a quorum of the members.
+- A site's *list* names its own members and clients. The site can change it alone.
+- An *order* asks the members for one of these two changes.
+
+Members check these rules before they vote, and operators before they sign. Each `..._problem`
+function returns a description of what is wrong, or None. This module does no I/O and has no clock.
 """
 
 from __future__ import annotations
@@ -37,7 +44,7 @@ _HOST: Final = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")
 
 
 def policy_problem(policy: Policy) -> str | None:
-    """Check a policy by itself."""
+    """Check the rules for a policy that don't depend on the cluster's state."""
     sites = policy.sites
     n = policy.size
     names = {site.name for site in sites}
@@ -45,8 +52,9 @@ def policy_problem(policy: Policy) -> str | None:
         return "two sites share a name or a key: give each site its own"
     if not SITE_MEMBERS_MIN <= n <= SITES_MAX:
         return f"the policy has {n} members, but needs {SITE_MEMBERS_MIN} to {SITES_MAX}"
-    if wrong := next((site for site in sites if not is_address(site.address)), None):
-        return f"the address of {wrong.name} is not HOST:PORT"
+    for site in sites:
+        if not is_address(site.address):
+            return f"the address of {site.name} is not HOST:PORT"
     if len(msgspec.msgpack.encode(policy)) > POLICY_BYTES_MAX:
         return f"the policy is larger than {POLICY_BYTES_MAX} bytes: use fewer or shorter prefixes"
     if not policy.allow_dominant_site and (problem := dominance(policy)):
@@ -57,12 +65,12 @@ def policy_problem(policy: Policy) -> str | None:
 
 
 def dominance(policy: Policy) -> str | None:
-    """Name a site with more members than may lie."""
+    """Describe the sites that have more members than the cluster tolerates as liars, if any."""
     return _above(policy, liars(policy.size, "Byzantine"), "forge answers")
 
 
 def veto(policy: Policy) -> str | None:
-    """Name a site without which there is no quorum."""
+    """Describe the sites without which there is no quorum, if any."""
     return _above(policy, down_max(policy.size, "Byzantine"), "stop the cluster and veto a policy")
 
 
@@ -73,19 +81,20 @@ def _above(policy: Policy, members_max: int, power: str) -> str | None:
 
 
 def _prefixes_problem(policy: Policy, names: Collection[str]) -> str | None:
-    for one, other in permutations(policy.prefixes, 2):
-        if one.prefix.startswith(other.prefix):
-            return f"the prefixes {other.prefix!r} and {one.prefix!r} overlap: keep one of them"
-    for one in policy.prefixes:
-        if unknown := [name for name in one.write if name not in names]:
-            return f"{unknown[0]} may write {one.prefix!r}, but is not a site: remove it there"
+    for inner, outer in permutations(policy.prefixes, 2):
+        if inner.prefix.startswith(outer.prefix):
+            return f"the prefixes {outer.prefix!r} and {inner.prefix!r} overlap: keep one of them"
+    for rule in policy.prefixes:
+        for writer in rule.write:
+            if writer not in names:
+                return f"{writer} may write {rule.prefix!r}, but is not a site: remove it there"
     if policy.quota_bytes > QUOTA_BYTES_MAX:
         return "the prefixes and their history need more than 8 GiB: lower their quotas"
     return None
 
 
 def is_address(text: str) -> bool:
-    """True for a plain HOST:PORT. Other sites choose the addresses that everybody dials."""
+    """True for a plain HOST:PORT. This is strict, as we dial addresses that other sites choose."""
     host, _, port = text.rpartition(":")
     if len(host) > 253 or not re.fullmatch(r"[1-9][0-9]{0,4}", port) or int(port) > 65_535:
         return False
@@ -105,7 +114,7 @@ def is_address(text: str) -> bool:
 def list_problem(
     genesis: bytes, cluster: str, policy: Policy, listed: SiteList, verifier: Verifier
 ) -> str | None:
-    """Check a list by itself. `genesis` is as in `SiteStatement.signing_bytes`."""
+    """Check a site's list against a policy. For `genesis`, see `SiteStatement.signing_bytes`."""
     site = policy.site(listed.site)
     if site is None or listed.policy != policy.hash():
         return f"the list of {listed.site} is for another policy"
@@ -124,14 +133,14 @@ def list_problem(
 def signature_problem(
     genesis: bytes, site: Site, listed: SiteList, verifier: Verifier
 ) -> str | None:
-    """Only a site's own key lists its members. A mistyped key therefore never joins."""
+    """Check that the site has signed its list. This also catches a mistyped key in the policy."""
     if listed.is_signed(genesis, site.key, verifier):
         return None
     return f"the list of {site.name} is not signed with its key in the policy"
 
 
 def count_problem(site: Site, listed: SiteList) -> str | None:
-    """A site cannot give itself more votes."""
+    """Check the number of members, so that a site cannot give itself more votes."""
     if len(listed.members) == site.members:
         return None
     return (
@@ -140,8 +149,8 @@ def count_problem(site: Site, listed: SiteList) -> str | None:
 
 
 def names_problem(cluster: str, listed: SiteList) -> str | None:
-    """A member's name carries its site, so that no site can take the name of another's member."""
-    members = [one.member for one in listed.members]
+    """Check names and addresses. A member's name includes its site, so no other can take it."""
+    members = [entry.member for entry in listed.members]
     start = f"{cluster}-{listed.site}-"
     for member in members:
         if not re.fullmatch(re.escape(start) + "(0|[1-9][0-9]{0,8})", member.name):
@@ -149,7 +158,9 @@ def names_problem(cluster: str, listed: SiteList) -> str | None:
         scheme, _, address = member.client.partition("://")
         if not (scheme == "https" and is_address(address) and is_address(member.peer)):
             return f"the addresses of {member.name} are not HOST:PORT and https://HOST:PORT"
-    for names in ([one.name for one in members], [one.name for one in listed.clients]):
+    member_names = [member.name for member in members]
+    client_names = [client.name for client in listed.clients]
+    for names in (member_names, client_names):
         # Beyond ASCII, what is printable depends on the version of Python.
         are_plain = all(name.isascii() and name.isprintable() for name in names)
         if len(set(names)) < len(names) or not are_plain:
@@ -158,16 +169,19 @@ def names_problem(cluster: str, listed: SiteList) -> str | None:
 
 
 def proofs_problem(listed: SiteList, verifier: Verifier) -> str | None:
-    """Each key has signed its name. Otherwise a site could claim a key before its owner does."""
-    checks = [(one.member.identity, one.claim(), one.proof) for one in listed.members]
-    checks += [(c.key, client_claim(listed.site, c.name), c.proof) for c in listed.clients]
+    """Check that each key has signed its name, so that a site cannot list somebody else's key."""
+    checks = [(entry.member.identity, entry.claim(), entry.proof) for entry in listed.members]
+    checks += [
+        (client.key, client_claim(listed.site, client.name), client.proof)
+        for client in listed.clients
+    ]
     if all(verifier.verify(*check) for check in checks):
         return None
     return f"{listed.site} lists a key that has not signed its name"
 
 
 def keys_problem(sites: Sites) -> str | None:
-    """No key has two roles."""
+    """Check that no two members or clients share a key."""
     keys = [key for key, _ in sites.owners()]
     return None if len(set(keys)) == len(keys) else "two members or clients share a key"
 
@@ -183,7 +197,10 @@ def member_number(name: str) -> int:
 def order_problem(
     genesis: bytes, record: EpochRecord, order: SitesOrder, stamp_ms: int, verifier: Verifier
 ) -> str | None:
-    """Check an order under the current record, at an agreed time. `genesis` is its hash."""
+    """Check an order against the current record, at the cluster's time `stamp_ms`.
+
+    `genesis` is the hash of the cluster's first record. Returns the first problem that it finds.
+    """
     if record.trust != "Byzantine":
         return "sites need Byzantine trust"
     sites = sites_of(record)
@@ -206,66 +223,79 @@ def order_problem(
 
 
 def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str | None:
-    """Signatures expire, so that a site can withdraw them. Its own changes are limited."""
+    """Check that the order has not expired, and that a site does not change its list too often.
+
+    Signatures expire so that a site can withdraw its consent.
+    """
     if order.expires_ms < stamp_ms:
         return "a signature of the order has expired"
     if sites is None or order.approvals:
         return None
     for part, is_limited in _changed_parts(sites, order.lists[0]):
+        if not is_limited:
+            continue
         problem = f"{part} have had too many changes"
-        wait_ms = sites.rested_ms.get(part, 0) - (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS - stamp_ms
-        if is_limited and sites.changes.get(part, 0) >= CHANGES_PER_POLICY:
+        if sites.changes.get(part, 0) >= CHANGES_PER_POLICY:
             return f"{problem} under this policy: raise its version at all sites"
-        if is_limited and wait_ms > 0:
+        # This is a token bucket with CHANGES_AT_ONCE tokens, which is full again at `rested_ms`.
+        burst_ms = (CHANGES_AT_ONCE - 1) * CHANGE_EVERY_MS
+        wait_ms = sites.rested_ms.get(part, 0) - burst_ms - stamp_ms
+        if wait_ms > 0:
             return f"{problem}: the next is possible in {wait_ms // 60_000 + 1} min"
     return None
 
 
 def _changed_parts(sites: Sites, listed: SiteList) -> Iterator[tuple[str, bool]]:
-    """The names under which a site's own change is counted, and whether a limit can refuse it."""
+    """Yield each changed part of a list (members or clients), and whether limits apply to it."""
     before = sites.list_of(listed.site)
     if before and listed.members != before.members:
         yield f"the members of {listed.site}", True
-    # A revocation never waits. But it counts, so a site exceeds CHANGES_PER_POLICY by at most the
-    # number of its clients.
+    # Revoking clients is never refused, but it is counted. A site can therefore exceed
+    # CHANGES_PER_POLICY by at most the number of its clients.
     if before and listed.clients != before.clients:
-        yield f"the clients of {listed.site}", not set(listed.clients) < set(before.clients)
+        only_revokes = set(listed.clients) < set(before.clients)
+        yield f"the clients of {listed.site}", not only_revokes
 
 
 def handover_problem(
     genesis: bytes, record: EpochRecord, order: SitesOrder, verifier: Verifier
 ) -> str | None:
-    """The admin key approves the first policy, and gives up its power in the same step."""
+    """Check that the admin approves the first policy, and gives up its key in the same step."""
     change = order.admin_change
     approvals = order.approvals
     is_valid = (
         change is not None
         and (change.epoch, change.key) == (record.epoch + 1, NO_ADMIN)
         and change.is_signed(genesis, record.admin, verifier)
-        and [(one.current, one.policy) for one in approvals] == [(ZERO_HASH, order.policy.hash())]
+        and len(approvals) == 1
+        and approvals[0].current == ZERO_HASH
+        and approvals[0].policy == order.policy.hash()
         and approvals[0].is_signed(genesis, record.admin, verifier)
     )
-    return (
-        None if is_valid else f"the admin key has not approved this policy in epoch {record.epoch}"
-    )
+    if is_valid:
+        return None
+    return f"the admin key has not approved this policy in epoch {record.epoch}"
 
 
 def approvals_problem(
     genesis: bytes, current: Policy, order: SitesOrder, verifier: Verifier
 ) -> str | None:
-    """Sites with a quorum of the current members approve exactly this step."""
-    # If a policy could come back, the approvals that replaced it would count again.
+    """Check that sites with a quorum of the current members approve exactly this change."""
+    # If an old policy could return, the approvals that once replaced it could be used again.
     if order.policy.version <= current.version:
         return f"a new policy needs a version above {current.version}"
     step = (current.hash(), order.policy.hash())
-    if missing := approvals_missing(current, [one.site for one in order.approvals]):
+    missing = approvals_missing(current, [approval.site for approval in order.approvals])
+    if missing:
         return f"the policy needs the approval of sites with {missing} more members"
-    for one in order.approvals:
-        site = current.site(one.site)
-        if (one.current, one.policy) != step:
-            return f"the approval of {one.site} is for another change"
-        if site is None or not one.is_signed(genesis, site.key, verifier):
-            return f"the approval of {one.site} is not signed with its key in the current policy"
+    for approval in order.approvals:
+        site = current.site(approval.site)
+        if (approval.current, approval.policy) != step:
+            return f"the approval of {approval.site} is for another change"
+        if site is None or not approval.is_signed(genesis, site.key, verifier):
+            return (
+                f"the approval of {approval.site} is not signed with its key in the current policy"
+            )
     return None
 
 
@@ -276,21 +306,25 @@ def approvals_missing(current: Policy, approving: Collection[str]) -> int:
 
 
 def lists_needed(sites: Sites | None, policy: Policy) -> list[str]:
-    """The sites that must sign a list for a new policy. The others have no veto."""
-    kept = {(s.name, s.key, s.members) for s in sites.policy.sites} if sites else set()
+    """Name the sites that must sign a list for a new policy, because they are new or changed.
+
+    The other sites keep their lists. If they had to sign, each of them would have a veto.
+    """
+    current = sites.policy.sites if sites else ()
+    kept = {(site.name, site.key, site.members) for site in current}
     return [site.name for site in policy.sites if (site.name, site.key, site.members) not in kept]
 
 
 def lists_problem(sites: Sites | None, order: SitesOrder) -> str | None:
-    """A change of the policy has exactly the lists that it needs."""
+    """Check that a change of the policy comes with exactly the lists that it needs."""
     needed = lists_needed(sites, order.policy)
-    if [one.site for one in order.lists] == needed:
+    if [listed.site for listed in order.lists] == needed:
         return None
     return f"this policy needs the lists of these sites: {', '.join(needed) or 'none'}"
 
 
 def own_change_problem(sites: Sites, order: SitesOrder) -> str | None:
-    """Without approvals, one site changes its own list and nothing else."""
+    """Check that an order without approvals changes one site's list, and nothing else."""
     before = sites.list_of(order.lists[0].site) if len(order.lists) == 1 else None
     if before is None or order.policy != sites.policy:
         return "without approvals, a site can change only its own list, under the current policy"
@@ -298,33 +332,43 @@ def own_change_problem(sites: Sites, order: SitesOrder) -> str | None:
 
 
 def repeat_problem(before: SiteList, listed: SiteList) -> str | None:
-    """A replay of a renewed list must not use up the site's changes."""
+    """Refuse a list that changes nothing, so that a replay cannot use up the site's changes."""
     if (listed.members, listed.clients) == (before.members, before.clients):
         return f"{listed.site} has this list already"
     return None
 
 
 def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) -> str | None:
-    """A list is newer than the last. A member keeps its keys, and a new one has a higher number."""
-    before = sites and sites.list_of(listed.site)
+    """Check that a list may follow the site's previous one.
+
+    The list must be newer. Each member must keep its keys, and new members need higher numbers.
+    """
+    if sites is None:
+        return None
+    before = sites.list_of(listed.site)
     site = policy.site(listed.site)
-    # A new site key is exempt. The thief of the old one could otherwise take each name first.
-    if not (sites and before and site and any(s.key == site.key for s in sites.policy.sites)):
+    if before is None or site is None:
+        return None
+    # A site with a new key starts afresh. Otherwise a thief of the old key could block the new
+    # list, by always taking the next member's name first.
+    has_new_key = all(current.key != site.key for current in sites.policy.sites)
+    if has_new_key:
         return None
     # An older list could bring back a revoked key, also as part of a change of the policy.
     if listed.expires_ms <= before.expires_ms:
         return f"{listed.site} has this list already, or a newer one"
-    kept = {one.claim() for one in before.members}
-    highest = max(member_number(one.member.name) for one in before.members)
-    for one in listed.members:
-        if one.claim() not in kept and member_number(one.member.name) <= highest:
+    kept = {entry.claim() for entry in before.members}
+    highest = max(member_number(entry.member.name) for entry in before.members)
+    for entry in listed.members:
+        if entry.claim() not in kept and member_number(entry.member.name) <= highest:
             return f"a new member of {listed.site} needs a number above {highest}"
     return None
 
 
 def after(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> Sites:
-    """The sites after a valid order, which takes effect at this agreed time."""
-    by_site = {one.site: one for one in (*(sites.lists if sites else ()), *order.lists)}
+    """Return the state of the sites after a valid order that takes effect at `stamp_ms`."""
+    old_lists = sites.lists if sites else ()
+    by_site = {listed.site: listed for listed in (*old_lists, *order.lists)}
     lists = tuple(by_site[site.name] for site in order.policy.sites)
     if sites is None or order.approvals:
         return Sites(order.policy, lists, order.approvals)

@@ -1,8 +1,11 @@
 """Messages that transfer the state at a stable checkpoint to a replica that lacks it.
 
-The state's digest is the root of a Merkle tree, so the receiver can verify each part by itself. The
-root has the hashes of pages, a page has ranges of keys, and a range's listing has the hashes of its
-records.
+A checkpoint is *stable* when a quorum has signed the state's digest. That digest is the root of a
+Merkle tree, so the receiver can verify each part as it arrives:
+
+    root --> pages --> ranges of keys --> records (a key and its value)
+
+A range's *listing* is the list of its records' hashes.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from dwcp.wire.chain import Certificate, Index
 from dwcp.wire.signing import Count, Hash
 
 KNOWN_BYTES_MAX: Final = 16 * 1024
-"""The size of a listing with 512 records, which is the most that a checkpoint's range has."""
+"""The size of the largest listing. A range has at most 512 records."""
 
 
 class FetchCheckpoint(Struct, frozen=True, array_like=True, tag="fetch-checkpoint"):
@@ -27,8 +30,8 @@ class FetchCheckpoint(Struct, frozen=True, array_like=True, tag="fetch-checkpoin
 class StableCheckpoint(Struct, frozen=True, array_like=True, tag="stable-checkpoint"):
     """The newest stable checkpoint, for a replica that needs entries which have been deleted.
 
-    `body` is the body of the checkpoint's entry and shows the agreed time there. The certificate's
-    header contains its digest.
+    `body` is the body of the checkpoint's log entry, which has the cluster's time at that point.
+    The header in the certificate contains the body's digest.
     """
 
     certificate: Certificate
@@ -49,7 +52,7 @@ class StateRange(Struct, frozen=True, array_like=True, gc=False):
 
 
 class WantedRange(Struct, frozen=True, array_like=True):
-    """A range by its number. `known` has the hashes of records that need not be sent."""
+    """A request for one range. `known` has the hashes of records that the asker already has."""
 
     number: Count
     known: Annotated[bytes, Meta(max_length=KNOWN_BYTES_MAX)]
@@ -73,7 +76,7 @@ class StatePage(Struct, frozen=True, array_like=True):
 
 
 class RangeRecords(Struct, frozen=True, array_like=True):
-    """A range's listing, and in its order the keys and values that the receiver does not know."""
+    """A range's listing, and the records that the receiver lacks, in the listing's order."""
 
     number: Count
     listing: Annotated[bytes, Meta(max_length=KNOWN_BYTES_MAX)]

@@ -1,6 +1,8 @@
 """The message with which members compare their states between two checkpoints.
 
-It is not signed: the connection shows who sent it, and it proves nothing to anybody else.
+All members must have the same state after the same log entry. Short samples of their hashes reveal
+a difference before the next checkpoint would. The message is not signed, because the connection
+shows who sent it, and the receiver never has to prove that to others.
 """
 
 from __future__ import annotations
@@ -13,13 +15,13 @@ from dwcp.wire.signing import Count
 
 SAMPLES_PER_MESSAGE: Final = 3
 SAMPLE_HASH_BYTES: Final = 8
-"""Enough to notice an accident. Checkpoints, on which safety rests, have the whole digest."""
+"""Enough to notice an accidental difference. Safety rests on checkpoints, with full digests."""
 
 _ShortHash = Annotated[bytes, Meta(max_length=SAMPLE_HASH_BYTES)]
 
 
 class StateSample(Struct, frozen=True, array_like=True):
-    """The beginnings of two hashes after entry `index`: the state's, and its machine's results."""
+    """Short hashes of the state, and of the results of the user's state machine, after an entry."""
 
     index: Count
     state: _ShortHash

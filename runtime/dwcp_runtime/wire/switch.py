@@ -1,7 +1,11 @@
 """Requests that end an epoch on purpose: by members, by the admin, or by sites.
 
-A SWITCH is a log entry. If the recovered log contains several, only the first valid one counts
-(epochs.md, Switching).
+An *epoch* is a period with fixed members, settings and protocol. To change any of them, the leader
+puts the signed requests into a log entry, a SWITCH. If the log contains several when the epoch
+ends, only the first valid one counts (epochs.md, Switching).
+
+*Sites* are organizations that run a cluster together, in place of an admin. The *agreed time* is
+the cluster's own clock, which each log entry carries.
 """
 
 from __future__ import annotations
@@ -22,7 +26,8 @@ MEMBERS_MAX = 1024
 class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
     """A member asks to end `epoch` and to continue with `protocol` and the same members.
 
-    With `frees_evidence`, it asks because the epoch's evidence takes too much disk space.
+    `frees_evidence` means that the member asks because the signed messages that it must keep for
+    this epoch take too much disk space.
     """
 
     epoch: Count
@@ -39,9 +44,9 @@ class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
 
 
 class RequestedSwitch(Struct, frozen=True, array_like=True, tag="requested-switch"):
-    """Requests of d+1 members for the same protocol.
+    """Requests for the same protocol from more members than may be faulty.
 
-    At least one of them is honest, so its cool-down was over.
+    At least one of these members is honest, and has waited for the minimum time between switches.
     """
 
     protocol: Protocol
@@ -67,10 +72,10 @@ class AdminOrder(Struct, frozen=True, array_like=True, tag="admin-order"):
     is_learning: bool = False
     """True if the order only lets its new members fetch data. It can never end the epoch."""
     expires_ms: Count = 0
-    """The last agreed time at which it counts. A liar could otherwise hold it back for months."""
+    """The agreed time at which the order expires, so that a liar cannot use it months later."""
 
     def renews(self, other: AdminOrder) -> bool:
-        """True if both orders ask for the same, whenever they expire."""
+        """True if the two orders differ only in their expiry and their signature."""
         return msgspec.structs.replace(other, expires_ms=self.expires_ms, sig=self.sig) == self
 
     def signing_bytes(self, scope: Scope) -> bytes:
@@ -97,8 +102,8 @@ class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
 class TimedSwitch(Struct, frozen=True, array_like=True):
     """A SWITCH whose signatures expire. Only the admin's can change the protocol.
 
-    `stamp_ms` repeats the agreed time of its entry. So the SWITCH stays valid however long the
-    epoch takes to end.
+    `stamp_ms` repeats the agreed time of its log entry. Expiry is checked against this time, so the
+    SWITCH stays valid however long the epoch takes to end.
     """
 
     protocol: Protocol
@@ -112,7 +117,7 @@ class AdminSwitch(TimedSwitch, frozen=True, array_like=True, tag="admin-switch")
 
 
 class VersionSwitch(TimedSwitch, frozen=True, array_like=True, tag="version-switch"):
-    """The offers of all members, in their order. The next epoch has the lowest of the versions."""
+    """Raises the cluster's version to the lowest offer. It has one offer per member, in order."""
 
     offers: Annotated[tuple[VersionOffer, ...], Meta(max_length=MEMBERS_MAX)]
 

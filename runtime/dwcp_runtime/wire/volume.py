@@ -1,7 +1,9 @@
-"""How a member's volume is shared out (docs/design/storage.md, The volume's budget).
+"""Divides a member's disk volume between its files (docs/design/storage.md, The volume's budget).
 
-The operator derives the quota from the volume's size. Members derive their other limits from the
-quota, so that they need no further setting.
+The volume holds the state (the database of keys), the log, the documents, and an archive of signed
+messages (*evidence*). The *quota* limits the data that users may store. The operator derives the
+quota from the volume's size. Members derive all other limits from the quota, so these need no
+settings of their own.
 """
 
 from __future__ import annotations
@@ -30,7 +32,8 @@ def largest_quota_bytes(volume_bytes: int, log_retention_bytes: int = 0) -> int:
     usable_bytes = volume_bytes - log_retention_bytes
     if usable_bytes < VOLUME_BYTES_MIN:
         return 0
-    return min(usable_bytes // VOLUME_PER_QUOTA // MIB * MIB, QUOTA_BYTES_MAX)
+    quota_mib = usable_bytes // VOLUME_PER_QUOTA // MIB
+    return min(quota_mib * MIB, QUOTA_BYTES_MAX)
 
 
 def documents_file_bytes(quota_bytes: int) -> int:
@@ -39,26 +42,26 @@ def documents_file_bytes(quota_bytes: int) -> int:
 
 
 def trail_bytes(quota_bytes: int) -> tuple[int, int]:
-    """How much the audit trail keeps of changes, and of attempts that changed nothing."""
+    """The audit trail's two limits: for changes, and for attempts that changed nothing."""
     changes_bytes = min(quota_bytes // TRAIL_CHANGES_PART, TRAIL_CHANGES_BYTES_MAX)
     attempts_bytes = min(quota_bytes // TRAIL_ATTEMPTS_PART, TRAIL_ATTEMPTS_BYTES_MAX)
     return changes_bytes, attempts_bytes
 
 
 def checkpoint_bytes(quota_bytes: int) -> int:
-    """This many bytes of entries make a checkpoint due, however few entries they are."""
+    """The size of new log entries after which a checkpoint is due, even if they are few."""
     return max(1, min(quota_bytes // CHECKPOINT_PART, CHECKPOINT_BYTES_MAX))
 
 
 @dataclass(frozen=True, slots=True)
 class Shares:
-    """The limits that one member sets itself, in bytes.
+    """The limits that a member derives for its own files, in bytes.
 
     - `log_growth_bytes`: the log is cut when it has grown by this much.
     - `log_bytes`: the room that the log needs, also while it is being cut.
     - `evidence_bytes`: with this much evidence in the archive, the member asks for a new epoch.
-    - `view_bytes`: the state's file does not grow beyond this for the sake of old checkpoints.
-    - `reserve_bytes`: with less room than this beside the log's, space is low.
+    - `view_bytes`: the state's file may grow to this size to keep old checkpoints readable.
+    - `reserve_bytes`: space is low if less than this is left in addition to `log_bytes`.
     - `spare_bytes`: the size of a file that is deleted when the disk is full.
     """
 
@@ -71,16 +74,16 @@ class Shares:
 
     @classmethod
     def of(cls, quota_bytes: int, disk_bytes: int) -> Shares:
-        """The shares for this quota on a file system of this size, which may be too small."""
-        unit = min(max(quota_bytes, VOLUME_BYTES_MIN // 4), disk_bytes // VOLUME_PER_QUOTA)
-        step = checkpoint_bytes(quota_bytes)
+        """Compute the limits for a quota. They shrink if the disk is too small for that quota."""
+        base_bytes = min(max(quota_bytes, VOLUME_BYTES_MIN // 4), disk_bytes // VOLUME_PER_QUOTA)
+        interval_bytes = checkpoint_bytes(quota_bytes)
         return cls(
-            log_growth_bytes=min(unit // 8, 64 * MIB),
-            log_bytes=max(min(3 * unit // 8 + 14 * MIB, 256 * MIB), 8 * step),
-            evidence_bytes=min(unit // 8, 256 * MIB),
-            view_bytes=2 * unit,
-            reserve_bytes=max(min(unit // 4, 256 * MIB), 4 * step),
-            spare_bytes=min(unit // 16, 64 * MIB),
+            log_growth_bytes=min(base_bytes // 8, 64 * MIB),
+            log_bytes=max(min(3 * base_bytes // 8 + 14 * MIB, 256 * MIB), 8 * interval_bytes),
+            evidence_bytes=min(base_bytes // 8, 256 * MIB),
+            view_bytes=2 * base_bytes,
+            reserve_bytes=max(min(base_bytes // 4, 256 * MIB), 4 * interval_bytes),
+            spare_bytes=min(base_bytes // 16, 64 * MIB),
         )
 
     def is_low(self, room_bytes: int, unused_bytes: int, *, was_low: bool) -> bool:
@@ -90,23 +93,26 @@ class Shares:
         state's file, which only the state can use. Ending a shortage takes a little more room, so
         that the answer does not change with every write.
         """
-        room_bytes -= self.reserve_bytes // 4 if was_low else 0
+        if was_low:
+            room_bytes -= self.reserve_bytes // 4
         has_room = room_bytes + unused_bytes >= self.log_bytes + self.reserve_bytes
-        return not has_room or room_bytes < self.log_bytes * 3 // 4
+        log_has_room = room_bytes >= self.log_bytes * 3 // 4
+        return not (has_room and log_has_room)
 
     def growth_bytes(self, room_bytes: int) -> int:
-        """How much the history of one commit may add to the state's file.
+        """How many bytes of key history one commit may add to the state's file.
 
-        The file shrinks only by a copy, which needs room too. If it took the log's room, no delete
-        could end the shortage. Ordinary commits are smaller than the reserve, and always allowed.
+        The file must not take the log's room. Deleting keys would not give that room back, because
+        the file shrinks only by being copied, which needs room too. Ordinary commits are smaller
+        than the reserve, and are always allowed.
         """
         needed_bytes = self.log_bytes * 3 // 4 + self.reserve_bytes // 4
         return max(room_bytes - needed_bytes, self.reserve_bytes)
 
     def fits_copy(self, live_bytes: int, free_bytes: int, *, is_low: bool) -> bool:
-        """True if there is room to defragment, and for the log meanwhile.
+        """True if there is room to defragment the state by copying it, while the log grows.
 
-        A small copy takes little time, and may be the only way out of a shortage.
+        In a shortage, a small copy needs less margin. It is quick, and may be the only way out.
         """
         margin_bytes = min(self.spare_bytes, live_bytes) if is_low else self.spare_bytes
         return live_bytes + margin_bytes < free_bytes
