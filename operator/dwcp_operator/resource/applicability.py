@@ -1,11 +1,12 @@
-"""Where each field of a DWCPCluster has no effect, and what DWCP does about it.
+"""Warns about fields of a DWCPCluster that would have no effect, or refuses them.
 
-One manifest serves Kubernetes, `dwcp up` and the pytest fixture, but not every field can work in
-all of them. A field that is ignored in silence lets its user rely on something that is not there.
+The same manifest works on Kubernetes, with `dwcp up` and in the pytest fixture, but not every field
+works in all three. If DWCP silently ignored a field, its user would rely on a missing feature.
 
-So every field has a row in FIELDS. If the field would have kept somebody out, or if DWCP would do
-something else than what it asks for, the manifest is refused. Otherwise the user gets a warning.
-The reference page is generated from the same rows, and a test fails if a field has none.
+So every field has a row in FIELDS, which lists the situations in which it has no effect. Usually
+the user then gets a warning. The manifest is refused if ignoring the field would weaken security,
+or would contradict what the user asked for. The reference page is generated from the same rows,
+and a test fails if a field has no row.
 
 A field with its default value counts as absent, because stored manifests have all defaults.
 """
@@ -15,16 +16,44 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from pydantic import BaseModel
 
-from dwcp_operator.resource.access import DEFAULT_CLIENT, rotation_annotation
+from dwcp.wire.records import Settings
+from dwcp_operator.resource.access import DEFAULT_CLIENT, Gateway, rotation_annotation
+from dwcp_operator.resource.modes import Modes
+from dwcp_operator.resource.services import OutsideService
+from dwcp_operator.resource.sites import SharedPolicy
 
-# cluster.py checks a spec with this table, so importing its types would be a cycle.
-_Spec: TypeAlias = Any
-_Cluster: TypeAlias = Any
 _Model = TypeVar("_Model", bound=BaseModel)
+
+
+# cluster.py imports this module, so we cannot import its models. These protocols describe the
+# parts of ClusterSpec, Metadata and DWCPCluster that we read.
+class _Spec(Protocol):
+    @property
+    def gateway(self) -> Gateway | None: ...
+    @property
+    def policy(self) -> SharedPolicy | None: ...
+    @property
+    def settings(self) -> Settings: ...
+    @property
+    def client_names(self) -> tuple[str, ...]: ...
+
+
+class _Metadata(Protocol):
+    @property
+    def annotations(self) -> Mapping[str, str]: ...
+    @property
+    def model_extra(self) -> Mapping[str, object] | None: ...
+
+
+class _Cluster(Protocol):
+    @property
+    def metadata(self) -> _Metadata: ...
+    @property
+    def spec(self) -> _Spec: ...
 
 
 class Environment(Enum):
@@ -37,31 +66,40 @@ class Environment(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """A field in a manifest. `parent` is the model that has it.
+    """One occurrence of a field in a manifest. `parent` is the model that contains the field.
 
-    `environment` is None while the manifest is parsed, which is the same everywhere.
+    `environment` is None during parsing, because the parser does not know where the cluster runs.
     """
 
     path: str
     is_set: bool
-    parent: Any
+    parent: object
     spec: _Spec
     environment: Environment | None
+
+    def parent_as(self, model: type[_Model]) -> _Model:
+        """The parent, for a restriction that applies only to fields of this model."""
+        assert isinstance(self.parent, model), f"{self.path} is not a field of {model.__name__}"
+        return self.parent
 
 
 @dataclass(frozen=True, slots=True)
 class Restriction:
-    """A situation in which a field and its subfields have no effect, in words and as a test."""
+    """A situation in which a field and its subfields have no effect.
+
+    `when` describes the situation for messages, and `applies` tests for it.
+    """
 
     when: str
     applies: Callable[[Usage], bool]
     advice: str = ""
     is_refused: bool = False
     includes_default: bool = False
+    """Whether to report the field even if it has its default value."""
 
     @property
     def verdict(self) -> str:
-        """Such as "ignored in a local cluster"."""
+        """What happens to the field, such as "ignored in a local cluster"."""
         return f"{'refused' if self.is_refused else 'ignored'} {self.when}"
 
     def message(self, path: str) -> str:
@@ -83,6 +121,11 @@ def _refused_locally(advice: str) -> Restriction:
 def _has_own_certificate(usage: Usage) -> bool:
     gateway = usage.spec.gateway
     return gateway is not None and bool(gateway.tls.secret_name) and gateway.tls.issuer is None
+
+
+def _has_reversed_thresholds(usage: Usage) -> bool:
+    modes = usage.parent_as(Modes)
+    return modes.round_trip_high_ms < modes.round_trip_low_ms
 
 
 KUBERNETES_ONLY: Final = Restriction("in a local cluster", _is_local)
@@ -110,9 +153,9 @@ ONLY_FROM_A_FILE: Final = _refused_locally(
 )
 ALWAYS_ANONYMOUS: Final = Restriction(
     "in a local cluster",
-    lambda usage: _is_local(usage) and not usage.parent.anonymous,
+    lambda usage: _is_local(usage) and not usage.parent_as(Gateway).anonymous,
     "the gateway has no TLS and asks no caller for a certificate",
-    includes_default=True,  # so a refusal would rule out every spec.gateway
+    includes_default=True,  # this only warns, because a refusal would also hit the default
 )
 SHARED: Final = Restriction(
     "with spec.policy",
@@ -133,18 +176,15 @@ NO_ADMINISTRATOR: Final = Restriction(
 NEEDS_AUTO: Final = Restriction(
     "with a fixed mode or with trust Crash", lambda usage: not usage.spec.settings.modes.detect
 )
-NEEDS_ORDER: Final = Restriction(
-    "if it is below roundTripLowMs",
-    lambda usage: usage.parent.round_trip_high_ms < usage.parent.round_trip_low_ms,
-)
+NEEDS_ORDER: Final = Restriction("if it is below roundTripLowMs", _has_reversed_thresholds)
 NEEDS_LOAD_BALANCER: Final = Restriction(
     "without the type LoadBalancer",
-    lambda usage: usage.parent.type != "LoadBalancer",
+    lambda usage: usage.parent_as(OutsideService).type != "LoadBalancer",
     "the ranges do not protect a NodePort or a ClusterIP. Remove them, or change the type",
     is_refused=True,
 )
 NEEDS_NODE_PORT: Final = Restriction(
-    "with the type ClusterIP", lambda usage: usage.parent.type == "ClusterIP"
+    "with the type ClusterIP", lambda usage: usage.parent_as(OutsideService).type == "ClusterIP"
 )
 NEEDS_OUR_CERTIFICATE: Final = Restriction(
     "if you provide the certificate yourself", _has_own_certificate
@@ -152,6 +192,7 @@ NEEDS_OUR_CERTIFICATE: Final = Restriction(
 
 WORKS: Final = ()
 AS_PARENT: Final = ()
+"""The field has only the restrictions of the fields that contain it."""
 ANNOTATIONS: Final = "metadata.annotations."
 _ROTATE_CLIENT: Final = ANNOTATIONS + rotation_annotation("NAME")
 
@@ -355,7 +396,7 @@ def ignored_fields(cluster: _Cluster, environment: Environment) -> list[str]:
 
 
 def without(model: _Model, *restrictions: Restriction, path: str = "spec") -> _Model:
-    """A spec in which all fields with one of these restrictions have their defaults."""
+    """Copy a spec, and reset each field that has one of these restrictions to its default."""
     update = {}
     for name, field in type(model).model_fields.items():
         here = f"{path}.{field.alias}"
@@ -374,17 +415,19 @@ def _restrictions(usage: Usage) -> Iterator[Restriction]:
 
 
 def _usages(
-    model: BaseModel, path: str, spec: _Spec, environment: Environment | None
+    model: object, path: str, spec: _Spec, environment: Environment | None
 ) -> Iterator[Usage]:
-    """The fields of a model, each before its subfields."""
+    """Yield the fields of a model, each before its subfields. Plain values have none."""
+    if not isinstance(model, BaseModel):
+        return
     for name, field in type(model).model_fields.items():
         here = f"{path}.{field.alias}"
         value = getattr(model, name)
         is_set = value != field.get_default(call_default_factory=True)
         yield Usage(here, is_set, model, spec, environment)
-        for item in value if isinstance(value, tuple) else (value,):
-            if isinstance(item, BaseModel):
-                yield from _usages(item, here, spec, environment)
+        children = value if isinstance(value, tuple) else (value,)
+        for child in children:
+            yield from _usages(child, here, spec, environment)
 
 
 def _ignored_metadata(cluster: _Cluster, environment: Environment) -> Iterator[str]:

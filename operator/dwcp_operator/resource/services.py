@@ -1,4 +1,8 @@
-"""The resource's fields for the Services that are reachable from outside Kubernetes."""
+"""The fields of a DWCPCluster for the Services that are reachable from outside Kubernetes.
+
+One Service leads to the gateways, which serve the etcd API. The other leads to this site's members,
+in a cluster that spans several sites. Field docstrings become the descriptions in the CRD.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from dwcp_operator.resource.metadata import ExtraMetadata
 NAMES_MAX: Final = 32
 RANGES_MAX: Final = 64
 
-# Patterns, because CEL has no isIP and isCIDR in Kubernetes 1.30.
+# The CRD checks addresses with patterns, because CEL has no isIP or isCIDR in Kubernetes 1.30.
 _OCTET: Final = "(25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 _IPV4: Final = f"({_OCTET}[.]){{3}}{_OCTET}"
 _HEX: Final = "[0-9a-fA-F]{1,4}"
@@ -25,10 +29,12 @@ _IPV6: Final = "|".join(
     ]
 )
 _REST: Final = "([a-z0-9-]{0,61}[a-z0-9])?"
+"""A DNS label after its first character."""
 _NAME: Final = f"^(([*][.])?([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|{_IPV6})$"
 _RANGE: Final = f"^({_IPV4}/(3[0-2]|[12]?[0-9])|({_IPV6})/(12[0-8]|1[01][0-9]|[1-9]?[0-9]))$"
 _HOST: Final = rf"([a-z0-9]{_REST}[.])*[a-z]{_REST}|{_IPV4}|\[({_IPV6.replace('A-F', '')})\]"
 ADDRESS_PATTERN: Final = f"^({_HOST}):([1-9][0-9]{{0,3}}|([1-5][0-9]|6[0-4])[0-9]{{3}})$"
+"""HOST:PORT in lower case, with a port below 65000."""
 
 
 def _name_problem(text: str) -> str | None:
@@ -49,7 +55,9 @@ _Range = Annotated[
 ]
 
 
-class _OutsideService(ExtraMetadata):
+class OutsideService(ExtraMetadata):
+    """The fields that both Services have."""
+
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"]
     load_balancer_source_ranges: Annotated[
         tuple[_Range, ...], Field(strict=False, max_length=RANGES_MAX)
@@ -57,7 +65,7 @@ class _OutsideService(ExtraMetadata):
     """The addresses that the load balancer accepts, such as 192.0.2.0/24. Absent: all."""
 
 
-class GatewayService(_OutsideService):
+class GatewayService(OutsideService):
     """The Service in front of the gateways."""
 
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "ClusterIP"
@@ -72,7 +80,7 @@ class GatewayService(_OutsideService):
     answer."""
 
 
-class SiteService(_OutsideService):
+class SiteService(OutsideService):
     """The Service through which other sites reach this site's members."""
 
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "LoadBalancer"
