@@ -1,1 +1,1 @@
-"""The custom resources: models, rules, manifests, and the files that are generated from them."""
+"""The custom resources DWCPCluster and DWCPBackup: their models, validation and YAML parser."""

@@ -1,4 +1,11 @@
-"""The resource's fields for TLS, gateways and clients' rights."""
+"""The fields of a DWCPCluster for TLS, clients and gateways, in its spec and its status.
+
+A client is a named key with rights on key prefixes. A gateway serves the etcd API, and forwards its
+users' requests as a client. The members enforce the rights, which they find in the epoch record:
+the cluster's signed configuration.
+
+Field docstrings become the descriptions in the CRD. Error messages follow the name of the field.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +34,7 @@ from dwcp_operator.resource.template import PodOverrides
 
 CLIENTS_MAX: Final = 64
 PREFIXES_BYTES_MAX: Final = 64 * 1024
-"""The prefixes of all clients together. Each epoch record contains them."""
+"""The limit for all clients' prefixes together, because each epoch record contains all of them."""
 PREFIX_LENGTH_MAX: Final = 512
 GATEWAY_REPLICAS_MAX: Final = 32
 
@@ -99,7 +106,7 @@ class ClientSpec(Model):
 
     @property
     def rights(self) -> ClientRights:
-        """The rights for the epoch record. They are sorted, so that another order is no change."""
+        """The rights for the epoch record, sorted so that reordering the spec changes nothing."""
         read = tuple(sorted(set(self.read)))
         write = tuple(sorted(set(self.write)))
         return ClientRights(read, write, self.admin, self.audit)
@@ -162,7 +169,7 @@ def clients_problem(clients: Sequence[ClientSpec]) -> str | None:
 
 
 def gateway_problem(clients: Sequence[ClientSpec], gateway: Gateway | None) -> str | None:
-    """Why spec.gateway is invalid, beginning with the field, or None."""
+    """Why spec.gateway is invalid, or None. The message starts with the path below `spec`."""
     if gateway is None:
         return None
     by_name = {client.name: client for client in clients}

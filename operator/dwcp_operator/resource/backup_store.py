@@ -1,4 +1,8 @@
-"""Where backups are stored: the fields that a DWCPBackup and a restore have in common."""
+"""The fields that say where backups are stored: on a volume, or in a cloud bucket.
+
+A DWCPBackup uses them to write backups, and a DWCPCluster's spec.bootstrap uses them to read one.
+Field docstrings become the descriptions in the CRD. Error messages follow the name of the field.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,8 @@ ACCOUNT_FOR_AZURE: Final = "must have storageAccount if url begins with az://, a
 REGION_FOR_S3: Final = "can have region only if url begins with s3://"
 NOT_AN_AWS_REGION: Final = "has no secretName, so region must be one of AWS, such as eu-west-1"
 AWS_REGION_PATTERN: Final = "^[a-z]{2,4}(-[a-z]+)+-[0-9]+$"
-"""The token goes to sts.REGION.amazonaws.com. With s3-eu-west-1, that is somebody's bucket."""
+"""The Pod sends its ServiceAccount token to sts.REGION.amazonaws.com. With a made-up region such as
+s3-eu-west-1, that host would be a stranger's S3 bucket."""
 _URL_PATTERN: Final = "^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$"
 FILE_OR_TIME: Final = "must have file, time or both"
 INSTANT_PATTERN: Final = (

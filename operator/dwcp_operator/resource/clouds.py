@@ -1,4 +1,8 @@
-"""The kinds of buckets, and the variables through which obstore finds their credentials."""
+"""The clouds in which backups can be stored, and the environment variables for each.
+
+The operator sets these variables in a backup Pod. The `dwcp` command in that Pod, and its storage
+library obstore, read them to find the bucket's endpoint and credentials.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,10 @@ class CredentialSource(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Cloud:
-    """A kind of bucket. `keys` are the variables with static credentials, and a Secret's keys."""
+    """A kind of bucket.
+
+    `keys` names the variables that hold static credentials. The user's Secret uses the same names.
+    """
 
     scheme: str
     endpoint_variable: str

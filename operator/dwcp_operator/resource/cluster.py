@@ -3,6 +3,9 @@
 The custom resource definition (crds/) and its reference page (docs/reference/) are generated
 from these models; field docstrings are their descriptions. Field names are camelCase in a
 manifest and snake_case here. Unknown fields are refused.
+
+The operator applies a spec by having the members agree on an epoch record: a signed list of the
+members, clients and settings. Each change starts a new epoch. The first record is the genesis.
 """
 
 from __future__ import annotations
@@ -94,9 +97,9 @@ REMOVE_MEMBERS_ANNOTATION: Final = "dwcp.dev/remove-members"
 HAND_OVER_ANNOTATION: Final = "dwcp.dev/hand-over"
 BOOTSTRAP_ANNOTATION: Final = "dwcp.dev/bootstrap"
 ORIGINAL_ANNOTATION: Final = "dwcp.dev/original"
-"""Of a claim: its own UID, or that of the resource that vouches for it. A copy has neither."""
+"""On a claim: the UID of the claim or of its DWCPCluster. Any other value marks a restored copy."""
 APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
-"""Of a local cluster: the spec and `annotations` of the file that was applied last, as JSON."""
+"""On a local cluster: the spec and annotations of the last applied manifest, as JSON."""
 PLURAL: Final = "dwcpclusters"
 SINGULAR: Final = "dwcpcluster"
 SHORT_NAMES: Final = ("dwcp",)
@@ -327,9 +330,10 @@ class ClusterSpec(Model):
 
     @property
     def job_image(self) -> str | None:
-        """The image for backups and restores, which replay a machine's commands.
+        """The image for backup and restore Pods, or None for the operator's image.
 
-        A site that recovers has no policy yet, so it may have a machine without naming one.
+        These Pods need the user's image to replay the commands of a custom state machine. A site
+        always uses that image, because during a recovery it has no policy that names the machine.
         """
         return self.image if self.machine or self.site else None
 
@@ -351,17 +355,21 @@ class ClusterSpec(Model):
     @model_validator(mode="after")
     def _fits_the_sites(self) -> Self:
         if self.site is None:
-            refuse(sites.NEEDS_SITE if self.policy else None)
+            if self.policy:
+                refuse(sites.NEEDS_SITE)
             return self
-        if self.trust != "Byzantine" or self.replicas >= SLOTS or (self.tls or Tls()).secret_name:
+        has_own_certificate = self.tls is not None and bool(self.tls.secret_name)
+        if self.trust != "Byzantine" or self.replicas >= SLOTS or has_own_certificate:
             refuse(sites.UNFIT)
         if len(self.clients) > SITE_CLIENTS_MAX:
             refuse(f".clients {sites.TOO_MANY_CLIENTS}")
         if self.policy is None:
             return self
-        refuse(sites.list_size_problem(self.site, self.policy.encoded(), self.clients))
-        if (needed_bytes := self.policy.encoded().quota_bytes) > self.quota_bytes:
-            size = f"{VOLUME_PER_QUOTA * -(-needed_bytes // MIB)}Mi"
+        policy = self.policy.encoded()
+        refuse(sites.list_size_problem(self.site, policy, self.clients))
+        if policy.quota_bytes > self.quota_bytes:
+            needed_mib = (policy.quota_bytes + MIB - 1) // MIB
+            size = f"{VOLUME_PER_QUOTA * needed_mib}Mi"
             refuse(f".storage.size is too small for the policy: use {size}, plus spec.logRetention")
         return self
 
@@ -570,11 +578,10 @@ class ClusterStatus(Model):
         return sum(member.ready for member in self.members)
 
     def brief(self) -> dict[str, Any]:
-        """The status as Kubernetes stores it: what users act on, and what the operator reads back.
-
-        The reason of Degraded tells the next round whether members are missing on purpose.
-        """
-        details = {"applied_index", "disk", "revision", *([] if self.policy else ["endpoint"])}
+        """The shortened status for Kubernetes, with only what users or the operator need."""
+        details = {"applied_index", "disk", "revision"}
+        if not self.policy:
+            details.add("endpoint")
         tree = self.manifest() | self.model_dump(
             mode="json",
             by_alias=True,
@@ -583,13 +590,15 @@ class ClusterStatus(Model):
             include={"members", "membership", "admin_key", "upgrade"},
             exclude={"members": {"__all__": details}},
         )
-        tree["conditions"] = [
-            c
-            for c in tree["conditions"]
-            if is_notable(c)
-            or (c["type"] in ("Degraded", "Progressing") and c["reason"] != "Settled")
-        ]
+        tree["conditions"] = list(filter(_is_stored, tree["conditions"]))
         return {name: value for name, value in tree.items() if value != []}
+
+
+def _is_stored(condition: dict[str, Any]) -> bool:
+    if is_notable(condition):
+        return True
+    # Even if Degraded is False, its reason tells the operator whether members are down on purpose.
+    return condition["type"] in ("Degraded", "Progressing") and condition["reason"] != "Settled"
 
 
 class Metadata(BaseModel):
@@ -621,7 +630,7 @@ class DWCPCluster(Model):
 
     @property
     def member_names(self) -> tuple[str, ...]:
-        """The names of the initial members. A site has some only if it founds the cluster."""
+        """The names of the initial members. Empty for a site that joins an existing cluster."""
         name = self.metadata.name
         site = self.spec.site
         count = self.spec.replicas
@@ -664,6 +673,6 @@ class DWCPCluster(Model):
             pod_template=self.spec.pod_template,
             log_retention=self.spec.log_retention,
             tracing=self.spec.tracing,
-            restart=restart and restart[:253],
+            restart=None if restart is None else restart[:253],
             machine=(self.spec.policy or self.spec).machine,
         )

@@ -1,4 +1,9 @@
-"""The resource's fields for documents, and their conversion to the members' rules."""
+"""The fields of a DWCPCluster's spec.documents, and their conversion to the wire format.
+
+Documents are JSON values that several clients can edit at the same time. If two edits set the same
+value, a conflict strategy decides what readers see. Field docstrings become the descriptions in
+the CRD.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ _COHERENT: Final[list[JsonValue]] = [
         "message": "name either one document or a prefix of names",
     },
 ]
+"""The checks of `ConflictStrategy._is_coherent`, as CEL rules for the API server."""
 
 
 class AuthorPriority(Model):
@@ -96,7 +102,9 @@ class ConflictStrategy(Model):
             strategy=self.strategy,
             resolver=self.resolver or "",
             expression=self.expression or "",
-            priorities=tuple(Ranked(p.client, p.priority) for p in self.priorities or ()),
+            priorities=tuple(
+                Ranked(author.client, author.priority) for author in self.priorities or ()
+            ),
         )
 
 
@@ -118,7 +126,9 @@ class Documents(Model):
 
     @model_validator(mode="after")
     def _has_no_duplicate_strategy(self) -> Self:
-        places = [(s.document, s.prefix, s.path) for s in self.strategies]
+        places = [
+            (strategy.document, strategy.prefix, strategy.path) for strategy in self.strategies
+        ]
         if len(set(places)) < len(places):
             refuse("has two strategies for the same documents and path: keep one")
         return self

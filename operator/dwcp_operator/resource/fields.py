@@ -1,4 +1,9 @@
-"""The base class and the field types of the custom resources."""
+"""The pydantic base class and the shared field types of the custom resources.
+
+Most types state their rule twice. The JSON schema goes into the CRD, so that the Kubernetes API
+server enforces the rule. The Python validator enforces it without Kubernetes, and gives an error
+message that says how to fix the value.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +33,13 @@ EMPTY: Final[dict[str, JsonValue]] = {"default": {}}
 
 
 def refuse(problem: str | None) -> None:
-    """Refuse a value with a sentence that continues "spec.field=value ..."; None accepts it."""
+    """Fail the validation, unless `problem` is None. Users see "spec.field=value PROBLEM"."""
     if problem is not None:
         raise PydanticCustomError("dwcp", "{problem}", {"problem": problem})
 
 
 class Model(BaseModel):
-    """A part of a resource: camelCase outside, unknown fields refused."""
+    """A part of a resource. Its fields are camelCase in manifests, and unknown ones are refused."""
 
     model_config = ConfigDict(
         alias_generator=to_camel,
@@ -57,7 +62,8 @@ def checked(problem: Callable[[str], str | None]) -> WrapValidator:
         try:
             valid = validate(value)
         except ValidationError as error:
-            # Advise quotes around a number only if they help: `quota: 100` needs a unit.
+            # For a number in a text field, the usual advice is to add quotes. That would not fix
+            # `quota: 100`, which needs a unit, so report the field's own problem first.
             if type(value) in (int, float) and error.errors()[0]["type"] == "string_type":
                 refuse(problem(str(value)))
             raise
@@ -68,7 +74,7 @@ def checked(problem: Callable[[str], str | None]) -> WrapValidator:
 
 
 def cel(*checks: tuple[str, str]) -> dict[str, JsonValue]:
-    """The part of a field's schema that makes the API server check CEL rules, with messages."""
+    """Build the schema entry that makes the API server check these (CEL rule, message) pairs."""
     return {"x-kubernetes-validations": [{"rule": rule, "message": text} for rule, text in checks]}
 
 

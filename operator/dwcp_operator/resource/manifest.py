@@ -1,7 +1,8 @@
 """Parses a YAML manifest into a DWCPCluster, with error messages that say how to fix it.
 
-YAML is composed into nodes first, so that every problem knows its line and a key that is
-given twice is refused instead of silently taken from the last place.
+We first parse the YAML into a tree of nodes, and only then into Python values. The nodes give each
+error a line number. They also reveal duplicate keys, where PyYAML would silently use the last one.
+pydantic then validates the values, and we reword its errors.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 MANIFEST_BYTES_MAX: Final = 1_000_000
 
 _PLAIN: Final = re.compile(r"[A-Za-z_][\w.:/-]{0,79}|[0-9]+[A-Za-z]{1,2}")
-"""Text that is shown without quotes; digits alone are not, since quotes are then the mistake."""
+"""Text that messages show without quotes. "4" keeps its quotes, because they may be the mistake."""
 
 Location = tuple[str | int, ...]
 
@@ -43,7 +44,7 @@ class ManifestError(Exception):
     def __init__(self, source: str, problems: tuple[Problem, ...]) -> None:
         self.source = source
         self.problems = problems
-        super().__init__("\n".join(self._line(p) for p in problems))
+        super().__init__("\n".join(self._line(problem) for problem in problems))
 
     def _line(self, problem: Problem) -> str:
         where = self.source if problem.line is None else f"{self.source}:{problem.line}"
@@ -163,11 +164,13 @@ def _line_of(root: yaml.Node, location: Location) -> int:
     line = root.start_mark.line + 1
     for part in location:
         if isinstance(node, yaml.MappingNode):
-            entry = next(((k, v) for k, v in node.value if k.value == str(part)), None)
+            entry = next(
+                ((key, value) for key, value in node.value if key.value == str(part)), None
+            )
             if entry is None:
                 break
-            line = entry[0].start_mark.line + 1
-            node = entry[1]
+            key_node, node = entry
+            line = key_node.start_mark.line + 1
         elif isinstance(node, yaml.SequenceNode) and isinstance(part, int):
             if part >= len(node.value):
                 break
@@ -198,8 +201,8 @@ def _check_kind(name: str, tree: object, root: yaml.Node) -> None:
 def _problems(error: ValidationError, root: yaml.Node) -> tuple[Problem, ...]:
     problems: dict[str, Problem] = {}
     for details in error.errors(include_url=False):
-        # A union's branches each report the same place: the place is named once.
-        location = tuple(p for p in details["loc"] if not _is_branch(p))
+        # pydantic reports an error for each type of a union. Keep only the first for each field.
+        location = tuple(part for part in details["loc"] if not _is_branch(part))
         sentence = _sentence(details, location)
         problems.setdefault(_dotted(location), Problem(sentence, _line_of(root, location)))
     return tuple(problems.values())
@@ -246,7 +249,7 @@ def _sentence(details: ErrorDetails, location: Location) -> str:
     if kind == "literal_error":
         return f"{given} is not known: use {_choices(location)}"
     if kind in _SENTENCES:
-        # An error of a whole model names its own location, or a subfield with a leading dot.
+        # A model's validator can point to one of its fields by starting the message with ".field".
         advice = _SENTENCES[kind].format(**details.get("ctx", {}))
         return f"{given}{advice}" if advice.startswith(".") else f"{given} {advice}".lstrip()
     return f"{given} is invalid: {details['msg']}"
@@ -255,7 +258,12 @@ def _sentence(details: ErrorDetails, location: Location) -> str:
 def _dotted(location: Location) -> str:
     text = ""
     for part in location:
-        text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part
+        if isinstance(part, int):
+            text += f"[{part}]"
+        elif text:
+            text += f".{part}"
+        else:
+            text = part
     return text
 
 
@@ -303,9 +311,8 @@ def _model_at(location: Location) -> type[BaseModel]:
     for part in location:
         if isinstance(part, int):
             continue
-        field = next(
-            (f for name, f in model.model_fields.items() if (f.alias or name) == part), None
-        )
+        fields = {field.alias or name: field for name, field in model.model_fields.items()}
+        field = fields.get(part)
         if field is None:
             break
         model = next(_models_in(field.annotation), model)

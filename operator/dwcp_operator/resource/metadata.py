@@ -1,4 +1,8 @@
-"""The user's labels and annotations for Pods, Services and claims."""
+"""The labels and annotations that users can add to a cluster's Pods, Services and claims.
+
+Keys that the operator or Kubernetes sets are refused, because selectors and ownership checks rely
+on them. Each rule is checked in Python, and also goes into the CRD for the API server.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,8 @@ def _keys(entries: dict[str, str]) -> dict[str, str]:
 
 
 def _values(labels: dict[str, str]) -> dict[str, str]:
-    refuse(None if all(re.fullmatch(VALUE_PATTERN, v) for v in labels.values()) else BAD_VALUE)
+    if not all(re.fullmatch(VALUE_PATTERN, value) for value in labels.values()):
+        refuse(BAD_VALUE)
     return labels
 
 
@@ -68,7 +73,9 @@ class ExtraMetadata(Model):
     """Additional annotations. If you remove one here, it is removed from the objects."""
 
     def added_to(self, metadata: Mapping[str, Any]) -> dict[str, Any]:
-        """An object's metadata with these labels and annotations. Its own take precedence."""
-        extra = {"labels": self.labels, "annotations": self.annotations}
-        both = {part: {**own, **metadata.get(part, {})} for part, own in extra.items() if own}
-        return {**metadata, **both}
+        """Copy `metadata`, and add these labels and annotations. Existing entries are kept."""
+        merged = dict(metadata)
+        for part, extra in (("labels", self.labels), ("annotations", self.annotations)):
+            if extra:
+                merged[part] = {**extra, **metadata.get(part, {})}
+        return merged

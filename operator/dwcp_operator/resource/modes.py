@@ -1,4 +1,8 @@
-"""The resource's fields for choosing the mode, and their conversion to a ModePolicy."""
+"""The fields of a DWCPCluster's spec.modes, and their conversion to the members' ModePolicy.
+
+The mode decides the consensus protocol: Datacenter and Hybrid run Raft, and Internet runs PBFT.
+With spec.mode Auto, the members measure the network and choose a mode by these thresholds.
+"""
 
 from __future__ import annotations
 
@@ -26,10 +30,12 @@ class Modes(Model):
 
     def policy(self, mode: str, trust: str = "Byzantine") -> ModePolicy:
         """The members' policy for this spec.mode. Under Crash trust, Auto means Datacenter."""
-        mode = "Datacenter" if (mode, trust) == ("Auto", "Crash") else mode
+        if mode == "Auto" and trust == "Crash":
+            mode = "Datacenter"
         return ModePolicy(
             detect=mode == "Auto",
-            first="Internet" if mode == "Auto" else cast("Mode", mode),  # the safest one
+            # Auto starts in Internet mode, the safest choice before anything has been measured.
+            first="Internet" if mode == "Auto" else cast("Mode", mode),
             rtt_low_us=self.round_trip_low_ms * 1000,
             rtt_high_us=max(self.round_trip_low_ms, self.round_trip_high_ms) * 1000,
             rate_bps=self.bandwidth_mbps * 1_000_000,

@@ -1,4 +1,8 @@
-"""The resource's fields for the members' Pods and for rolling updates."""
+"""The fields of a DWCPCluster for the members' Pods, their placement, updates and monitoring.
+
+`PodTemplate` collects all settings whose change restarts the members. Its hash is the revision, by
+which the operator recognizes outdated Pods. Field docstrings become the descriptions in the CRD.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ _COPY: Final = {
     "x-kubernetes-preserve-unknown-fields": True,
     "x-kubernetes-map-type": "atomic",
 }
-"""The schema of a template in the status. It was checked in the spec, and would enlarge the CRD."""
+"""The loose schema for the status's copy of a template. The full one would only enlarge the CRD."""
 
 
 class Resources(Model):
@@ -66,7 +70,8 @@ class Placement(Model):
     @model_validator(mode="after")
     def _zones_differ(self) -> Self:
         names = [zone.name for zone in self.zones]
-        refuse("names a zone twice: name each once" if len(set(names)) < len(names) else None)
+        if len(set(names)) < len(names):
+            refuse("names a zone twice: name each once")
         return self
 
 
@@ -172,7 +177,7 @@ class MachineSpec(Model):
 
 
 def machine_setting(machine: MachineSpec | None) -> MachineSetting | None:
-    """The machine as an epoch record names it."""
+    """Convert to the wire format."""
     return None if machine is None else MachineSetting(machine.name, machine.version)
 
 
@@ -196,14 +201,16 @@ class PodTemplate(Model):
 
     def arguments(self) -> list[str]:
         """The command-line options of a member."""
-        size = self.log_retention
-        machine = self.machine
-        words = [] if size is None else ["--log-retention-bytes", str(rules.size_bytes(size))]
-        return [*words, "--require", machine.name, str(machine.version)] if machine else words
+        arguments = []
+        if self.log_retention is not None:
+            arguments += ["--log-retention-bytes", str(rules.size_bytes(self.log_retention))]
+        if self.machine is not None:
+            arguments += ["--require", self.machine.name, str(self.machine.version)]
+        return arguments
 
     @cached_property
     def revision(self) -> str:
-        """16 hex digits that name the template.
+        """A hash of the template, in 16 hex digits.
 
         Unset fields are omitted, so that a new operator with new fields does not make a Pod look
         changed.

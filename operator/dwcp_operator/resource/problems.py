@@ -1,4 +1,8 @@
-"""Which conditions are worth showing. `dwcp status` uses this, so it imports no models."""
+"""Selects the status conditions that are worth showing to a user.
+
+The operator and `dwcp status` both use this. It works on plain dicts, so that the command does not
+have to load the pydantic models.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
 """The validation rules of a DWCPCluster, and their error messages.
 
-The checks here are the only statement of the rules: the pydantic models call them, the CEL
-rules of the custom resource definition are generated from them, and `dwcp up` applies the
-same table to a changed manifest. Every sentence continues "spec.field=value ...".
+Each rule is defined only here. The pydantic models call these checks, and the CRD's rules are
+generated from the same constants. `dwcp up` uses `forbidden_changes` on an edited manifest.
+
+A function named `*_problem` returns None for a valid value. Otherwise it returns a message, which
+users see after "spec.field=value".
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ NAME_PATTERN: Final = "^[a-z]([a-z0-9-]*[a-z0-9])?$"
 LABEL_PATTERN: Final = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"
 OBJECT_PATTERN: Final = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
 DURATION_PATTERN: Final = "^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$"
-"""Such as 2s, 1h30m or 7d. Days stand alone, so that the API server can check the range."""
+"""Such as 2s, 1h30m or 7d. Days mix with no other unit, so the API server can check the range."""
 SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
 URL_PATTERN: Final = r"^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$"
 TIME_PATTERN: Final = "^([01][0-9]|2[0-3]):[0-5][0-9]$"
@@ -33,10 +35,10 @@ FILE_PATTERN: Final = "^[A-Za-z0-9_./-]+$"
 OWN_SECRET_PATTERN: Final = (
     "-([0-9a-f]{8}-([a-z]+|key-.+)|client(-.+)?|gateway-(ca|tls)|[0-9]{10})$"  # noqa: S105
 )
-"""How the names of the operator's Secrets end, for any cluster or backup.
+"""Matches the names of the operator's own Secrets, which users must not mount in a Pod.
 
-Only a name can decide this. A Pod waits for a Secret that does not exist yet, and follows one that
-is deleted and created again, so a look at the Secret's labels would prove nothing.
+Checking a Secret's labels instead would not be safe. A user could name a Secret that the operator
+creates later, and the Pod would mount it then.
 """
 OWN_CLAIM_PATTERN: Final = "-[0-9]+-[0-9a-f]{8}$"
 
@@ -77,8 +79,12 @@ class Durations:
         """Why this value is invalid, or None."""
         if re.fullmatch(DURATION_PATTERN, text) is None:
             return "is not a duration: write a whole number and a unit, such as 500ms, 2s, 5m or 7d"
-        fits = duration_ms(self.least) <= duration_ms(text) <= duration_ms(self.most or text)
-        return None if fits or (self.allows_never and not duration_ms(text)) else self.out_of_range
+        value_ms = duration_ms(text)
+        if self.allows_never and value_ms == 0:
+            return None
+        is_too_short = value_ms < duration_ms(self.least)
+        is_too_long = self.most is not None and value_ms > duration_ms(self.most)
+        return self.out_of_range if is_too_short or is_too_long else None
 
 
 REQUEST_TIMEOUT: Final = Durations("100ms", "60s")
@@ -128,7 +134,7 @@ def amount(quantity: str | int) -> Fraction:
     """The value of a valid quantity, such as 500m, 1Gi or 1e3."""
     number = str(quantity).rstrip("numkKMGTPEi")
     unit = str(quantity).removeprefix(number)
-    # Through a float, because computing a number such as 1e999999999 exactly would take hours.
+    # Convert to a float first: computing a number such as 1e999999999 exactly would take hours.
     value = Fraction(str(min(float(number), 1e30)))
     parts = {"m": 10**3, "u": 10**6, "n": 10**9}
     return value / parts[unit] if unit in parts else value * _UNITS[unit]
@@ -157,7 +163,7 @@ def name_problem(name: str) -> str | None:
 
 
 def reference_problem(reserved: str, problem: str, name: str) -> str | None:
-    """Why a resource cannot name this object, or None. `problem` is for the `reserved` names."""
+    """Check the name of a user's object. Returns `problem` if the name matches `reserved`."""
     # The name becomes part of a URL, where admin?x or x/../admin would reach another object.
     if re.fullmatch(OBJECT_PATTERN, name) is None:
         return "is not an object's name: use lower-case letters, digits, hyphens and dots"
@@ -173,7 +179,7 @@ def label_problem(name: str) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """A field of the spec that cannot change once the cluster has a genesis, and why."""
+    """A field of the spec that cannot change once the cluster is founded, and why."""
 
     path: tuple[str, ...]
     reason: str
@@ -218,6 +224,11 @@ def _first_client(spec: Mapping[str, object]) -> object:
     return clients[0]["name"] if isinstance(clients, list) else None
 
 
+def _volume_bytes(spec: Mapping[str, object]) -> int:
+    size = _value_at(spec, ("storage", "size"))
+    return size_bytes(str(size)) or 0
+
+
 def forbidden_changes(old: Mapping[str, object], new: Mapping[str, object]) -> tuple[str, ...]:
     """An error message for each forbidden difference between two specs.
 
@@ -229,11 +240,11 @@ def forbidden_changes(old: Mapping[str, object], new: Mapping[str, object]) -> t
         for fixed in FIXED
         if _value_at(old, fixed.path) != _value_at(new, fixed.path)
     ]
-    before, after = (size_bytes(str(_value_at(s, ("storage", "size")))) or 0 for s in (old, new))
-    if after < before:
+    if _volume_bytes(new) < _volume_bytes(old):
         sentences.append(SHRINKS)
     if _first_client(old) != _first_client(new):
         sentences.append(FIRST_CLIENT)
-    if _value_at(old, ("site", "name")) not in (None, _value_at(new, ("site", "name"))):
+    old_site = _value_at(old, ("site", "name"))
+    if old_site is not None and old_site != _value_at(new, ("site", "name")):
         sentences.append(SITE_NAME)
     return tuple(sentences)

@@ -1,6 +1,7 @@
-"""The names in a cluster's store of secrets (secret_store.py).
+"""Identifies a cluster's secrets, independently of where they are stored (secret_store.py).
 
-Each platform maps them to its own places:
+Kubernetes keeps each secret in a Secret, and a local cluster keeps it in files. In this table, NAME
+is the cluster's name, and ID is the start of its id:
 
     kind        holds                          on Kubernetes        in a data directory
     admin       the admin's keys               NAME-ID-admin        admin.key, admin.next.key
@@ -26,12 +27,12 @@ class SecretId(NamedTuple):
 
     @property
     def file(self) -> str:
-        """The file that has its key or token."""
+        """The name of the file in this secret that holds the key or token."""
         return {"published": "client.key", "token": "token"}.get(self.kind, f"{self.kind}.key")
 
     @property
     def annotation(self) -> str:
-        """The annotation that asks for a new key. Only the admin and the clients use one."""
+        """The annotation with which users rotate this key. Only admin and client keys have one."""
         return ROTATE_ADMIN_KEY_ANNOTATION if self == ADMIN else rotation_annotation(self.owner)
 
 

@@ -1,4 +1,12 @@
-"""The fields for a cluster of several sites (docs/how-to/sites.md)."""
+"""The fields of a DWCPCluster for a cluster of several sites (docs/how-to/sites.md).
+
+A site runs some of the members, with its own operator and signing key. Sites need not trust each
+other. Each site describes itself in spec.site. All sites apply the same spec.policy, which lists
+the sites, the key prefixes that each may write, and the shared settings. A site's entry in the
+policy is called its line.
+
+Field docstrings become the descriptions in the CRD. Error messages follow the name of the field.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +36,7 @@ from dwcp_runtime.wire.site_rules import is_address, policy_problem
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 SLOTS: Final = 10
-"""How many replicas a site can run at once. Each takes two ports, from the site's address on."""
+"""How many replicas a site can run at once. Each takes two ports, starting at the site's port."""
 NAME_LENGTH_MAX: Final = 16
 HOW_TO: Final = "docs/how-to/sites.md"
 NAMES_LENGTH_MAX: Final = 56
@@ -44,19 +52,20 @@ UNFIT: Final = ".site needs spec.trust Byzantine, at most 7 replicas, and no spe
 
 
 def slot_ports(address: str) -> range:
-    """The client ports of a site's replicas. Each one's peer port is the next."""
-    first = split_address(address)[1]
+    """The client ports of a site's replicas. A replica's peer port is its client port plus one."""
+    _, first = split_address(address)
     return range(first, min(first + 2 * SLOTS, 65_535), 2)
 
 
 def slot_urls(address: str) -> tuple[str, ...]:
-    """Where a site's replicas can be."""
-    host = split_address(address)[0]
+    """The client URLs that a site can assign to its replicas."""
+    host, _ = split_address(address)
     return tuple(f"https://{join_address(host, port)}" for port in slot_ports(address))
 
 
 def listen_host(host: str) -> str:
-    """Where a member with this public host listens. Behind NAT, no interface has that address."""
+    """The address to bind for this public host: loopback, or "" for all interfaces."""
+    # We cannot bind the public address itself, because behind NAT no interface has it.
     with suppress(ValueError):
         if ip_address(host).is_loopback:
             return host
@@ -179,19 +188,22 @@ class SharedPolicy(Model):
 
     def encoded(self) -> wire.Policy:
         """The policy that is signed. It is sorted, so the order of the lines does not matter."""
-        sites = (wire.Site(s.name, bytes.fromhex(s.key), s.address, s.members) for s in self.sites)
+        sites = (
+            wire.Site(site.name, bytes.fromhex(site.key), site.address, site.members)
+            for site in self.sites
+        )
         prefixes = (
             wire.Prefix(
-                one.prefix,
-                min(rules.size_bytes(one.quota) or 0, QUOTA_BYTES_MAX),
-                tuple(sorted({*one.write})),
+                entry.prefix,
+                min(rules.size_bytes(entry.quota) or 0, QUOTA_BYTES_MAX),
+                tuple(sorted({*entry.write})),
             )
-            for one in self.prefixes
+            for entry in self.prefixes
         )
         return wire.Policy(
             version=self.version,
-            sites=tuple(sorted(sites, key=lambda one: one.name)),
-            prefixes=tuple(sorted(prefixes, key=lambda one: one.prefix)),
+            sites=tuple(sorted(sites, key=lambda site: site.name)),
+            prefixes=tuple(sorted(prefixes, key=lambda entry: entry.prefix)),
             allow_veto=self.allow_veto,
             allow_dominant_site=self.allow_dominant_site,
             encoded_settings=Settings(
@@ -212,12 +224,11 @@ class SharedPolicy(Model):
             refuse(f"is refused: {problem}")
         if self.version == 1 and self.founder is not None and policy.site(self.founder) is None:
             refuse(".founder is not one of the sites: name the site that has the cluster")
-        for one, other in combinations(self.sites, 2):
-            (host, port), (other_host, other_port) = map(
-                split_address, (one.address, other.address)
-            )
+        for site, other in combinations(self.sites, 2):
+            host, port = split_address(site.address)
+            other_host, other_port = split_address(other.address)
             if host == other_host and abs(port - other_port) < 2 * SLOTS:
-                both = f"{one.name} and {other.name}"
+                both = f"{site.name} and {other.name}"
                 refuse(f".sites {both} share ports: keep their addresses {2 * SLOTS} ports apart")
         return self
 
@@ -276,10 +287,11 @@ class PolicyStatus(Model):
 def list_size_problem(
     site: OwnSite, policy: wire.Policy, clients: Sequence[ClientSpec]
 ) -> str | None:
-    """Why these clients do not fit into the site's list, or None.
+    """An error message if the site's signed list of members and clients would be too large.
 
-    The members would refuse such a list, and with it every later rotation or change of rights.
+    The members would refuse such a list, so no key or right of this site could change any more.
     """
+    # Measure a list with placeholders of the largest possible size.
     line = policy.site(site.name)
     proof = bytes(SIGNATURE_BYTES)
     longest_name = "m" * 63

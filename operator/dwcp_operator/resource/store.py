@@ -1,4 +1,9 @@
-"""The settings and the status of the store: its quota, and the schedule of its compactions."""
+"""The fields of a DWCPCluster for the key-value store's size, in its spec and its status.
+
+The store keeps old revisions of keys as its history, until a compaction deletes them. The quota
+limits data and history together, and must fit on the members' volumes. Field docstrings become the
+descriptions in the CRD. An error message that starts with a dot is shown after "spec".
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from dwcp_runtime.wire.volume import (
 )
 
 NEARLY_FULL_PERCENT: Final = 75
-"""The status and an alert warn when the store uses more of the quota."""
+"""The status and an alert warn when the store uses more than this share of its quota."""
 ONE_SCHEDULE: Final = "has both age and revisions: remove one"
 VOLUME_TOO_SMALL: Final = (
     f".storage.size is too small: use at least {VOLUME_BYTES_MIN // MIB}Mi, plus spec.logRetention"
@@ -32,7 +37,7 @@ AppendOnly = Annotated[
     tuple[Annotated[str, Field(min_length=1, max_length=50)], ...],
     Field(strict=False, max_length=16),
 ]
-"""Prefixes. They fit into `EncodedSettings` even if each character takes four bytes."""
+"""Prefixes of write-once keys. Even with 4-byte characters, they fit into `EncodedSettings`."""
 
 
 class Compaction(Model):
@@ -45,7 +50,8 @@ class Compaction(Model):
 
     @model_validator(mode="after")
     def _has_one_schedule(self) -> Self:
-        refuse(ONE_SCHEDULE if self.age is not None and self.revisions is not None else None)
+        if self.age is not None and self.revisions is not None:
+            refuse(ONE_SCHEDULE)
         return self
 
     @property
@@ -88,7 +94,7 @@ class DiskStatus(Model):
 
 
 def quota_problem(quota: str | None, volume: str, log_retention: str | None) -> str | None:
-    """Why these sizes don't fit together, or None. The sentence continues "spec"."""
+    """Why the quota does not fit the volume, or None if it does."""
     largest_bytes = quota_bytes(None, volume, log_retention)
     if not largest_bytes:
         return VOLUME_TOO_SMALL
@@ -101,7 +107,7 @@ def quota_problem(quota: str | None, volume: str, log_retention: str | None) -> 
 
 
 def quota_bytes(quota: str | None, volume: str, log_retention: str | None) -> int:
-    """The quota in bytes: `quota`, or else the largest that fits the volume."""
+    """The quota in bytes. If `quota` is None, it is the largest that fits the volume."""
     if quota is not None:
         return rules.size_bytes(quota) or 0
     retained_bytes = rules.size_bytes(log_retention or "0") or 0

@@ -1,4 +1,9 @@
-"""A pod template: the user's partial Pod, and how it is merged over the operator's."""
+"""Merges a user's pod template, which is a partial Pod, over a Pod that the operator has built.
+
+Dicts are merged field by field, and the user's plain values replace ours. The user's list entries
+are appended to ours, with two exceptions. An environment variable replaces ours of the same name.
+A container or spread constraint is merged into ours with the same key (see _MERGE_KEYS).
+"""
 
 from __future__ import annotations
 
@@ -32,19 +37,29 @@ def with_overrides(pod: Mapping[str, Any], overrides: PodOverrides | None) -> di
     """
     overrides = overrides or PodOverrides()
     metadata = (overrides.metadata or ExtraMetadata()).added_to(pod["metadata"])
-    default = {DEFAULT_CONTAINER: pod["spec"]["containers"][0]["name"]}
+    our_container = pod["spec"]["containers"][0]
+    default = {DEFAULT_CONTAINER: our_container["name"]}
     metadata["annotations"] = {**default, **metadata.get("annotations", {})}
     return {**pod, "metadata": metadata, "spec": _merged(pod["spec"], overrides.spec or {})}
 
 
 def _merged(ours: Any, theirs: Any, field: str = "") -> Any:
     if isinstance(ours, dict):
-        return {**ours, **{name: _merged(ours.get(name), v, name) for name, v in theirs.items()}}
+        changed = {name: _merged(ours.get(name), value, name) for name, value in theirs.items()}
+        return {**ours, **changed}
     if not isinstance(ours, list):
         return theirs
     if field == "env":
         return list({variable["name"]: variable for variable in (*ours, *theirs)}.values())
     if key := _MERGE_KEYS.get(field):
-        patches: list[Any] = [next((t for t in theirs if t[key] == o[key]), {}) for o in ours]
-        return [*map(_merged, ours, patches), *(t for t in theirs if t not in patches)]
-    return [*ours, *(item for item in theirs if item not in ours)]
+        return _merged_by_key(ours, theirs, key)
+    return [*ours, *(entry for entry in theirs if entry not in ours)]
+
+
+def _merged_by_key(ours: list[Any], theirs: list[Any], key: str) -> list[Any]:
+    patches: list[Any] = []
+    for our_entry in ours:
+        matches = (entry for entry in theirs if entry[key] == our_entry[key])
+        patches.append(next(matches, {}))
+    additions = [entry for entry in theirs if entry not in patches]
+    return [*map(_merged, ours, patches), *additions]

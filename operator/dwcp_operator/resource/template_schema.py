@@ -1,8 +1,16 @@
-"""The fields that a pod template's spec may have: a part of Kubernetes' PodSpec.
+"""Defines which fields of a Kubernetes PodSpec users may set in a pod template.
 
-One table gives both the CRD's schema and the operator's own check. It lists what is allowed, so a
-field that a later Kubernetes adds cannot open a way to a Secret. Fields that people are likely to
-try are listed too, to refuse them with a reason.
+A template must not give its author access to the cluster's keys or to the node. So the table `_POD`
+lists the allowed fields, and any field that Kubernetes adds later is refused. Some forbidden fields
+are listed too, so that the refusal can give a reason.
+
+`schema` turns the table into the CRD's schema, and `problems` checks a template against it in the
+operator. The table describes each value by a shape:
+
+    str, int, bool      a value of this type
+    {"name": shape}     an object with these fields
+    [shape]             a list of such values
+    _Node(shape, ...)   a shape with further limits or rules
 """
 
 from __future__ import annotations
@@ -34,7 +42,7 @@ _TYPES: Final = {str: "string", int: "integer", bool: "boolean", list: "array", 
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """A rule in CEL and in Python, and the sentence that continues the field's name."""
+    """One rule, in CEL for the API server and in Python. `problem` follows the field's name."""
 
     cel: str
     holds: Callable[[Any], bool]
@@ -43,7 +51,7 @@ class _Rule:
 
 @dataclass(frozen=True, slots=True)
 class _Node:
-    """A type, or a dict of fields, or a list with the type of its items; and what else it needs."""
+    """A shape, with extra entries for its schema and with rules for its values."""
 
     shape: Any
     schema: Schema
@@ -51,6 +59,7 @@ class _Node:
 
 
 def _never(shape: type, why: str) -> _Node:
+    """A forbidden field. A boolean may still be false."""
     problem = f"cannot be set: {why}"
     if shape is bool:
         return _Node(bool, {}, (_Rule("!self", lambda value: not value, problem),))
@@ -60,17 +69,21 @@ def _never(shape: type, why: str) -> _Node:
 
 
 def _name(reserved: str, problem: str) -> _Node:
-    rule = _Rule(f"!self.matches('{reserved}')", lambda v: not re.search(reserved, v), problem)
+    """A name that must not match the pattern `reserved`."""
+    rule = _Rule(
+        f"!self.matches('{reserved}')", lambda name: not re.search(reserved, name), problem
+    )
     return _Node(str, {"maxLength": 253}, (rule,))
 
 
 def _items(item: Any, most: int, key: str = "") -> _Node:
-    """A list. The API server needs its greatest length to estimate the cost of rules."""
+    """A list of at most `most` items. The API server needs that limit to estimate a rule's cost."""
     keyed = {"x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": [key]} if key else {}
     return _Node([item], {"maxItems": most, **keyed})
 
 
 def _needs(fields: dict[str, Any], *required: str, rules: tuple[_Rule, ...] = ()) -> _Node:
+    """An object with required fields."""
     return _Node(fields, {"required": list(required)}, rules)
 
 
@@ -84,11 +97,20 @@ def _ours(cel_rule: str, holds: Callable[[Any], bool], problem: str) -> _Rule:
 
 
 def _ours_lacks(part: str, key: str, reserved: str, problem: str) -> _Rule:
+    """A rule for our container: no entry of the list `part` has a `key` that matches `reserved`."""
     return _ours(
         f"!has(self.{part}) || self.{part}.all(x, !x.{key}.matches('{reserved}'))",
-        lambda container: not any(re.search(reserved, x[key]) for x in container.get(part, ())),
+        lambda container: (
+            not any(re.search(reserved, entry[key]) for entry in container.get(part, ()))
+        ),
         problem,
     )
+
+
+def _has_safe_prefix(source: dict[str, Any]) -> bool:
+    # Without the underscore, the prefix DW and a key CP_X would combine to DWCP_X.
+    prefix: str = source.get("prefix", "")
+    return prefix.endswith("_") and not re.search(_OWN_VARIABLES, prefix)
 
 
 _OWN_CONTAINER_RULES: Final = (
@@ -107,10 +129,7 @@ _OWN_CONTAINER_RULES: Final = (
     _ours(
         "!has(self.envFrom) || self.envFrom.all(x, has(x.prefix) && x.prefix.endsWith('_') && "
         f"!x.prefix.matches('{_OWN_VARIABLES}'))",
-        lambda container: all(
-            (prefix := x.get("prefix", "")).endswith("_") and not re.search(_OWN_VARIABLES, prefix)
-            for x in container.get("envFrom", ())
-        ),
+        lambda container: all(map(_has_safe_prefix, container.get("envFrom", ()))),
         "has an envFrom that could set DWCP_* variables: give it a prefix such as APP_, or use env",
     ),
     _ours_lacks(
@@ -305,7 +324,8 @@ def schema(shape: Any = _POD) -> Schema:
     node = shape if isinstance(shape, _Node) else _Node(shape, {})
     out: Schema = {}
     if isinstance(node.shape, dict):
-        out = {"type": "object", "properties": {k: schema(v) for k, v in node.shape.items()}}
+        properties = {name: schema(inner) for name, inner in node.shape.items()}
+        out = {"type": "object", "properties": properties}
     elif isinstance(node.shape, list):
         out = {"type": "array", "items": schema(node.shape[0])}
     elif node.shape in _TYPES:
@@ -315,7 +335,10 @@ def schema(shape: Any = _POD) -> Schema:
 
 
 def problems(value: Any, place: str, shape: Any = _POD) -> Iterator[str]:
-    """What is wrong with a template's spec at `place`. Only the first answer can be relied on."""
+    """Yield the problems of `value`, which is at the path `place` in the resource.
+
+    Callers must stop at the first problem, because later checks assume that earlier ones passed.
+    """
     node = shape if isinstance(shape, _Node) else _Node(shape, {})
     kind = type(node.shape) if isinstance(node.shape, dict | list) else node.shape
     if not isinstance(value, kind):
