@@ -1,4 +1,9 @@
-"""Assembles the status of a resource from an observation and the previous status."""
+"""Assembles the status of a DWCPCluster, in each round of the reconcile loop.
+
+The input is a `Situation`: what the spec asks for, what each member reports, and what enough
+members agree on. A single member may lie, so facts about the whole cluster come from the agreed
+part. conditions.py computes the conditions, and this module adds the other fields.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +49,8 @@ def cluster_status(
 ) -> ClusterStatus:
     """The part of the status that follows from an observation.
 
-    `before` is the last one, `now` the time (RFC 3339); `failing` says since when members fail.
+    `before` is the previous status, and `now` is the current time (RFC 3339). `failing` has the
+    time at which each failing member began to fail.
     """
     seen = with_history(seen, before.conditions if before else ())
     genesis = seen.observed.genesis
@@ -53,19 +59,22 @@ def cluster_status(
         _member(seen, seen.observed.member(name), (failing or {}).get(name))
         for name in seen.desired.members
     )
-    ready = sum(m.ready for m in members)
+    ready = sum(member.ready for member in members)
     return ClusterStatus(
         observed_generation=generation,
         mode=_mode(agreed.mode),
         mode_reason=mode_reason(seen.desired.mode, agreed.mode, agreed.round_trip_us),
-        last_seen=max((m.report.seen_at for m in seen.observed.members if m.report), default=now),
+        last_seen=max(
+            (member.report.seen_at for member in seen.observed.members if member.report),
+            default=now,
+        ),
         summary=summary(seen),
         epoch=agreed.epoch,
         term=agreed.view,
         leader=agreed.primary,
         ready=f"{ready}/{seen.n}",
         tolerates=f"{seen.down_max} down, {seen.liars} lying",
-        replicas=len([m for m in members if m.role != "stopped"]),
+        replicas=len([member for member in members if member.role != "stopped"]),
         selector=f"{SELECTOR_LABEL}={seen.desired.cluster}",
         cluster_id=cluster_id,
         genesis_hash=genesis.hash.hex() if genesis is not None else None,
@@ -89,13 +98,13 @@ def _disk(disk: DiskView) -> DiskStatus:
 
 
 def _mode(mode: str | None) -> Mode | None:
-    return next((one for one in get_args(Mode) if one == mode), None)
+    return next((known for known in get_args(Mode) if known == mode), None)
 
 
 def available_reason(status: ClusterStatus | None) -> str | None:
     """The reason of the condition Available, or None if there is none."""
     shown = status.conditions if status is not None else ()
-    return next((c.reason for c in shown if c.type == "Available"), None)
+    return next((condition.reason for condition in shown if condition.type == "Available"), None)
 
 
 def has_quorum(status: ClusterStatus | None) -> bool:
@@ -111,19 +120,25 @@ def is_available(status: ClusterStatus | None) -> bool:
 def _skew_s(skew_ms: int | None) -> int | None:
     if skew_ms is None or abs(skew_ms) < CLOCK_SKEW_S * 1000:
         return None
-    return round(max(-WALL_MS_MAX, min(skew_ms, WALL_MS_MAX)) / 1000)  # a liar can name any number
+    bounded_ms = max(-WALL_MS_MAX, min(skew_ms, WALL_MS_MAX))  # a liar can report any number
+    return round(bounded_ms / 1000)
+
+
+def _role(seen: Situation, member: MemberObserved) -> Role:
+    if member.report is not None or member.name in seen.good:
+        return "leader" if seen.agreed.primary == member.name else "follower"
+    if not member.running:
+        return "stopped"
+    awaits_genesis = not (seen.begun or member.is_remote)
+    return "waiting" if awaits_genesis else "unknown"
 
 
 def _member(seen: Situation, member: MemberObserved, failing_since: str | None) -> MemberStatus:
     report = member.report
     agreed = seen.agreed
-    role: Role = "leader" if agreed.primary == member.name else "follower"
-    if report is None and member.name not in seen.good:
-        awaits_genesis = not (seen.begun or member.is_remote)
-        role = "stopped" if not member.running else "waiting" if awaits_genesis else "unknown"
     return MemberStatus(
         name=member.name,
-        role=role,
+        role=_role(seen, member),
         endpoint=member.endpoint,
         ready=member.name in seen.good and not (report and report.divergence),
         illness=report.illness if report else None,
@@ -140,10 +155,15 @@ def _member(seen: Situation, member: MemberObserved, failing_since: str | None) 
 
 
 def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
-    """The machine's fields in the status. A liar can only make the user keep older code."""
-    if (agreed := record.settings.machine) is None:
+    """The status fields for the user's custom state machine, if there is one."""
+    agreed = record.settings.machine
+    if agreed is None:
         return {}
-    needed = [m.report.machine_version_needed if m.report else None for m in seen.observed.members]
+    needed = [
+        member.report.machine_version_needed if member.report else None
+        for member in seen.observed.members
+    ]
+    # With the minimum, a lying member can at worst make the user keep old code for too long.
     oldest = min([agreed.version, *filter(None, needed)]) if all(needed) else None
     machine = MachineSpec(name=agreed.name, version=agreed.version)
     return {"machine": machine, "oldest_machine_version": oldest}
@@ -153,8 +173,8 @@ def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> Up
     """The revisions to record in the status."""
     revision = target.template.revision
     members = seen.observed.own(seen.desired.members)
-    updated = [m for m in members if m.running and m.revision == revision]
-    all_run = len(updated) == len(members) and all(m.name in seen.good for m in members)
+    updated = [member for member in members if member.running and member.revision == revision]
+    all_run = len(updated) == len(members) and all(member.name in seen.good for member in members)
     stable = target.template if all_run else target.stable
     gave_up = any(isinstance(step, ReportRollFailed) for step in seen.steps)
     can_go_back = cluster.spec.upgrade.rollback and target.failed is None and not target.settled
@@ -169,7 +189,7 @@ def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> Up
 CONFIRMATIONS: Final = 3
 """A lost quorum is reported after this many consecutive observations."""
 CONFIRMATIONS_IN_CHANGE: Final = 20
-"""The same while the members change their leader or their epoch, which takes a moment."""
+"""The higher count during a change of leader or membership, which briefly interrupts voting."""
 
 
 class QuorumLossFilter:
@@ -194,6 +214,6 @@ class QuorumLossFilter:
 
 def _is_changing(before: ClusterStatus, after: ClusterStatus, quorum: int) -> bool:
     """True if enough members answer for a quorum, or if a sound cluster is being changed."""
-    shown = {(c.type, c.status) for c in before.conditions}
+    shown = {(condition.type, condition.status) for condition in before.conditions}
     answering = sum(member.role in ("leader", "follower") for member in after.members)
     return answering >= quorum or {("Progressing", "True"), ("Degraded", "False")} <= shown

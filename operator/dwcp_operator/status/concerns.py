@@ -1,4 +1,7 @@
-"""Problems that the members' reports don't show. They appear in the condition Degraded."""
+"""Describes a problem that the operator finds outside the members, such as a missing Secret.
+
+Any part of the operator can report a Concern. Users see it in the status condition Degraded.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
-"""The conditions of a cluster.
+"""Computes the status conditions of a cluster, such as Available and Degraded, and its summary.
 
-What one member says about itself may be a lie, so conditions are based on d+1 verified reports that
-agree. A condition keeps its transition time while its status stays the same.
+In each round, the reconcile loop builds a `Situation`: what the spec asks for, what the members
+report, and the steps that the planner has chosen. Each condition has a function that turns the
+situation into a `Verdict`. Such a function tests its cases in order, and the first match wins.
+
+A single member may lie. So a fact counts as agreed only if more members report it than may be down.
+Missing members are not always a fault: during a start or a rolling update, their absence is
+"planned". A cluster has "begun" once its genesis, the first signed list of members, is published.
 """
 
 from __future__ import annotations
@@ -10,7 +15,7 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 from dwcp.wire.quorum import agreed_values, down_max, faulty_max, liars, quorum
 from dwcp_operator.plan import steps
@@ -39,6 +44,21 @@ from dwcp_operator.status.phrases import activities, grouped, mode_reason, waiti
 from dwcp_operator.status.volumes import volume_advice
 
 Status = Literal["True", "False", "Unknown"]
+
+
+class Verdict(NamedTuple):
+    """The content of a condition."""
+
+    status: Status
+    reason: str
+    message: str
+
+
+class _Problem(NamedTuple):
+    """Something that is wrong, as the reason and message for a condition."""
+
+    reason: StrEnum
+    message: str
 
 
 class Reason(StrEnum):
@@ -119,7 +139,7 @@ ABOUT_MISSING_MEMBERS: Final = (f"member {_DOWN}", f"members {_DOWN}", _NOT_VOTI
 """How a summary ends if members are missing for no known cause."""
 STARTING: Final = "Starting"
 WORKING: Final = ("Healthy", "At a limit", *SUMMARIES.values())
-"""The summaries that any problem of the cluster itself replaces."""
+"""The summaries of a working cluster. The summary of a more serious problem may replace them."""
 REJOIN_MS_MAX: Final = 10_000
 """How long a running member may need to follow the others into a new term or epoch."""
 
@@ -138,9 +158,9 @@ class Situation:
     Unlike the planner's `agreed.good`, this includes those that a cut link hides from us.
     """
     planned: Reason | None = None
-    """Why it is no fault that members do not vote: all are starting, or one is restarted."""
+    """Why members are missing on purpose: all are starting, or one is being restarted."""
     refusing: tuple[str, ...] = ()
-    """The limits that keep refusing an owner."""
+    """The limits that keep refusing requests, each with the client or site that is affected."""
     inconsistency: Inconsistency | None = None
     impairments: tuple[Impairment, ...] = ()
 
@@ -227,51 +247,66 @@ def with_history(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situ
 
 
 def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[str, ...]:
-    """The lasting refusals that a quorum reports, or f+1 members while LimitReached is True.
+    """The limits that keep refusing requests, according to enough members.
 
-    With one threshold, a liar could turn the condition on and off while honest members disagree.
+    It takes a quorum to turn LimitReached on. It stays on while more members report a limit than
+    may be faulty. With a single threshold, a liar could turn the condition on and off.
     """
-    claims = [one for r in verified_reports(seen.observed).values() for one in r.refusing]
+    claims = [
+        limit for report in verified_reports(seen.observed).values() for limit in report.refusing
+    ]
     was_reached = any((c.type, c.status) == ("LimitReached", "True") for c in previous)
     faulty = faulty_max(seen.n, seen.desired.trust)
     names = agreed_values(claims, faulty if was_reached else seen.quorum - 1)
     # Another site can run into its own limits whenever it likes.
     site = seen.desired.site if seen.desired.has_policy else None
-    return tuple(sorted(one for one in names if not site or one.endswith(f"/{site.name})")))
+    return tuple(sorted(limit for limit in names if not site or limit.endswith(f"/{site.name})")))
 
 
 def _with_planned(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
     """Decide whether members are missing on purpose.
 
-    The reason of Degraded carries this from one status to the next, until all members vote, or one
-    takes longer than spec.upgrade.stepDeadline.
+    The reason of the condition Degraded carries the decision from one status to the next. It holds
+    until all members vote, or until a member takes longer than spec.upgrade.stepDeadline.
     """
-    was = next((c.reason for c in previous if (c.type, c.status) == ("Degraded", "False")), None)
+    last_reason = next(
+        (c.reason for c in previous if (c.type, c.status) == ("Degraded", "False")), None
+    )
     members = [seen.observed.member(name) for name in seen.desired.members]
-    missing = [m for m in members if not m.ready]
+    missing = [member for member in members if not member.ready]
     rolling = seen.desired.rolling
-    is_late = any(max(m.unready_for_ms, m.steady_for_ms) >= rolling.deadline_ms for m in missing)
-    if missing and all(m.is_remote for m in missing):
+    is_late = any(
+        max(member.unready_for_ms, member.steady_for_ms) >= rolling.deadline_ms
+        for member in missing
+    )
+    if missing and all(member.is_remote for member in missing):
         return seen  # nothing is known about the plans of other sites
     restarts = any(isinstance(step, steps.RollMember) for step in seen.steps)
     if not seen.begun or seen.desired.paused or is_late:
         return seen
     was_available = any((c.type, c.status) == ("Available", "True") for c in previous)
     has_lost_quorum = was_available and not seen.has_quorum
-    if was in _STARTING and (missing or not seen.good) and not has_lost_quorum:
+    if last_reason in _STARTING and (missing or not seen.good) and not has_lost_quorum:
         return replace(seen, planned=Reason.STARTING_MEMBERS)
-    if len(missing) == 1 and (was == Reason.ROLLING or not rolling.settled or missing[0].evicted):
-        return replace(seen, planned=Reason.ROLLING)
-    return replace(seen, planned=Reason.ROLLING) if restarts and not missing else seen
+    if len(missing) == 1:
+        is_rolling = last_reason == Reason.ROLLING or not rolling.settled or missing[0].evicted
+    else:
+        is_rolling = restarts and not missing
+    return replace(seen, planned=Reason.ROLLING) if is_rolling else seen
 
 
 def conditions(
     seen: Situation, generation: int, previous: tuple[StatusCondition, ...], now: str
 ) -> tuple[StatusCondition, ...]:
-    """All but Ready and Stalled. `now` (RFC 3339) is the transition time of those that changed."""
+    """All conditions except Ready and Stalled, which readiness.py derives from these.
+
+    `now` (RFC 3339) becomes the transition time of each condition whose status has changed.
+    """
     before = {c.type: c for c in previous}
     verdicts = _all(with_history(seen, previous))
-    return tuple(condition(kind, one, generation, before.get(kind), now) for kind, one in verdicts)
+    return tuple(
+        condition(kind, verdict, generation, before.get(kind), now) for kind, verdict in verdicts
+    )
 
 
 def condition(
@@ -301,18 +336,20 @@ def summary(seen: Situation) -> str:
     if seen.desired.paused:
         return "Paused"
     if not seen.begun:
-        waits = any(isinstance(s, WaitFor) and s.reason is WaitReason.SITES for s in seen.steps)
-        doing = "Waiting for sites" if waits else STARTING
-        return f"Cannot start: {cause[0]}" if (cause := _causes(seen)) else doing
+        if cause := _causes(seen):
+            return f"Cannot start: {cause.reason}"
+        waits = {step.reason for step in seen.steps if isinstance(step, WaitFor)}
+        return "Waiting for sites" if WaitReason.SITES in waits else STARTING
     if seen.hibernates:
         return "Hibernating" if down < seen.n else "Hibernated"
     if seen.planned is Reason.STARTING_MEMBERS and not _causes(seen):
         return STARTING
     if not seen.has_quorum:
         return f"No quorum: {CauseReason.MACHINE if _machine_refusal(seen) else _votes(seen)}"
-    if (request := seen.observed.request) is None or (request.problem and request.was_sent):
-        return "Checking" if request is None else "Requests fail"
-    if _is_corrupt(seen):
+    request = seen.observed.request
+    if request is None:
+        return "Checking"
+    if (request.problem and request.was_sent) or _is_corrupt(seen):
         return "Requests fail"
     if _is_full(seen):
         return "Full"
@@ -320,13 +357,11 @@ def summary(seen: Situation) -> str:
 
 
 def _summary_while_available(seen: Situation, down: int) -> str:
-    runs = seen.agreed.mode
-    rule = seen.desired.mode
-    wanted = rule.fixed
+    wanted_mode = seen.desired.mode.fixed
     if seen.agreed.faulty:
         return f"{_members(len(seen.agreed.faulty))} convicted"
     if cause := _causes(seen):
-        return f"{_members(down)} down: {cause[0]}" if down else f"Degraded: {cause[0]}"
+        return f"{_members(down)} down: {cause.reason}" if down else f"Degraded: {cause.reason}"
     if down and seen.planned:
         return "Updating"
     explained = {name for found in seen.impairments if found.costs_votes for name in found.members}
@@ -337,8 +372,10 @@ def _summary_while_available(seen: Situation, down: int) -> str:
         return f"{_members(len(unexplained))} {state}"
     if explained:
         return SUMMARIES[seen.impairments[0].reason]
-    if seen.desired.settings or (wanted or runs) != runs:
-        return f"Switching to {wanted}" if wanted not in (None, runs) else "Changing settings"
+    if wanted_mode not in (None, seen.agreed.mode):
+        return f"Switching to {wanted_mode}"
+    if seen.desired.settings:
+        return "Changing settings"
     acts = [step for step in seen.steps if not isinstance(step, WaitFor)]
     if acts:
         return "Updating"
@@ -350,8 +387,9 @@ def _summary_while_available(seen: Situation, down: int) -> str:
 
 
 def _votes(seen: Situation) -> str:
-    # Without a quorum, the members that are left stop voting too.
-    if (reachable := len(verified_reports(seen.observed))) < seen.quorum:
+    # Without a quorum, the remaining members stop voting too, so a count of votes would mislead.
+    reachable = len(verified_reports(seen.observed))
+    if reachable < seen.quorum:
         return f"{reachable} of {seen.n} members are reachable"
     if seen.has_quorum and len(seen.good) < seen.quorum:
         return f"{len(seen.good)} of {seen.n} members are seen to vote"
@@ -360,9 +398,6 @@ def _votes(seen: Situation) -> str:
 
 def _members(count: int) -> str:
     return "1 member" if count == 1 else f"{count} members"
-
-
-Verdict = tuple[Status, StrEnum, str]
 
 
 def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
@@ -383,22 +418,24 @@ def _with_dns(seen: Situation, verdict: Verdict) -> Verdict:
     """Add a failure of DNS to a problem that it may have caused."""
     status, reason, message = verdict
     if seen.observed.dns_problem and reason in (Reason.REQUESTS_FAIL, Reason.MEMBERS_NOT_READY):
-        return status, reason, f"{message}; {seen.observed.dns_problem}"
+        return Verdict(status, reason, f"{message}; {seen.observed.dns_problem}")
     return verdict
 
 
 def _impaired(seen: Situation) -> Verdict:
     if seen.impairments:
-        return "True", seen.impairments[0].reason, describe(seen.impairments)
-    return "False", Reason.NOT_IMPAIRED, "no member reports a problem with a link, disk or clock"
+        return Verdict("True", seen.impairments[0].reason, describe(seen.impairments))
+    return Verdict(
+        "False", Reason.NOT_IMPAIRED, "no member reports a problem with a link, disk or clock"
+    )
 
 
 def _consistent(seen: Situation) -> Verdict:
     if seen.inconsistency is not None:
-        return "False", seen.inconsistency.reason, seen.inconsistency.message
+        return Verdict("False", seen.inconsistency.reason, seen.inconsistency.message)
     if (refusal := _machine_refusal(seen)) is not None:
-        return "Unknown", CauseReason.MACHINE, refusal
-    return "True", Reason.NO_CONTRADICTION, "nothing shows that the members' data is wrong"
+        return Verdict("Unknown", CauseReason.MACHINE, refusal)
+    return Verdict("True", Reason.NO_CONTRADICTION, "nothing shows that the members' data is wrong")
 
 
 def _available(seen: Situation) -> Verdict:
@@ -407,21 +444,26 @@ def _available(seen: Situation) -> Verdict:
     votes = _votes(seen)
     need = seen.quorum
     if not seen.begun:
-        return "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
+        return Verdict(
+            "False", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
+        )
     if seen.agreed.view is not None and len(seen.good) >= need:
         return _accepts_writes(seen, f"{votes} in term {seen.agreed.view}")
     if len(seen.good) < need and seen.has_quorum:
         return _accepts_writes(seen, votes)
     if seen.hibernates:
-        return "False", Reason.HIBERNATED, _HIBERNATED
+        return Verdict("False", Reason.HIBERNATED, _HIBERNATED)
     if seen.planned is Reason.STARTING_MEMBERS:
-        return "False", seen.planned, f"the members are starting: {votes}, {need} are needed"
+        return Verdict(
+            "False", seen.planned, f"the members are starting: {votes}, {need} are needed"
+        )
     advice = _machine_refusal(seen) or _advice_without_quorum(seen)
-    return "False", Reason.QUORUM_LOST, f"{votes}, {need} are needed: {advice}"
+    return Verdict("False", Reason.QUORUM_LOST, f"{votes}, {need} are needed: {advice}")
 
 
 def _advice_without_quorum(seen: Situation) -> str:
-    """A recovery can lose data, so it is not advised while the network or a disk is to blame."""
+    """What to do about a lost quorum."""
+    # A recovery can lose data, so we don't advise it while the network or a disk is to blame.
     answering = set(verified_reports(seen.observed))
     sound = seen.agreed.heard - seen.agreed.suspected.keys()
     if len(answering | sound) >= seen.quorum:
@@ -441,7 +483,7 @@ def _advice_without_quorum(seen: Situation) -> str:
 
 
 def _machine_refusal(seen: Situation) -> str | None:
-    """Why members refuse the user's machine, if that alone costs the quorum."""
+    """Why members refuse the user's state machine, if so many do that no quorum is left."""
     causes = [member.cause for member in seen.observed.members if member.cause is not None]
     texts = [cause.text for cause in causes if cause.reason is CauseReason.MACHINE]
     return texts[0] if len(texts) > seen.down_max else None
@@ -458,17 +500,21 @@ def _is_corrupt(seen: Situation) -> bool:
 def _accepts_writes(seen: Situation, votes: str) -> Verdict:
     if _is_corrupt(seen):  # the operator's own request is still answered
         advice = "find out who raised it, then run `etcdctl alarm disarm`"
-        return "False", Reason.REQUESTS_FAIL, f"{votes}, but the alarm CORRUPT is raised: {advice}"
+        return Verdict(
+            "False", Reason.REQUESTS_FAIL, f"{votes}, but the alarm CORRUPT is raised: {advice}"
+        )
     if (request := seen.observed.request) is None:
-        return "False", Reason.CHECKING, f"{votes}, and a first request is under way"
+        return Verdict("False", Reason.CHECKING, f"{votes}, and a first request is under way")
     if not request.was_sent:
         why = f"the operator cannot send a request: {request.problem}"
-        return "Unknown", Reason.NOT_CHECKED, f"{votes}, but {why}"
+        return Verdict("Unknown", Reason.NOT_CHECKED, f"{votes}, but {why}")
     if request.problem is not None:
-        return "False", Reason.REQUESTS_FAIL, f"{votes}, but a request failed: {request.problem}"
+        return Verdict(
+            "False", Reason.REQUESTS_FAIL, f"{votes}, but a request failed: {request.problem}"
+        )
     if _is_full(seen):
-        return "False", Reason.STORE_FULL, f"{votes}, but {_store_full(seen)[2]}"
-    return "True", Reason.REQUESTS_SUCCEED, f"{votes}, and requests get through"
+        return Verdict("False", Reason.STORE_FULL, f"{votes}, but {_store_full(seen).message}")
+    return Verdict("True", Reason.REQUESTS_SUCCEED, f"{votes}, and requests get through")
 
 
 _HIBERNATED = "spec.hibernate is true: the members are stopped, and their volumes are kept"
@@ -499,98 +545,121 @@ def _quorum_advice(seen: Situation) -> str:
 def _progressing(seen: Situation) -> Verdict:
     if seen.desired.paused:
         message = "the annotation dwcp.dev/paused is set: nothing is done until it is removed"
-        return "False", Reason.PAUSED, message
+        return Verdict("False", Reason.PAUSED, message)
     acts = [step for step in seen.steps if isinstance(step, steps.PlanAction)]
-    waits = [s for s in seen.steps if isinstance(s, WaitFor)]
-    if not seen.hibernates:  # a member that is stopped to protect its data
+    waits = [step for step in seen.steps if isinstance(step, WaitFor)]
+    if not seen.hibernates:  # stopping a member to protect its data is not progress
         acts = [step for step in acts if not isinstance(step, steps.StopMember)]
     if acts:
-        return "True", _ACTION_REASONS[type(acts[0])], activities(acts)
+        return Verdict("True", _ACTION_REASONS[type(acts[0])], activities(acts))
     if seen.hibernates:
-        return "False", Reason.HIBERNATED, _HIBERNATED
+        return Verdict("False", Reason.HIBERNATED, _HIBERNATED)
     if seen.inconsistency is not None:
-        return "False", Reason.NEEDS_ATTENTION, "repairs and changes have stopped: see Consistent"
-    if any(isinstance(s, steps.ReportRollFailed) for s in seen.steps):
-        return "False", Reason.NEEDS_ATTENTION, "the change has stopped: see Degraded"
+        return Verdict(
+            "False", Reason.NEEDS_ATTENTION, "repairs and changes have stopped: see Consistent"
+        )
+    if any(isinstance(step, steps.ReportRollFailed) for step in seen.steps):
+        return Verdict("False", Reason.NEEDS_ATTENTION, "the change has stopped: see Degraded")
     if waits:
-        advice = _quorum_advice(seen) if waits[0].reason is WaitReason.QUORUM else ""
         cause = _causes(seen) or _usual_waits(seen)
-        return "True", *(cause or (waits[0].reason, waiting(waits) + advice))
+        if cause is not None:
+            return Verdict("True", cause.reason, cause.message)
+        advice = _quorum_advice(seen) if waits[0].reason is WaitReason.QUORUM else ""
+        return Verdict("True", waits[0].reason, waiting(waits) + advice)
     if seen.steps:
-        return "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
+        return Verdict(
+            "False", Reason.NEEDS_ATTENTION, "nothing can be done without help: see Degraded"
+        )
     rule = seen.desired.mode
     runs = seen.agreed.mode
     # After a fail-over, the members return to Raft by themselves.
-    if runs and (seen.desired.settings or (rule.fixed or runs) != runs):
-        why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)  # few status updates
-        return "True", Reason.SWITCHING_MODE, why
-    return "False", Reason.SETTLED, "the cluster matches the resource"
+    if runs and (seen.desired.settings or rule.fixed not in (None, runs)):
+        # Leave out the measured round trip, because each new message causes a status write.
+        why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)
+        return Verdict("True", Reason.SWITCHING_MODE, why)
+    return Verdict("False", Reason.SETTLED, "the cluster matches the resource")
 
 
-def _causes(seen: Situation) -> tuple[StrEnum, str] | None:
+def _causes(seen: Situation) -> _Problem | None:
     """Why replicas do not run, except for the usual waits of a planned start."""
     is_planned = not seen.begun or seen.planned is not None
     needed = () if is_planned else seen.desired.members
-    return _described(seen, [m for m in _stopped(seen) if m.fault or m.name in needed])
+    return _described(
+        seen, [member for member in _stopped(seen) if member.fault or member.name in needed]
+    )
 
 
-def _usual_waits(seen: Situation) -> tuple[StrEnum, str] | None:
+def _usual_waits(seen: Situation) -> _Problem | None:
     """What the replicas of a planned start wait for, and which of their nodes are away."""
     replicas = _stopped(seen)
     if (described := _described(seen, replicas)) is None:
         return None
     reason, message = described
-    displaced = [m for m in replicas if m.node_state not in (None, NodeState.READY)]
-    return reason, "; ".join(filter(None, (_unreachable(displaced), message)))
+    displaced = [
+        replica for replica in replicas if replica.node_state not in (None, NodeState.READY)
+    ]
+    return _Problem(reason, "; ".join(filter(None, (_unreachable(displaced), message))))
 
 
 def _stopped(seen: Situation) -> list[MemberObserved]:
-    """The members, and those that are to join, that do not run for a known cause."""
+    """The current and joining members that do not run, and for which the cause is known."""
     replicas = () if seen.hibernates else (*seen.observed.members, *seen.observed.joining)
     return [replica for replica in replicas if replica.cause is not None]
 
 
-def _described(seen: Situation, replicas: list[MemberObserved]) -> tuple[StrEnum, str] | None:
+def _described(seen: Situation, replicas: list[MemberObserved]) -> _Problem | None:
     """The reason of the first cause, and the messages of all."""
-    causes = {m.name: m.cause for m in replicas if m.cause is not None}
+    causes = {replica.name: replica.cause for replica in replicas if replica.cause is not None}
     if not causes:
         return None
     messages = (f"{name}: {cause.text}" for name, cause in causes.items())
-    return next(iter(causes.values())).reason, grouped(seen.desired.cluster, messages)
+    first_cause = next(iter(causes.values()))
+    return _Problem(first_cause.reason, grouped(seen.desired.cluster, messages))
 
 
 def _degraded(seen: Situation) -> Verdict:
     if seen.inconsistency is not None:
-        return "True", seen.inconsistency.reason, seen.inconsistency.message
+        return Verdict("True", seen.inconsistency.reason, seen.inconsistency.message)
     fault = _fault(seen)
     cause = _causes(seen)
-    if (problem := fault or cause) is not None:
-        lost = [m for m in seen.observed.members if m.node_state not in (None, NodeState.READY)]
-        parts = (_unreachable(lost), cause and cause[1], fault and fault[1])
-        return "True", problem[0], "; ".join(filter(None, parts))
+    problem = fault or cause
+    if problem is not None:
+        lost = [
+            member
+            for member in seen.observed.members
+            if member.node_state not in (None, NodeState.READY)
+        ]
+        parts = [_unreachable(lost)]
+        parts += [found.message for found in (cause, fault) if found is not None]
+        return Verdict("True", problem.reason, "; ".join(filter(None, parts)))
     if not seen.begun:
         return _degraded_during_bootstrap(seen)
     if seen.hibernates:
-        return "False", Reason.HIBERNATED, _HIBERNATED
+        return Verdict("False", Reason.HIBERNATED, _HIBERNATED)
     missing = seen.missing
     if seen.planned is Reason.STARTING_MEMBERS:
-        return "False", seen.planned, "the members are starting"
+        return Verdict("False", seen.planned, "the members are starting")
     if seen.planned is not None:
         who = missing[0] if missing else "a member"
-        if (restarted := seen.observed.member(who)).cause is not None:
-            return "False", seen.planned, f"{_with_node(restarted)} waits: {restarted.cause.text}"
-        return "False", seen.planned, f"{who} is being restarted for a change"
-    silent = [m for m in seen.observed.joining if _is_silent(seen, m)]
+        restarted = seen.observed.member(who)
+        if restarted.cause is not None:
+            return Verdict(
+                "False", seen.planned, f"{_with_node(restarted)} waits: {restarted.cause.text}"
+            )
+        return Verdict("False", seen.planned, f"{who} is being restarted for a change")
+    silent = [member for member in seen.observed.joining if _is_silent(seen, member)]
     if unready := [*map(seen.observed.member, missing), *silent]:
-        idle = ", ".join(m.name for m in unready if m.report)
-        both = (_unreachable(unready), idle and f"running, but not voting now: {idle}")
-        return "True", Reason.MEMBERS_NOT_READY, "; ".join(filter(None, both))
+        idle = ", ".join(member.name for member in unready if member.report)
+        parts = [_unreachable(unready)]
+        if idle:
+            parts.append(f"running, but not voting now: {idle}")
+        return Verdict("True", Reason.MEMBERS_NOT_READY, "; ".join(filter(None, parts)))
     if absent := [name for name in seen.desired.members if name not in seen.good]:
         message = f"running, but not voting now: {', '.join(absent)}"
         if not all(_is_rejoining(seen, seen.observed.member(name)) for name in absent):
-            return "True", Reason.MEMBERS_NOT_READY, message
-        return "False", Reason.MEMBERS_REJOINING, message
-    return "False", Reason.ALL_READY, f"all {seen.n} members are ready"
+            return Verdict("True", Reason.MEMBERS_NOT_READY, message)
+        return Verdict("False", Reason.MEMBERS_REJOINING, message)
+    return Verdict("False", Reason.ALL_READY, f"all {seen.n} members are ready")
 
 
 def _is_rejoining(seen: Situation, member: MemberObserved) -> bool:
@@ -602,7 +671,9 @@ def _is_rejoining(seen: Situation, member: MemberObserved) -> bool:
 def _unreachable(members: list[MemberObserved]) -> str:
     """Name the members that do not answer, with their nodes. Empty if all answer."""
     names = ", ".join(_with_node(member) for member in members if member.report is None)
-    return names and "; ".join((f"unreachable: {names}", *volume_advice(members)))
+    if not names:
+        return ""
+    return "; ".join((f"unreachable: {names}", *volume_advice(members)))
 
 
 def _with_node(member: MemberObserved) -> str:
@@ -618,22 +689,27 @@ def _is_lost(member: MemberObserved) -> bool:
     return not member.is_remote and (member.volume is Volume.ABSENT or member.fault is not None)
 
 
-def _fault(seen: Situation) -> tuple[StrEnum, str] | None:
+def _fault(seen: Situation) -> _Problem | None:
     """A fault that the planner or the members report."""
     genesis = seen.observed.genesis
     is_signing = genesis is not None and not (genesis.complete or genesis.published)
-    if is_signing and (lost := [m.name for m in seen.observed.members if _is_lost(m)]):
-        return Reason.VOLUME_LOST, (
+    lost = [member.name for member in seen.observed.members if _is_lost(member)]
+    if is_signing and lost:
+        return _Problem(
+            Reason.VOLUME_LOST,
             f"the founding needs {lost[0]}. If its volume is lost for good, delete this cluster "
-            "and its members' volumes, which have no data yet, and create it again"
+            "and its members' volumes, which have no data yet, and create it again",
         )
-    if troubles := [trouble for step in seen.steps if (trouble := _trouble(step))]:
-        return troubles[0][0], grouped(seen.desired.cluster, (text for _, text in troubles))
+    troubles = list(filter(None, map(_trouble, seen.steps)))
+    if troubles:
+        messages = (trouble.message for trouble in troubles)
+        return _Problem(troubles[0].reason, grouped(seen.desired.cluster, messages))
     for member in seen.observed.members:
         if member.report is not None and (divergence := member.report.divergence) is not None:
-            return Reason.MEMBER_DIVERGED, (
+            return _Problem(
+                Reason.MEMBER_DIVERGED,
                 f"{member.name} answers no client, because its state differs from the others': "
-                f"{divergence.cause}. It is replaced after spec.replaceAfter"
+                f"{divergence.cause}. It is replaced after spec.replaceAfter",
             )
         if member.report is not None and member.report.mute is not None:
             message = (
@@ -642,12 +718,13 @@ def _fault(seen: Situation) -> tuple[StrEnum, str] | None:
             )
             if member.has_lost_its_log:
                 message += ". Its log cannot be repaired, so it is replaced while a quorum votes"
-            return Reason.MEMBER_MUTE, message
+            return _Problem(Reason.MEMBER_MUTE, message)
     if seen.desired.rolling.failed is not None:
-        return Reason.ROLLED_BACK, (
+        return _Problem(
+            Reason.ROLLED_BACK,
             f"a member did not come back with revision {seen.desired.rolling.failed}, and the "
             "members were rolled back: change the spec, or set the annotation "
-            "dwcp.dev/restart to try again"
+            "dwcp.dev/restart to try again",
         )
     return None
 
@@ -656,125 +733,132 @@ def _degraded_during_bootstrap(seen: Situation) -> Verdict:
     """Name a member that never started, because it blocks the genesis."""
     deadline_ms = seen.desired.rolling.deadline_ms
     late = [
-        _with_node(m)
-        for m in seen.observed.members
-        if m.identity is None
-        and (m.unready_for_ms >= deadline_ms or m.node_state is NodeState.NOT_READY)
+        _with_node(member)
+        for member in seen.observed.members
+        if member.identity is None
+        and (member.unready_for_ms >= deadline_ms or member.node_state is NodeState.NOT_READY)
     ]
     if late:
         what = f"{', '.join(late)} did not come up"
         message = f"{what}, and a new cluster needs all members: check the Pod and its node"
-        return "True", Reason.MEMBERS_NOT_READY, message
-    return "False", Reason.BOOTSTRAPPING, "the cluster is being created"
+        return Verdict("True", Reason.MEMBERS_NOT_READY, message)
+    return Verdict("False", Reason.BOOTSTRAPPING, "the cluster is being created")
 
 
-def _trouble(step: PlanStep) -> tuple[Reason, str] | None:
+def _trouble(step: PlanStep) -> _Problem | None:
     match step:
         case steps.ReportLostVolume(member):
-            return Reason.VOLUME_LOST, (
+            return _Problem(
+                Reason.VOLUME_LOST,
                 f"the volume of {member} is gone, and its key with it. Another member takes its "
-                "place while a quorum votes"
+                "place while a quorum votes",
             )
         case steps.ReportForeignVolume(member):
-            return Reason.VOLUME_FOREIGN, (
-                f"the volume of {member} is not its original volume: put the original back"
+            return _Problem(
+                Reason.VOLUME_FOREIGN,
+                f"the volume of {member} is not its original volume: put the original back",
             )
         case steps.ReportForeignGenesis(members):
-            return Reason.GENESIS_CONFLICT, (
+            return _Problem(
+                Reason.GENESIS_CONFLICT,
                 f"{', '.join(members)} hold different genesis records: these volumes belong to "
-                "different clusters, so keep only those of one cluster"
+                "different clusters, so keep only those of one cluster",
             )
         case steps.ReportRollFailed(member, revision):
-            return Reason.ROLL_FAILED, (
+            return _Problem(
+                Reason.ROLL_FAILED,
                 f"{member} did not come back with revision {revision} in time, and no other member "
                 "is taken down for it: its log says why. Correct the spec, or replace the member; "
-                "spec.upgrade.rollback rolls back automatically"
+                "spec.upgrade.rollback rolls back automatically",
             )
         case steps.ReportStopped(member, code):
-            return Reason.MEMBER_STOPPED, (
+            return _Problem(
+                Reason.MEMBER_STOPPED,
                 f"{member} stopped with exit code {code} and is not started again: its log says "
-                "what is wrong with its data"
+                "what is wrong with its data",
             )
     return None
 
 
 def _quorum_at_risk(seen: Situation) -> Verdict:
     if not seen.begun:
-        return "Unknown", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
+        return Verdict(
+            "Unknown", Reason.BOOTSTRAPPING, "the members have not yet agreed on the genesis"
+        )
     spare = len(seen.good) - seen.quorum
     if seen.hibernates:
-        return "Unknown", Reason.HIBERNATED, _HIBERNATED
+        return Verdict("Unknown", Reason.HIBERNATED, _HIBERNATED)
     if seen.inconsistency is not None:  # the number of votes says nothing about writes now
-        return "Unknown", seen.inconsistency.reason, seen.inconsistency.message
+        return Verdict("Unknown", seen.inconsistency.reason, seen.inconsistency.message)
     if spare < 0 and seen.planned is Reason.STARTING_MEMBERS:
-        return "Unknown", seen.planned, "the members are starting"
+        return Verdict("Unknown", seen.planned, "the members are starting")
     if spare < 0 and seen.has_quorum:
-        return "Unknown", Reason.NOT_CHECKED, f"{_votes(seen)}: do not restart any"
+        return Verdict("Unknown", Reason.NOT_CHECKED, f"{_votes(seen)}: do not restart any")
     if spare < 0:
-        return "True", Reason.QUORUM_LOST, f"{_votes(seen)}, and writes need {seen.quorum}"
+        return Verdict("True", Reason.QUORUM_LOST, f"{_votes(seen)}, and writes need {seen.quorum}")
     if spare == 0:
-        return (
-            "True",
-            Reason.NO_SPARE,
-            "losing one more member would stop writes: do not restart any",
+        return Verdict(
+            "True", Reason.NO_SPARE, "losing one more member would stop writes: do not restart any"
         )
     spare = seen.agreed.connected_votes(frozenset(seen.good)) - seen.quorum
     if spare <= 0:
         message = "a link is down, so losing a member could stop writes: do not restart any"
-        return "True", Reason.NO_SPARE, message
-    return "False", Reason.SPARE, f"writes continue if up to {spare} of the voting members fail"
+        return Verdict("True", Reason.NO_SPARE, message)
+    return Verdict(
+        "False", Reason.SPARE, f"writes continue if up to {spare} of the voting members fail"
+    )
 
 
 def _byzantine_fault(seen: Situation) -> Verdict:
     if seen.agreed.faulty:
-        return "True", Reason.EVIDENCE, "; ".join(seen.agreed.faulty.values())
+        return Verdict("True", Reason.EVIDENCE, "; ".join(seen.agreed.faulty.values()))
     if seen.agreed.claimed:
         claims = "; ".join(seen.agreed.claimed)
-        return "Unknown", Reason.CLAIM, f"too few members confirm it: {claims}"
+        return Verdict("Unknown", Reason.CLAIM, f"too few members confirm it: {claims}")
     if seen.desired.trust == "Crash":
-        return (
+        return Verdict(
             "False",
             Reason.NO_LIES_TOLERATED,
-            (
-                "spec.trust is Crash: no lies are tolerated. No member is proven to lie; a "
-                "lying member could undo acknowledged writes"
-            ),
+            "spec.trust is Crash: no lies are tolerated. No member is proven to lie; a "
+            "lying member could undo acknowledged writes",
         )
-    return "False", Reason.NO_EVIDENCE, "no member is proven to lie"
+    return Verdict("False", Reason.NO_EVIDENCE, "no member is proven to lie")
 
 
 def _store_full(seen: Situation) -> Verdict:
-    """The messages have no sizes, because each change of a message is written at once."""
+    # The messages contain no sizes, because each new message causes a status write.
     store = seen.agreed.store
     advice = "delete keys, or raise the quota (spec.storage.size, and spec.quota if it is set)"
     if store is None:
-        return "Unknown", Reason.NO_AGREEMENT, "too few members report the store's size"
+        return Verdict("Unknown", Reason.NO_AGREEMENT, "too few members report the store's size")
     if store.retained_bytes:
         advice = (
             "spec.compaction keeps the history, which counts too. Raise the quota (spec.storage."
             "size, and spec.quota if it is set), shorten or remove spec.compaction, or compact"
         )
     low = [
-        m.name for m in seen.observed.members if m.report and m.report.disk and m.report.disk.is_low
+        member.name
+        for member in seen.observed.members
+        if member.report and member.report.disk and member.report.disk.is_low
     ]
     on_disks = f"low on disk space: {', '.join(low)}; compact, or raise spec.storage.size"
     if store.full and len(low) > seen.down_max:
-        return "True", Reason.DISK_LOW, f"puts fail with NOSPACE; {on_disks}"
+        return Verdict("True", Reason.DISK_LOW, f"puts fail with NOSPACE; {on_disks}")
     if store.full:
-        return "True", Reason.NO_SPACE, f"puts fail with NOSPACE: {advice}"
+        return Verdict("True", Reason.NO_SPACE, f"puts fail with NOSPACE: {advice}")
     share = f"{NEARLY_FULL_PERCENT}% of the quota"
     if (store.data_bytes + store.retained_bytes) * 100 > store.quota_bytes * NEARLY_FULL_PERCENT:
-        return "False", Reason.NEARLY_FULL, f"the store uses more than {share}: {advice}"
+        return Verdict("False", Reason.NEARLY_FULL, f"the store uses more than {share}: {advice}")
     if low:
-        return "False", Reason.DISK_LOW, on_disks
-    return "False", Reason.HAS_SPACE, f"the data takes less than {share}"
+        return Verdict("False", Reason.DISK_LOW, on_disks)
+    return Verdict("False", Reason.HAS_SPACE, f"the data takes less than {share}")
 
 
 def _limit_reached(seen: Situation) -> Verdict:
     if not seen.refusing:
-        return "False", Reason.WITHIN_LIMITS, "no limit keeps refusing requests"
+        return Verdict("False", Reason.WITHIN_LIMITS, "no limit keeps refusing requests")
     message = f"limits keep refusing requests: {', '.join(seen.refusing)}"
-    return "True", Reason.LASTING_REFUSALS, f"{message}. See docs/reference/limits.md"
+    return Verdict("True", Reason.LASTING_REFUSALS, f"{message}. See docs/reference/limits.md")
 
 
 _SPREAD_REASONS: Final = {
@@ -784,8 +868,9 @@ _SPREAD_REASONS: Final = {
 
 
 def spread_level(seen: Situation) -> int:
-    """How many of ZonesSpread and NodesSpread are True. The stored status omits those."""
-    return [_spread(seen, "zone")[0], _spread(seen, "node")[0]].count("True")
+    """How many of the conditions ZonesSpread and NodesSpread are True."""
+    verdicts = (_spread(seen, "zone"), _spread(seen, "node"))
+    return sum(verdict.status == "True" for verdict in verdicts)
 
 
 def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
@@ -800,8 +885,8 @@ def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
         # Most regions have no fourth zone.
         sizes = ", or use 6, 9 or 12 members" if len(counts) == 3 and 3 * bound < seen.n else ""
         advice = f"make room in more {what}s{sizes} (docs/how-to/kubernetes.md#placement)"
-        return "False", too_full, f"{message}. Losing that {what} stops writes: {advice}"
+        return Verdict("False", too_full, f"{message}. Losing that {what} stops writes: {advice}")
     unknown = [name for name, place in places.items() if place is None]
     if unknown:
-        return "Unknown", not_known, f"the {what}s of {', '.join(unknown)} are not known"
-    return "True", spread, f"no {what} holds more than {bound} of {seen.n} members"
+        return Verdict("Unknown", not_known, f"the {what}s of {', '.join(unknown)} are not known")
+    return Verdict("True", spread, f"no {what} holds more than {bound} of {seen.n} members")

@@ -1,7 +1,8 @@
 """The events that users see, as Kubernetes Events or as lines on a terminal.
 
-`transitions` reports how a status differs from the one before. `Warnings` about a cluster's health
-depend on time too. People alert on those, so none is posted in vain.
+`transitions` compares a cluster's status with the previous one, and yields an event for each change
+that matters. `Warnings` reports health problems. People alert on those events, so a problem that
+may pass by itself must last for a while before it is reported.
 """
 
 from __future__ import annotations
@@ -109,8 +110,8 @@ _CONDITIONS: dict[tuple[str, str], tuple[EventReason, EventKind]] = {
 def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
     """The events that users care about, in the order in which they are reported."""
     yield from _members(before, after)
-    led = None if before is None else (before.term, before.leader)
-    if after.term is not None and led != (after.term, after.leader):
+    last_leadership = None if before is None else (before.term, before.leader)
+    if after.term is not None and last_leadership != (after.term, after.leader):
         note = f"{after.leader} leads in epoch {after.epoch}, term {after.term}"
         yield Transition(EventReason.LEADER_CHANGED, note)
     if before and before.mode and after.mode and before.mode != after.mode:
@@ -118,7 +119,7 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
     yield from _policy(before, after)
     yield from _upgrade(before, after)
     yield from _spread(before, after)
-    old = {c.type: c for c in before.conditions} if before is not None else {}
+    old = {previous.type: previous for previous in before.conditions} if before is not None else {}
     for condition in after.conditions:
         transition = _condition(old.get(condition.type), condition)
         if transition is not None:
@@ -126,8 +127,9 @@ def transitions(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[
 
 
 def _policy(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
-    version = after.policy and after.policy.version
-    if version and version != (before and before.policy and before.policy.version):
+    version = after.policy.version if after.policy else None
+    last_version = before.policy.version if before and before.policy else None
+    if version and version != last_version:
         names = ", ".join(site.name for site in after.sites or () if site.joined)
         yield Transition(EventReason.POLICY_AGREED, f"policy version {version} applies to {names}")
 
@@ -141,18 +143,20 @@ def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Tra
 
 
 def _spread(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
-    """A cluster that starts without enough nodes or zones has lost nothing."""
-    if before is not None and before.genesis_hash is not None:
-        held = {"ZonesSpread", "NodesSpread"}
-        held -= {c.type for c in before.conditions if c.status == "False"}
-        lost = (c for c in after.conditions if c.type in held and c.status == "False")
-        yield from (Transition(EventReason.SPREAD_LOST, c.message, "Warning") for c in lost)
+    """Warn when the members are no longer spread over enough zones or nodes."""
+    if before is None or before.genesis_hash is None:
+        return  # a cluster that starts with too few zones or nodes has lost nothing
+    held = {"ZonesSpread", "NodesSpread"}
+    held -= {condition.type for condition in before.conditions if condition.status == "False"}
+    for condition in after.conditions:
+        if condition.type in held and condition.status == "False":
+            yield Transition(EventReason.SPREAD_LOST, condition.message, "Warning")
 
 
 def _members(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Transition]:
-    was = {m.name: m.ready for m in before.members} if before is not None else {}
+    was_ready = {m.name: m.ready for m in before.members} if before is not None else {}
     for member in after.members:
-        if member.ready and not was.get(member.name, False):
+        if member.ready and not was_ready.get(member.name, False):
             yield Transition(EventReason.MEMBER_READY, f"{member.name} votes")
 
 
@@ -168,31 +172,40 @@ def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition 
         known = old is not None and old.reason == new.reason
         return None if known else Transition(_REASONS[new.reason], new.message)
     if new.reason == "Hibernated":
-        return None  # requested, and reported by Progressing
+        return None  # the user asked for it, and Progressing has already caused an event
     if (new.type, new.status) not in _CONDITIONS or (old is not None and old.status == new.status):
         return None
     reason, kind = _CONDITIONS[new.type, new.status]
     if old is None and kind == "Normal":
         return None  # don't report that a new cluster is not at risk
     if reason is EventReason.STORE_HAS_SPACE and old is not None and old.status == "Unknown":
-        return None  # the members report again, as after a start
+        return None  # the size was only unknown, for example during a start
     return Transition(reason, f"{new.reason}: {new.message}", kind)
 
 
 PATIENCE_S: Final = 10.0
 SUSPICION_S: Final = 30.0
-"""Members keep suspecting one that was away until they have heard from it for a while."""
+"""Suspicions must last longer, because a member stays suspected for a while after it returns."""
 _EXPECTED: Final = (Reason.BOOTSTRAPPING, Reason.STARTING_MEMBERS, Reason.HIBERNATED)
-_Problem = tuple[EventReason, str, str, float]
-"""The event's reason, what tells it from others with that reason, its note, and the patience."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Problem:
+    """A health problem, which is reported once it has lasted for `patience_s`."""
+
+    reason: EventReason
+    identity: str
+    """Distinguishes this problem from others with the same reason."""
+    note: str
+    patience_s: float
 
 
 class Warnings:
-    """Reports each problem of one cluster once. A new operator reports it again.
+    """Reports each problem of one cluster once. A restarted operator reports it again.
 
-    Members are missing for a moment whenever they start, restart, or change their leader or epoch.
-    That is no fault while Degraded says that it is planned. Otherwise it must last for a while,
-    unless a member has stopped. All other problems are reported at once.
+    Members briefly stop voting whenever they restart, or change their leader or membership. So
+    missing votes are reported only after PATIENCE_S, and not at all during a planned start or
+    update. If a member's process has stopped unexpectedly, they are reported at once.
     """
 
     def __init__(self) -> None:
@@ -201,22 +214,20 @@ class Warnings:
 
     def due(self, status: ClusterStatus, monotonic_s: float) -> list[Transition]:
         """The warnings to post now. Call this in every round, with all conditions."""
-        problems = {
-            (reason, key): (note, wait_s) for reason, key, note, wait_s in _problems(status)
-        }
+        problems = {(problem.reason, problem.identity): problem for problem in _problems(status)}
         self._since = {key: self._since.get(key, monotonic_s) for key in problems}
         self._reported &= problems.keys()
         due = []
-        for (reason, key), (note, patience_s) in problems.items():
-            lasted_s = monotonic_s - self._since[reason, key]
-            if lasted_s >= patience_s and (reason, key) not in self._reported:
-                self._reported.add((reason, key))
-                due.append(Transition(reason, note, "Warning"))
+        for key, problem in problems.items():
+            lasted_s = monotonic_s - self._since[key]
+            if lasted_s >= problem.patience_s and key not in self._reported:
+                self._reported.add(key)
+                due.append(Transition(problem.reason, problem.note, "Warning"))
         return due
 
 
 def votes_needed(status: ClusterStatus, quorum: int) -> int:
-    """How many members must vote for nobody to be alarmed: a quorum, or none while they start."""
+    """The number of votes below which to alert: a quorum, or 0 during a start or hibernation."""
     degraded = ((c.status, c.reason) for c in status.conditions if c.type == "Degraded")
     is_expected = any(state == "False" and reason in _EXPECTED for state, reason in degraded)
     is_hibernated = any(c.reason == Reason.HIBERNATED for c in status.conditions)
@@ -224,7 +235,7 @@ def votes_needed(status: ClusterStatus, quorum: int) -> int:
 
 
 def _problems(status: ClusterStatus) -> Iterator[_Problem]:
-    shown = {c.type: c for c in status.conditions}
+    shown = {condition.type: condition for condition in status.conditions}
     available = shown["Available"]
     degraded = shown["Degraded"]
     risk = shown["QuorumAtRisk"]
@@ -235,21 +246,25 @@ def _problems(status: ClusterStatus) -> Iterator[_Problem]:
     if has_begun and not is_planned:
         if missing := [m.name for m in status.members if not m.ready]:
             note = f"not voting: {listed(missing)}"
-            yield EventReason.MEMBER_NOT_READY, note, note, patience_s
+            yield _Problem(EventReason.MEMBER_NOT_READY, note, note, patience_s)
         for why in sorted({member.suspicion for member in status.members if member.suspicion}):
             names = listed([member.name for member in status.members if member.suspicion == why])
             note = f"{names}: suspected by other members: {why}"
-            yield EventReason.MEMBER_SUSPECTED, note, note, SUSPICION_S
-        if risk.status == "True" and len(status.members) > 1:  # one member never has a spare
-            yield EventReason.QUORUM_AT_RISK, "", f"{risk.reason}: {risk.message}", patience_s
+            yield _Problem(EventReason.MEMBER_SUSPECTED, note, note, SUSPICION_S)
+        if risk.status == "True" and len(status.members) > 1:  # a single member is always at risk
+            yield _Problem(
+                EventReason.QUORUM_AT_RISK, "", f"{risk.reason}: {risk.message}", patience_s
+            )
     if has_begun and available.status == "False":
-        yield EventReason.UNAVAILABLE, "", f"{available.reason}: {available.message}", patience_s
+        yield _Problem(
+            EventReason.UNAVAILABLE, "", f"{available.reason}: {available.message}", patience_s
+        )
     impaired = shown.get("Impaired")
     if impaired is not None and impaired.status == "True":
         note = f"{impaired.reason}: {impaired.message}"
         without_loss = re.sub(r"\d+%", "", note)  # a new estimate is no new problem
-        yield EventReason.IMPAIRED, without_loss, note, PATIENCE_S
+        yield _Problem(EventReason.IMPAIRED, without_loss, note, PATIENCE_S)
     if degraded.status == "True":
         note = f"{degraded.reason}: {degraded.message}"
         is_certain = degraded.reason != Reason.MEMBERS_NOT_READY
-        yield EventReason.DEGRADED, note, note, 0.0 if is_certain else patience_s
+        yield _Problem(EventReason.DEGRADED, note, note, 0.0 if is_certain else patience_s)

@@ -1,11 +1,14 @@
-"""How long each member has been failing, in the resource's status, so that a restart keeps it.
+"""Tracks how long each member has been failing, so that the operator knows when to replace it.
 
-A member fails if it does not vote in the current view, or is far behind. The time counts only while
-the others have a quorum, and starts again after an outage of the whole cluster. An operator that
-has just started gives every member some time to come back before it acts on an old status.
+A member is failing if it does not vote, or is far behind. The time counts only while the others
+have a quorum, and starts again after an outage of the whole cluster.
 
-The status holds wall times. `FailureClock` moves them along when the wall clock jumps, so that a
-jump neither replaces a member early nor delays its replacement.
+`failing_since` computes the times for the resource's status, where they survive a restart of the
+operator. `with_failing` reads them back. A restarted operator first gives each member GRACE_S to
+return.
+
+The stored times are wall-clock times. If the wall clock jumps, `FailureClock` shifts them by the
+same amount, so that a member is replaced neither early nor late.
 """
 
 from __future__ import annotations
@@ -18,60 +21,68 @@ from typing import Final
 from dwcp_operator.plan.departures import is_failing
 from dwcp_operator.plan.observation import Observed
 from dwcp_operator.plan.shared_causes import has_shared_cause
-from dwcp_operator.resource.cluster import ClusterStatus
+from dwcp_operator.resource.cluster import ClusterStatus, MemberStatus
 from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.conditions import Situation
 
 GRACE_S: Final = 60.0
-"""How long a quorum must be observed before stored failure times can replace a member, and how long
-the quorum may be missing before those times are reset."""
+"""Stored failure times count once we have seen a quorum for this long. They are reset once the
+quorum has been missing for this long."""
 JUMP_S: Final = 30.0
-"""A smaller difference between the two clocks may be the duration of a round."""
+"""The smallest jump that we correct. A smaller difference may only be due to a slow round."""
 
 
 class FailureClock:
-    """Compares the time that has passed since a status was written, by both of our clocks.
+    """Detects jumps of the wall clock, by comparing it with the monotonic clock.
 
-    A status was written when its members were last seen. For one that another process wrote, the
-    time until this process first sees it does not count.
+    Both clocks measure the age of the status. The wall clock counts from its `last_seen`, and the
+    monotonic clock from when this process first saw that value. So time in which no operator ran
+    looks like a jump too, and does not count against a member.
     """
 
     def __init__(self) -> None:
-        self._written: tuple[str, float] | None = None
+        self._last_seen: str | None = None
+        self._noticed_s = 0.0
 
     def adjusted(
         self, status: ClusterStatus | None, now: str, monotonic_s: float
     ) -> ClusterStatus | None:
         """The status, with failure times that fit the wall time `now`."""
-        if status is None or (written := status.last_seen) is None:
+        if status is None or status.last_seen is None:
             return status
-        if self._written is None or self._written[0] != written:
-            self._written = (written, monotonic_s)
-        jump_s = _seconds_between(written, now) - (monotonic_s - self._written[1])
+        if self._last_seen != status.last_seen:
+            self._last_seen = status.last_seen
+            self._noticed_s = monotonic_s
+        jump_s = _seconds_between(status.last_seen, now) - (monotonic_s - self._noticed_s)
         if abs(jump_s) < JUMP_S:
             return status
-        moved = tuple(
-            m.model_copy(
-                update={"failing_since": m.failing_since and _plus(m.failing_since, jump_s)}
-            )
-            for m in status.members
-        )
+        moved = tuple(_shifted(member, jump_s) for member in status.members)
         return status.model_copy(update={"members": moved})
+
+
+def _shifted(member: MemberStatus, jump_s: float) -> MemberStatus:
+    if not member.failing_since:
+        return member
+    return member.model_copy(update={"failing_since": _plus(member.failing_since, jump_s)})
 
 
 def observed_at(observed: Observed, now: str) -> str:
     """When the members were last seen, or `now` if none has answered."""
-    return max((m.report.seen_at for m in observed.members if m.report is not None), default=now)
+    times = (member.report.seen_at for member in observed.members if member.report is not None)
+    return max(times, default=now)
 
 
 def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Mapping[str, str]:
-    """Since when each failing member has been failing, for the next status (RFC 3339)."""
+    """When each failing member began to fail (RFC 3339), for the next status."""
     if not seen.begun or seen.desired.paused or seen.desired.hibernate:
         return {}
-    if seen.inconsistency is not None:  # otherwise members would be replaced as soon as it ends
+    if seen.inconsistency is not None:
+        # If this time counted, members would be replaced as soon as the inconsistency is resolved.
         return {}
     members = before.members if before is not None else ()
-    known = {m.name: m.failing_since for m in members if m.failing_since is not None}
+    known = {
+        member.name: member.failing_since for member in members if member.failing_since is not None
+    }
     if len(seen.good) < seen.quorum and not seen.observed.joining:
         return known if _lost_for_s(before, now) < GRACE_S else {}
     return {
@@ -84,12 +95,12 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
 
 def _lost_for_s(before: ClusterStatus | None, now: str) -> float:
     """How long the status has reported a lost quorum; 0 if it reports none."""
-    available = [
-        c for c in (before.conditions if before is not None else ()) if c.type == "Available"
-    ]
-    lost = [c for c in available if c.status == "False" and not has_quorum(before)]
-    since = lost[0].last_transition_time if lost else now
-    return _seconds_between(since, now)
+    if before is None or has_quorum(before):
+        return 0.0
+    for condition in before.conditions:
+        if condition.type == "Available" and condition.status == "False":
+            return _seconds_between(condition.last_transition_time, now)
+    return 0.0
 
 
 def with_failing(
@@ -97,18 +108,21 @@ def with_failing(
 ) -> Observed:
     """The observation, with the failing times from the last status.
 
-    `watched_s`: how long this process has seen a quorum without interruption. A change that has
-    begun continues at once.
+    `watched_s` is how long this process has seen a quorum without interruption.
     """
-    after_s = GRACE_S if not observed.joining else 0.0
-    known = {m.name: m.failing_since for m in status.members} if status is not None else {}
-    members = tuple(
-        replace(m, failing_for_ms=_ms_between(since, now, watched_s, after_s))
-        if (since := known.get(m.name)) is not None
-        else m
-        for m in observed.members
-    )
-    return replace(observed, members=members)
+    # A replacement that has already begun continues without a grace period.
+    after_s = 0.0 if observed.joining else GRACE_S
+    stored = status.members if status is not None else ()
+    known = {member.name: member.failing_since for member in stored}
+    members = []
+    for member in observed.members:
+        since = known.get(member.name)
+        if since is None:
+            members.append(member)
+        else:
+            failing_for_ms = _ms_between(since, now, watched_s, after_s)
+            members.append(replace(member, failing_for_ms=failing_for_ms))
+    return replace(observed, members=tuple(members))
 
 
 def _ms_between(since: str, now: str, watched_s: float, after_s: float) -> int:

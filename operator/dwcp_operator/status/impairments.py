@@ -1,7 +1,8 @@
-"""Names the links, disks and clocks that do not work properly.
+"""Finds the links, disks and clocks that do not work properly, for the status condition Impaired.
 
-A member is named for its disk or its clock only by its own report. A link is named with both ends,
-and with its witness if there is only one. So whatever a liar makes up carries the liar's name.
+The findings come from the members' reports, and a member may lie. So a member can report only its
+own disk, its own clock, and its own links. If only one end of a link reports a problem, the message
+says which. Any problem that a liar invents therefore carries the liar's name.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Impairment:
 
     @property
     def costs_votes(self) -> bool:
-        """True if it can explain why members do not vote."""
+        """True if this problem can explain why members do not vote."""
         return self.reason in (
             ImpairmentReason.DNS,
             ImpairmentReason.DISK_STALLED,
@@ -115,13 +116,13 @@ def _lossy_links(names: Sequence[str], reports: Mapping[str, Report]) -> Iterato
             yield _of_link(ImpairmentReason.PACKET_LOSS, ends, what, list(percents))
 
 
-def _clocks(reports: Mapping[str, Report], f: int) -> Iterator[Impairment]:
+def _clocks(reports: Mapping[str, Report], liars_max: int) -> Iterator[Impairment]:
     for name, report in reports.items():
         skew_ms = report.clock_skew_ms or 0
         if abs(skew_ms) >= CLOCK_SKEW_S * 1000:
             message = f"the clock of {name} is {'ahead' if skew_ms > 0 else 'behind'}"
             yield Impairment(ImpairmentReason.CLOCK_SKEW, (name,), message)
-    if sum(report.clocks_disagree for report in reports.values()) > f:
+    if sum(report.clocks_disagree for report in reports.values()) > liars_max:
         message = (
             "the members' clocks differ, and too few agree to tell which are wrong: "
             "check the time on all their machines"

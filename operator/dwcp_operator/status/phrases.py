@@ -1,4 +1,8 @@
-"""Phrases for the status: what the operator does and waits for, and why a mode runs."""
+"""Builds the English messages in a cluster's status.
+
+They describe the steps that the operator is taking or waiting for, and why the cluster is in its
+current mode (Datacenter, Hybrid or Internet). In the tables, {0} stands for a list of names.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +76,7 @@ def waiting(waits: Iterable[WaitFor]) -> str:
 
 
 _MEMBER: Final = "\0"
+"""Stands in for a member's name while messages are compared."""
 
 
 def listed(names: Sequence[str]) -> str:
@@ -80,9 +85,10 @@ def listed(names: Sequence[str]) -> str:
 
 
 def grouped(cluster: str, messages: Iterable[str]) -> str:
-    """The messages in one text. Those that differ only in their member become "a and b: ...".
+    """Join messages, and combine those that differ only in the member's name.
 
-    If the rest names the member again, the first one serves as the example.
+    "demo-0: no disk" and "demo-1: no disk" become "demo-0 and demo-1: no disk". If the name is in
+    the middle of the text, the first message is followed by "(the same for demo-1)".
     """
     groups: dict[str, dict[str, str]] = {}
     for message in messages:
@@ -95,6 +101,7 @@ def grouped(cluster: str, messages: Iterable[str]) -> str:
         if len(by_member) == 1:
             parts += by_member.values()
         else:
+            # Remove the name from "NAME: text", "NAME text" or "verb NAME: text".
             rest = re.sub(rf"^{_MEMBER}:? |^(\w+) {_MEMBER}(: )", r"\1\2", common)
             names = sorted(by_member, key=lambda name: (len(name), name))
             example = f"{by_member[names[0]]} (the same for {listed(names[1:])})"
@@ -105,7 +112,7 @@ def grouped(cluster: str, messages: Iterable[str]) -> str:
 def mode_reason(
     rule: ModePolicy, runs: str | None, round_trip_us: int | None, *, exact: bool = True
 ) -> str:
-    """Why this mode runs, in one sentence; with the measured figure if `exact`."""
+    """Explain why the mode `runs` is active. With `exact`, include the measured round trip."""
     if runs is None:
         return "Unknown: too few members report the same mode"
     if rule.fixed == runs:
@@ -124,7 +131,7 @@ def mode_reason(
 
 
 def _range(rule: ModePolicy, round_trip_us: int) -> tuple[str, str]:
-    """The mode for this round trip, and the threshold that says so."""
+    """The mode for this round trip, and a phrase for its range, such as "below 4 ms"."""
     if round_trip_us < rule.rtt_low_us:
         return "Datacenter", f"below {rule.rtt_low_us // 1000} ms"
     if round_trip_us > rule.rtt_high_us:

@@ -11,7 +11,7 @@ from typing import Final
 
 from dwcp_operator.plan.steps import WaitReason
 from dwcp_operator.resource.cluster import ClusterStatus, ConditionType, StatusCondition
-from dwcp_operator.status.conditions import Reason, Status, condition
+from dwcp_operator.status.conditions import Reason, Status, Verdict, condition
 from dwcp_operator.status.events import EventReason
 
 HOLD_S: Final = 10.0
@@ -23,8 +23,8 @@ _PASSING: Final[Mapping[ConditionType, tuple[str, ...]]] = {
     "Progressing": (Reason.SETTLED, Reason.SWITCHING_MODE, WaitReason.START, WaitReason.READY),
 }
 """Reasons that a healthy cluster has now and then, such as when its leader or its epoch changes."""
-_Verdict = tuple[Status, str, str]
-_NOT_STALLED: Final[_Verdict] = ("False", Reason.NOT_STALLED, "no lasting problem")
+_READY: Final = Verdict("True", Reason.READY, "the cluster matches its spec, and accepts writes")
+_NOT_STALLED: Final = Verdict("False", Reason.NOT_STALLED, "no lasting problem")
 
 
 def held_conditions(status: ClusterStatus | None, generation: int) -> set[ConditionType]:
@@ -39,11 +39,31 @@ def inconsistency_in(status: ClusterStatus | None) -> StatusCondition | None:
     return next((c for c in conditions if (c.type, c.status) == ("Consistent", "False")), None)
 
 
+class _Stopwatch:
+    """Measures how long a state has lasted, within one generation of the spec."""
+
+    def __init__(self) -> None:
+        self._generation: int | None = None
+        """None while the state does not hold."""
+        self._since_s = 0.0
+
+    def update(self, generation: int, monotonic_s: float, *, holds: bool) -> float:
+        """Return for how many seconds the state has held without interruption."""
+        if not holds:
+            self._generation = None
+            return 0.0
+        if self._generation != generation:
+            self._generation = generation
+            self._since_s = monotonic_s
+        return monotonic_s - self._since_s
+
+
 class Readiness:
     """Adds Ready and Stalled to the statuses of one cluster."""
 
     def __init__(self) -> None:
-        self._since: dict[tuple[str, int], float] = {}
+        self._unready = _Stopwatch()
+        self._troubled = _Stopwatch()
 
     def added(
         self,
@@ -55,10 +75,11 @@ class Readiness:
         deadline_s: float,
         failure: str = "",
     ) -> ClusterStatus:
-        """`after` with both conditions. `failure` is the error of a step that will be retried.
+        """Return the new status `after`, with Ready and Stalled added.
 
-        A problem that the operator works on stalls the cluster after `deadline_s`. A new spec may
-        be the cure, so that time starts again with each generation.
+        `failure` is the error of a step that will be retried. While the operator works on a
+        problem, Stalled becomes True only after `deadline_s`. That time starts again when the spec
+        changes, because the change may fix the problem.
         """
         shown = {c.type: c for c in after.conditions}
         generation = after.observed_generation
@@ -66,24 +87,22 @@ class Readiness:
         held = held_conditions(before, generation)
         ready = _ready(shown)
         problem = _problem(shown)
-        states = {"unready": ready[0] != "True", "problem": problem is not None}
-        keys = [(name, generation) for name, holds in states.items() if holds]
-        self._since = {key: self._since.get(key, monotonic_s) for key in keys}
-        lasted_s = {name: monotonic_s - since for (name, _), since in self._since.items()}
+        unready_s = self._unready.update(generation, monotonic_s, holds=ready.status != "True")
+        troubled_s = self._troubled.update(generation, monotonic_s, holds=problem is not None)
         stalled = _NOT_STALLED
         if (cause := inconsistency_in(after)) is not None:
-            ready = ("False", cause.reason, cause.message)
-            stalled = ("True", cause.reason, cause.message)
-        elif "Ready" in held and _is_passing(after) and lasted_s.get("unready", 0) < HOLD_S:
+            ready = Verdict("False", cause.reason, cause.message)
+            stalled = Verdict("True", cause.reason, cause.message)
+        elif "Ready" in held and _is_passing(after) and unready_s < HOLD_S:
             ready = _READY
-        elif failure and ready[0] == "True" and "Ready" not in held:
-            ready = ("False", Reason.RETRYING, failure)
+        elif failure and ready.status == "True" and "Ready" not in held:
+            ready = Verdict("False", Reason.RETRYING, failure)
         elif problem is not None:
             is_idle = shown["Progressing"].status != "True" and problem.type == "Degraded"
-            is_final = is_idle and problem.reason != Reason.MEMBERS_NOT_READY
-            is_final = is_final or problem.reason == EventReason.SPEC_REFUSED
-            if is_final or "Stalled" in held or lasted_s["problem"] >= deadline_s:
-                stalled = ("True", problem.reason, problem.message)
+            needs_help = is_idle and problem.reason != Reason.MEMBERS_NOT_READY
+            is_refused = problem.reason == EventReason.SPEC_REFUSED
+            if needs_help or is_refused or "Stalled" in held or troubled_s >= deadline_s:
+                stalled = Verdict("True", problem.reason, problem.message)
         added = (
             condition("Ready", ready, generation, old.get("Ready"), now),
             condition("Stalled", stalled, generation, old.get("Stalled"), now),
@@ -91,20 +110,19 @@ class Readiness:
         return after.model_copy(update={"conditions": (*after.conditions, *added)})
 
 
-_READY: Final[_Verdict] = ("True", Reason.READY, "the cluster matches its spec, and accepts writes")
-
-
-def _ready(shown: Mapping[ConditionType, StatusCondition]) -> _Verdict:
+def _ready(shown: Mapping[ConditionType, StatusCondition]) -> Verdict:
     progressing = shown["Progressing"]
-    if progressing.reason == Reason.PAUSED:  # nobody checks that the spec is applied
-        return "False", progressing.reason, progressing.message
-    cause = _problem(shown) or (progressing if progressing.status == "True" else None)
+    if progressing.reason == Reason.PAUSED:  # a paused operator does not apply the spec
+        return Verdict("False", progressing.reason, progressing.message)
+    cause = _problem(shown)
+    if cause is None and progressing.status == "True":
+        cause = progressing
     if cause is None and shown["Degraded"].reason == Reason.MEMBERS_REJOINING:
         cause = shown["Degraded"]
     if cause is not None:
-        return "False", cause.reason, cause.message
+        return Verdict("False", cause.reason, cause.message)
     if progressing.reason == Reason.HIBERNATED:  # like a Deployment that is scaled to 0
-        return "True", progressing.reason, progressing.message
+        return Verdict("True", progressing.reason, progressing.message)
     return _READY
 
 
@@ -121,6 +139,7 @@ def _problem(shown: Mapping[ConditionType, StatusCondition]) -> StatusCondition 
 
 
 def _is_passing(status: ClusterStatus) -> bool:
+    """True if the status shows nothing worse than the brief hiccups of a healthy cluster."""
     reasons = (c.reason in _PASSING[c.type] for c in status.conditions if c.type in _PASSING)
     return all(reasons) and all(member.role != "stopped" for member in status.members)
 
@@ -128,7 +147,10 @@ def _is_passing(status: ClusterStatus) -> bool:
 def unusable(
     previous: tuple[StatusCondition, ...], reason: str, problem: str, generation: int, now: str
 ) -> tuple[StatusCondition, ...]:
-    """The conditions of a cluster for which nothing can be done. Nobody asks its members."""
+    """The conditions of a cluster that the operator cannot work on.
+
+    Available is Unknown, because the operator does not contact the members.
+    """
     shown = {c.type: c for c in previous}
     statuses: dict[ConditionType, Status] = {
         "Available": "Unknown",
@@ -137,5 +159,6 @@ def unusable(
         "Stalled": "True",
     }
     for kind, status in statuses.items():
-        shown[kind] = condition(kind, (status, reason, problem), generation, shown.get(kind), now)
+        verdict = Verdict(status, reason, problem)
+        shown[kind] = condition(kind, verdict, generation, shown.get(kind), now)
     return tuple(shown.values())

@@ -1,4 +1,11 @@
-"""The status of the sites and their policy. Other sites choose parts of these texts."""
+"""Computes the status fields for a cluster that spans several sites, each with its own operator.
+
+The policy is the shared configuration that lists the sites. A new version takes effect once enough
+sites approve it. Each site tells the others what it wants in a signed notice. `Notices` has the
+notices that we have received, and its `standing` describes our own site.
+
+Some texts here come from other sites, which may be hostile. `plain` makes them safe to display.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +33,7 @@ from dwcp_runtime.wire.site_rules import approvals_missing, dominance, veto
 
 
 def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> PolicyStatus:
-    """The agreed policy and the next one. `origin` is that of the backup to start from."""
+    """Describe the agreed policy and the next one. `origin` identifies a backup to restore."""
     standing = notices.standing
     following = notices.next_policy()
     agreed = standing.agreed if standing.is_founded else None
@@ -37,7 +44,7 @@ def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> Poli
         key=standing.key.hex(),
         origin=origin_line(origin) if origin and standing.genesis is None else None,
         version=agreed.version if agreed else None,
-        differs=_policy_differs(standing) or None,
+        differs=True if _policy_differs(standing) else None,
         pending=pending_text(notices),
         changes=tuple(map(plain, differences(agreed, following))) if agreed and following else (),
     )
@@ -46,12 +53,15 @@ def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> Poli
 def with_sites(
     status: ClusterStatus, before: ClusterStatus | None, seen: Situation, notices: Notices, now: str
 ) -> ClusterStatus:
-    """The status with the sites. SitesIndependent replaces zones and nodes."""
+    """Add the sites to a status. SitesIndependent replaces ZonesSpread and NodesSpread."""
     standing = notices.standing
     agreed = standing.agreed if standing.is_founded else None
-    old = {c.type: c for c in (before.conditions if before else ())}.get("SitesIndependent")
+    previous = before.conditions if before else ()
+    old = next((shown for shown in previous if shown.type == "SitesIndependent"), None)
     new = condition("SitesIndependent", independence(agreed), status.observed_generation, old, now)
-    kept = (c for c in status.conditions if c.type not in ("ZonesSpread", "NodesSpread"))
+    kept = (
+        shown for shown in status.conditions if shown.type not in ("ZonesSpread", "NodesSpread")
+    )
     sites = tuple(_site(site, seen, notices) for site in standing.everybody)
     return status.model_copy(update={"sites": sites, "conditions": (*kept, new)})
 
@@ -59,12 +69,14 @@ def with_sites(
 def independence(policy: Policy | None) -> Verdict:
     """Whether the cluster survives any one hostile site."""
     if policy is None:
-        return "False", Reason.NO_POLICY, "the sites have not agreed on a policy yet"
+        return Verdict("False", Reason.NO_POLICY, "the sites have not agreed on a policy yet")
     if problem := dominance(policy):
-        return "False", Reason.DOMINANT_SITE, problem
+        return Verdict("False", Reason.DOMINANT_SITE, problem)
     if problem := veto(policy):
-        return "False", Reason.VETO, f"{problem}: add a site"
-    return "True", Reason.INDEPENDENT, "no site alone can stop the cluster or forge answers"
+        return Verdict("False", Reason.VETO, f"{problem}: add a site")
+    return Verdict(
+        "True", Reason.INDEPENDENT, "no site alone can stop the cluster or forge answers"
+    )
 
 
 def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
@@ -76,15 +88,20 @@ def _site(site: Site, seen: Situation, notices: Notices) -> SiteStatus:
 def site_status(
     site: Site, sites: Sites | None, seen: Situation, version: int | None, problem: str | None
 ) -> SiteStatus:
-    """A site as its members report it. `version` and `problem` follow from its notice."""
-    homes = {m.member.name: one.site for one in (sites.lists if sites else ()) for m in one.members}
-    joined = sites is not None and any(one.key == site.key for one in sites.policy.sites)
+    """Describe one site from its members' reports. `version` and `problem` are from its notice."""
+    site_lists = sites.lists if sites else ()
+    homes = {
+        entry.member.name: site_list.site for site_list in site_lists for entry in site_list.members
+    }
+    joined = sites is not None and any(line.key == site.key for line in sites.policy.sites)
     names = tuple(name for name, home in homes.items() if joined and home == site.name)
     reports = [report for name in names if (report := seen.observed.member(name).report)]
     trips_us: dict[str, int] = {}
-    for peer, trip_us in (pair for report in reports for pair in report.round_trips_us.items()):
-        if (home := homes.get(peer, site.name)) != site.name:
-            trips_us[home] = min(trip_us, trips_us.get(home, trip_us))
+    for report in reports:
+        for peer, trip_us in report.round_trips_us.items():
+            home = homes.get(peer, site.name)
+            if home != site.name:
+                trips_us[home] = min(trip_us, trips_us.get(home, trip_us))
     if any(name in seen.agreed.faulty for name in names):
         problem = "has a member that is proven to lie: consider evicting the site"
     return SiteStatus(
@@ -96,7 +113,7 @@ def site_status(
         versions=tuple(sorted({report.version for report in reports})),
         policy_version=version,
         round_trips_us=trips_us,
-        problem=problem and plain(f"{site.name} {problem}"),
+        problem=plain(f"{site.name} {problem}") if problem else problem,
     )
 
 
@@ -109,7 +126,7 @@ def pending_text(notices: Notices) -> str | None:
     parts = []
     if standing.is_founded and standing.agreed is not None:
         verb = "approved"
-        names = [one.site for one in notices.approvals(policy)]
+        names = [approval.site for approval in notices.approvals(policy)]
         if not names:  # no site approves before it has checked the new sites
             verb = "applied"
             names = [site.name for site in notices.supporters(policy)]
@@ -117,12 +134,16 @@ def pending_text(notices: Notices) -> str | None:
         more = f", {'one' if missing == 1 else missing} more needed" if missing else ""
         parts.append(f"{verb} by {listed(names) or 'no site'}{more}")
     founder = policy.site(policy.founder or "") if standing.record is None else None
-    if founder and (notice := notices.of(founder)) and notice.configuration is None:
-        # The other new sites start no member before that, so they cannot answer yet.
+    notice = notices.of(founder) if founder else None
+    if founder and notice and notice.configuration is None:
+        # The founder is the site whose existing cluster the others join. They start no members
+        # until it is ready, so it would be misleading to report that they don't answer.
         problem = notices.problem(founder) or "is still moving its members to its address"
         return f"version {policy.version}: {founder.name} {plain(problem)}"
-    parts += [*notices.obstacles()] or _delays(notices, policy)
-    return f"version {policy.version}: {'; '.join(map(plain, parts)) or 'applied by all sites'}"
+    obstacles = list(notices.obstacles())
+    parts.extend(obstacles or _delays(notices, policy))
+    progress = "; ".join(map(plain, parts)) or "applied by all sites"
+    return f"version {policy.version}: {progress}"
 
 
 def _delays(notices: Notices, policy: Policy) -> Iterator[str]:
@@ -130,11 +151,12 @@ def _delays(notices: Notices, policy: Policy) -> Iterator[str]:
         yield f"{listed(names)} {'reports' if len(names) == 1 else 'report'}: {obstacle}"
     for site in notices.standing.everybody:
         notice = notices.of(site)
+        their_policy = notice.policy if notice else None
         if site in notices.standing.signers and not (notice and notice.listed):
             yield f"{site.name} has not listed its members yet"
         elif notice and notice.listed and notice.listed.is_learning:
             yield f"{site.name} has yet to copy the data"
-        elif notice and (own := notice.policy) and own.version == policy.version and own != policy:
+        elif their_policy and their_policy.version == policy.version and their_policy != policy:
             yield f"{site.name} has another policy with this version"
 
 

@@ -1,4 +1,8 @@
-"""What to do about a member whose volume is intact, but has no working node."""
+"""Builds the status's advice for a member whose volume is intact, but which has no working node.
+
+A network disk can move to another node. But Kubernetes does not detach it from a dead node until
+somebody confirms that the node is off, so the user may have to act.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,11 @@ _OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 
 
 def volume_advice(members: Sequence[MemberObserved]) -> Iterator[str]:
-    """The ways out for the members that do not answer, and could run on another node."""
+    """Yield advice for the members that do not answer, and could run on another node."""
     held_volumes = []
     dead_nodes = set()
     for member in members:
-        reach = member.reach
+        reach = member.reach  # where the member's volume can be attached
         if member.report is not None or reach is None or reach.is_local:
             continue
         is_zonal = member.zone and reach.zones <= {member.zone}
