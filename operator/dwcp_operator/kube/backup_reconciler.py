@@ -1,12 +1,19 @@
 """Reconciles one DWCPBackup: starts a Pod for each attempt, and records the result.
 
-The Pod gets no key. It gets a permit, signed with the admin key and valid for 15 minutes, and the
-genesis, to check what members send. Its report is not trusted: a restore checks the file itself.
-The permit is renewed while the Pod runs, because a longer one could be replayed for hours.
+Each round reads the resource and its Pods, and takes one step:
+
+    no Pod, and a backup is due  -->  create a permit and a Pod
+    the Pod runs                 -->  show its progress, and renew its permit when that is due
+    the Pod has ended            -->  write its result into the status; delete the permit and Pod
+
+The Pod does not get the cluster's admin key. It gets a permit: a note, signed with that key, that
+allows backups for 15 minutes. A permit that lasted for the whole attempt could be replayed for
+hours. The Pod also gets the genesis, the cluster's first signed record, to verify what members
+send. A restore does not trust the Pod's report, and verifies the file itself.
 
 With spec.auditClient, an attempt archives the audit trail instead. Its Pod gets that client's key
-and no permit, so it cannot read values. An archive has a resource of its own because it needs a
-shorter period than backups, and must continue while they fail.
+and no permit, so it cannot read values. An archive needs its own DWCPBackup, because it must run
+more often than backups, and must continue while backups fail.
 """
 
 from __future__ import annotations
@@ -51,6 +58,7 @@ from dwcp_operator.resource.backups import (
     DWCPBackup,
 )
 from dwcp_operator.resource.secret_ids import ADMIN, SITE
+from dwcp_operator.status.conditions import Verdict
 from dwcp_runtime.wire.backup import Permit
 
 POLL_S: Final = 1.0
@@ -58,7 +66,7 @@ IDLE_S: Final = 30.0
 PERMIT_MS: Final = 900_000
 RENEW_S: Final = 300.0
 FAILURES_STALLED: Final = 3
-_TYPES: Final = ("Complete", "Ready", "Stalled")
+MESSAGE_LENGTH_MAX: Final = 4096
 _REASONS_WITHOUT_RESULT: Final = frozenset({"Waiting", "Running", *CauseReason})
 _STARTED: Final = "an attempt has started"
 
@@ -86,15 +94,15 @@ class BackupReconciler:
         """Do nothing: every round reads everything."""
 
     async def close(self) -> None:
-        """Do nothing: the alerts need the metrics most after a crash."""
+        """Do nothing. The metrics stay, because alerts need them if this loop has crashed."""
 
     async def report_failure(self, problem: str) -> None:
         """Show in the status that rounds fail."""
         if raw := await self._writer.api.get(BACKUP, self._namespace, self._name):
-            await self._write_status(raw, _status_of(raw), need=("ActionFailed", problem))
+            await self._write_stalled(raw, "ActionFailed", problem)
 
     async def round(self) -> float | None:
-        """One round; seconds until the next, or None when the resource is gone.
+        """Run one round. Returns the seconds until the next, or None if the resource is gone.
 
         Raises ApiError and LeaseLostError.
         """
@@ -110,7 +118,7 @@ class BackupReconciler:
             wanted = DWCPBackup.model_validate(plain)
         except ValidationError as error:
             first = error.errors(include_url=False)[0]
-            await self._write_status(raw, _status_of(raw), need=("Unreadable", str(first["msg"])))
+            await self._write_stalled(raw, "Unreadable", str(first["msg"]))
             return IDLE_S
         self._show_metrics(raw, wanted)
         pods = await self._writer.api.list(POD, self._namespace, {build.BACKUP_LABEL: self._name})
@@ -123,7 +131,9 @@ class BackupReconciler:
                     await self._renew(build.BackupJob(wanted, self._uid, pod["metadata"]["name"]))
         for pod in pods:
             await self._finish_attempt(raw, pod)
-        return POLL_S if pods else await self._start_when_due(raw, wanted)
+        if pods:
+            return POLL_S
+        return await self._start_when_due(raw, wanted)
 
     def _show_metrics(self, raw: Object, wanted: DWCPBackup) -> None:
         """Export what the alerts need to know about a schedule."""
@@ -149,7 +159,7 @@ class BackupReconciler:
     # --- attempts --------------------------------------------------------------------------------
 
     async def _renew(self, attempt: build.BackupJob) -> None:
-        """Replace a permit, but only a valid one: others can forge a Pod and its Secret."""
+        """Replace the permit of a running attempt with a new one."""
         secret = await self._writer.api.get(SECRET, self._namespace, attempt.name)
         cluster = await self._writer.api.get(CLUSTER, self._namespace, attempt.backup.spec.cluster)
         if secret is None or cluster is None or controller_of(secret) != self._uid:
@@ -158,98 +168,109 @@ class BackupReconciler:
         key = await self._key(subject_of(cluster), cluster["status"])
         genesis = bytes.fromhex(cluster["status"]["genesisHash"])
         is_signed = Ed25519Verifier.check(key.public_key, old.signing_bytes(genesis), old.sig)
+        # Renew only a valid permit. Otherwise anybody could get one by forging a Pod and a Secret.
         if is_signed and old.expires_ms > time.time() * 1000:
-            same = {"uid": secret["metadata"]["uid"]}
+            precondition = {"uid": secret["metadata"]["uid"]}
             new = _permit(attempt, key, cluster["status"])
-            await self._writer.merge(secret, {"metadata": same, "data": new["data"]})
+            await self._writer.merge(secret, {"metadata": precondition, "data": new["data"]})
 
     async def _finish_attempt(self, raw: Object, pod: Object) -> None:
         """Record an attempt's result, then remove its Pod and its permit."""
         before = _status_of(raw)
         if is_terminating(pod):  # it may still write, so the next attempt waits
             if problem := why_not_gone(pod):
-                await self._write_status(raw, before, need=("PodStuck", problem))
+                await self._write_stalled(raw, "PodStuck", problem)
             await self._delete_permit(pod)
             return
         ended = container_exit(pod, build.CONTAINER)
-        late = None if ended else _stuck(pod)
-        if not ended and not has_ended(pod) and late is None:
+        failure = None if ended else _stuck(pod)
+        if not ended and not has_ended(pod) and failure is None:
             await self._show_progress(raw, pod)
             return
         if ended.get("reason") == "OOMKilled":
-            late = "its Pod ran out of memory: raise the memory limit"
-        outcome = _outcome(ended) if late is None else {"error": late}
-        if ended.get("exitCode") == 0 and (taken := _taken(outcome, before.last)) is not None:
+            failure = "its Pod ran out of memory: raise the memory limit"
+        outcome = _outcome(ended) if failure is None else {"error": failure}
+        taken = _taken(outcome, before.last) if ended.get("exitCode") == 0 else None
+        if taken is not None:
+            # A backup knows its revision only if the Pod has made a trial restore.
             is_tested = taken.archive is None and taken.revision is not None
             tested = taken if is_tested else before.tested
             after = before.model_copy(
                 update={"last": taken, "tested": tested, "taken": before.taken + 1, "failures": 0}
             )
-            reason, message = _success(taken, outcome.get("warning"))
-            await self._write_status(raw, _tried(after), "True", reason, message)
+            await self._write_status(raw, _tried(after), _success(taken, outcome.get("warning")))
         else:
             why = str(
                 outcome.get("error") or pod["status"].get("message") or "its Pod says nothing"
             )
             after = before.model_copy(update={"failures": before.failures + 1})
-            await self._write_status(raw, _tried(after), "False", "Failed", why)
+            await self._write_status(raw, _tried(after), Verdict("False", "Failed", why))
         await self._delete_permit(pod)
         await self._writer.delete(pod)
 
     async def _delete_permit(self, pod: Object) -> None:
         permit = await self._writer.api.get(SECRET, self._namespace, pod["metadata"]["name"])
-        if permit is not None and controller_of(permit) == self._uid:  # anybody can name a Pod
+        # Check the owner. Otherwise a forged Pod could make us delete any Secret with its name.
+        if permit is not None and controller_of(permit) == self._uid:
             await self._writer.delete(permit)
 
     async def _show_progress(self, raw: Object, pod: Object) -> None:
-        """Report an unfinished attempt. Only a fault replaces the result of the previous one."""
+        """Report an unfinished attempt. The previous result stays, unless the Pod cannot run."""
         before = _status_of(raw)
         cause = await cause_of(self._writer.api, pod)
         if cause is not None and not cause.may_pass:
-            await self._write_status(raw, before, "False", cause.reason, _with_advice(raw, cause))
+            verdict = Verdict("False", cause.reason, _with_advice(raw, cause))
+            await self._write_status(raw, before, verdict)
         elif not before.conditions or before.conditions[0].reason in _REASONS_WITHOUT_RESULT:
-            message = (
-                _STARTED if cause is None else f"{_STARTED}, and waits: {_with_advice(raw, cause)}"
-            )
-            await self._write_status(raw, before, "Unknown", "Running", message)
+            message = _STARTED
+            if cause is not None:
+                message += f", and waits: {_with_advice(raw, cause)}"
+            await self._write_status(raw, before, Verdict("Unknown", "Running", message))
         else:
             await self._write_status(raw, before)
 
     async def _start_when_due(self, raw: Object, wanted: DWCPBackup) -> float:
+        """Start an attempt if one is due. Returns the seconds until the next round."""
         before = _status_of(raw)
         spec = wanted.spec
         try:
             schedule = None if spec.schedule is None else Schedule(spec.schedule, spec.time_zone)
         except ScheduleError as error:
-            await self._write_status(raw, before, need=("InvalidSchedule", str(error)))
+            await self._write_stalled(raw, "InvalidSchedule", str(error))
             return IDLE_S
         tried_s = None if before.tried_at is None else _unix_s(before.tried_at)
         due_s = due_in_s(schedule, before.taken, before.failures, tried_s, time.time())
         is_edited = raw["metadata"].get("generation", 0) != before.observed_generation
         if before.failures and is_edited:  # the user has probably corrected the cause
             due_s = 0
-        if spec.suspend or due_s is None or due_s > 0:
-            is_over = spec.suspend or due_s is None
-            lost = None if is_over else await self._lost_secret(spec)
-            need = ("SecretMissing", lost) if lost else None
-            await self._write_status(raw, before, need=need, is_over=is_over)
-            return IDLE_S if is_over or due_s is None else min(due_s, IDLE_S)
+        if spec.suspend or due_s is None:
+            await self._write_status(raw, before, is_over=True)
+            return IDLE_S
+        if due_s > 0:
+            if lost := await self._lost_secret(spec):
+                await self._write_stalled(raw, "SecretMissing", lost)
+            else:
+                await self._write_status(raw, before)
+            return min(due_s, IDLE_S)
         problem = await self._start(raw, wanted, schedule.runs_per_day if schedule else 1)
         if problem is not None:
-            await self._write_status(raw, before, "False", "Waiting", problem)
+            await self._write_status(raw, before, Verdict("False", "Waiting", problem))
             return IDLE_S / 6
         if any(condition.reason == "InvalidSchedule" for condition in before.conditions):
-            await self._write_status(raw, before, "Unknown", "Running", _STARTED)
+            await self._write_status(raw, before, Verdict("Unknown", "Running", _STARTED))
         return POLL_S
 
     async def _lost_secret(self, spec: BackupSpec) -> str | None:
-        """What the next attempt would lack in the user's Secrets."""
+        """An error message if a Secret that the next attempt needs is missing or incomplete."""
         needed = [(spec.key_secret_name, "backup.key")]
         if spec.bucket is not None:
             needed += [(spec.bucket.secret_name, key) for key in spec.bucket.cloud.keys]
         for name, key in needed:
-            secret = name and await self._writer.api.get(SECRET, self._namespace, name)
-            if name and not (secret and (secret.get("data") or {}).get(key)):
+            if not name:
+                continue
+            secret = await self._writer.api.get(SECRET, self._namespace, name) or {}
+            files = secret.get("data") or {}
+            if not files.get(key):
                 return f"the Secret {name} is missing, or has no {key}: restore it"
         return None
 
@@ -291,9 +312,11 @@ class BackupReconciler:
         self, attempt: build.BackupJob, subject: Subject, status: Object
     ) -> None:
         """Create a backup's permit and Pod."""
-        key = Ed25519Signer.generate()
-        if attempt.backup.spec.from_volume is None:  # only members want a valid permit
+        if attempt.backup.spec.from_volume is None:
             key = await self._key(subject, status)
+        else:
+            # Only members check the permit, and a backup from a volume asks no member.
+            key = Ed25519Signer.generate()
         secret = await self._writer.create(_permit(attempt, key, status))
         try:
             pod = build.backup_pod(attempt, subject, self._settings.pod)
@@ -317,7 +340,8 @@ class BackupReconciler:
 
     async def _key(self, subject: Subject, status: Object) -> Ed25519Signer:
         """The key that permits backups. Raises StoreError."""
-        name = SITE if "version" in status.get("policy", {}) else ADMIN
+        has_sites = "version" in status.get("policy", {})
+        name = SITE if has_sites else ADMIN
         held = await self._writer.api.get(SECRET, self._namespace, subject.secret(name))
         return as_secret(subject, name, held).key()
 
@@ -338,38 +362,45 @@ class BackupReconciler:
                 in_use = f"{source.member} still uses its volume: {advice}"
                 raise RefusedError(why_not_gone(pod) or in_use)
 
+    async def _write_stalled(self, raw: Object, reason: str, message: str) -> None:
+        """Show a problem that needs the user's help. The result of the last attempt stays."""
+        problem = Verdict("False", reason, message[:MESSAGE_LENGTH_MAX])
+        await self._write_status(raw, _status_of(raw), problem=problem)
+
     async def _write_status(
         self,
         raw: Object,
         status: BackupStatus,
-        *news: str,
-        need: tuple[str, str] | None = None,
+        complete: Verdict | None = None,
+        *,
+        problem: Verdict | None = None,
         is_over: bool = False,
     ) -> None:
-        """Write the status if it has changed, or if its time is due for renewal.
+        """Write the status if it has changed, or if its `lastSeen` is due for renewal.
 
-        `news` are the status, reason and message of Complete, which stays as it is without them.
-        `need` is the reason and message of a problem that needs the user's help.
-        With `is_over`, the status gets no time: finished backups pile up, and must cost no writes.
+        `complete` is the new condition Complete. Without it, that condition stays as it is.
+        `problem` replaces the condition Ready, and makes the resource Stalled.
+        `is_over` means that no attempt will follow. The status then gets no `lastSeen`, because
+        finished backups pile up, and renewing all of them would cost many writes.
         """
-        old = {str(c.type): c for c in status.conditions}
+        old = {str(condition.type): condition for condition in status.conditions}
         generation = raw["metadata"].get("generation", 0)
-        was = old.get("Complete")
-        kept = (was.status, was.reason, was.message) if was else ("Unknown", "Waiting", "")
-        state, reason, message = news or kept
-        complete = (state, str(reason), message[:4096])
-        ready = ("True" if state == "True" else "False", *complete[1:])
-        if need is not None:
-            ready = ("False", need[0], need[1][:4096])
+        state, reason, message = complete or _verdict_of(old.get("Complete"))
+        complete = Verdict(state, str(reason), message[:MESSAGE_LENGTH_MAX])
+        if problem is not None:
+            ready = problem
         elif raw["spec"].get("suspend"):  # like a suspended CronJob
-            ready = ("True", "Suspended", "spec.suspend is true: no attempt is started")
-        needs_help = status.failures >= FAILURES_STALLED or need is not None
-        stalled = ("False", "NotStalled", "no lasting problem")
-        if ready[0] == "False" and needs_help:
-            stalled = ("True", *ready[1:])
+            ready = Verdict("True", "Suspended", "spec.suspend is true: no attempt is started")
+        else:
+            ready = complete._replace(status="True" if state == "True" else "False")
+        needs_help = status.failures >= FAILURES_STALLED or problem is not None
+        stalled = Verdict("False", "NotStalled", "no lasting problem")
+        if ready.status == "False" and needs_help:
+            stalled = ready._replace(status="True")
+        verdicts = {"Complete": complete, "Ready": ready, "Stalled": stalled}
         conditions = tuple(
             _condition(kind, verdict, generation, old.get(kind))
-            for kind, verdict in zip(_TYPES, (complete, ready, stalled), strict=True)
+            for kind, verdict in verdicts.items()
         )
         after = status.model_copy(
             update={"conditions": conditions, "observed_generation": generation}
@@ -380,17 +411,23 @@ class BackupReconciler:
         if after.manifest() == (raw.get("status") or {}):
             return
         if written := await self._writer.replace_status(raw, after.manifest()):
+            # A later write in this round needs the new resourceVersion.
             raw.clear()
             raw.update(written)
 
 
+def _verdict_of(condition: BackupCondition | None) -> Verdict:
+    if condition is None:
+        return Verdict("Unknown", "Waiting", "")
+    return Verdict(condition.status, condition.reason, condition.message)
+
+
 def _condition(
-    kind: str, verdict: tuple[str, ...], generation: int, old: BackupCondition | None
+    kind: str, verdict: Verdict, generation: int, old: BackupCondition | None
 ) -> BackupCondition:
-    since = old.last_transition_time if old and old.status == verdict[0] else utc_now()
-    fields = dict(zip(("status", "reason", "message"), verdict, strict=True))
+    since = old.last_transition_time if old and old.status == verdict.status else utc_now()
     times = {"observed_generation": generation, "last_transition_time": since}
-    return BackupCondition.model_validate({"type": kind, **fields, **times})
+    return BackupCondition.model_validate({"type": kind, **verdict._asdict(), **times})
 
 
 def _status_of(raw: Object) -> BackupStatus:
@@ -405,7 +442,7 @@ def _tried(status: BackupStatus) -> BackupStatus:
 
 
 def _stuck(pod: Object) -> str | None:
-    """The error for a Pod that has missed its deadline, or else None."""
+    """An error message if the Pod has missed its deadline."""
     created_at = datetime.fromisoformat(pod["metadata"]["creationTimestamp"])
     is_running = pod.get("status", {}).get("phase") == "Running"
     deadline_s = pod["spec"].get("activeDeadlineSeconds", 0) if is_running else 0
@@ -451,11 +488,13 @@ def _file_fields(outcome: dict[str, Any]) -> dict[str, Any]:
 
 
 def _archive_fields(outcome: dict[str, Any], before: BackupTaken | None) -> dict[str, Any]:
-    """A Pod counts the gaps of the whole archive, so an attempt without a report hides none."""
+    """The status of an audit archive. A gap is a range of rows that the archive lacks."""
     known = _archive_of(before)
-    # A restore drops the trail, and with it the rows that were not archived before the backup.
+    # The Pod counts the gaps of the whole archive, so a lost report cannot hide a gap.
+    # A restore counts as a gap too: it drops the audit trail, including rows not yet archived.
     gaps = int(outcome["gaps"]) + int(outcome["restores"])
-    # In an emptied storage or for a new cluster, an archive starts again and counts no gap.
+    # If the storage was emptied or the cluster is new, the archive starts again with no gaps.
+    # Rows are missing all the same, so compare the ids too.
     is_same_archive = known.id in (NO_ARCHIVE, outcome["archive"])
     is_same_cluster = before is None or before.genesis_hash == outcome["genesis"]
     is_continued = is_same_archive and is_same_cluster and gaps <= known.gaps
@@ -469,17 +508,19 @@ def _archive_of(last: BackupTaken | None) -> ArchiveStatus:
     return last.archive
 
 
-def _success(taken: BackupTaken, warning: object) -> tuple[str, str]:
-    """The reason and the message of the condition Complete."""
+def _success(taken: BackupTaken, warning: object) -> Verdict:
+    """The condition Complete after a successful attempt."""
     if taken.archive is not None:
         message = f"up to revision {taken.revision}: {taken.file}"
         if taken.archive.gap_found_at is None:
-            return "Archived", message
+            return Verdict("True", "Archived", message)
         found = f"the newest gap was found at {taken.archive.gap_found_at}"
-        return "ArchivedWithGaps", f"{message}; {found}"
+        return Verdict("True", "ArchivedWithGaps", f"{message}; {found}")
     content = "no trial restore yet" if taken.revision is None else f"revision {taken.revision}"
     message = f"entry {taken.index}, {content}: {taken.file}"
-    return ("TakenWithWarning", f"{message}; {warning}") if warning else ("Taken", message)
+    if warning:
+        return Verdict("True", "TakenWithWarning", f"{message}; {warning}")
+    return Verdict("True", "Taken", message)
 
 
 def _unix_s(moment: str) -> float:
@@ -495,7 +536,8 @@ def _permit(attempt: build.BackupJob, admin: Ed25519Signer, status: Object) -> O
 
 
 def _with_advice(raw: Object, cause: Cause) -> str:
-    """Why an attempt's Pod does not run. No node can attach two disks of different zones."""
+    """Explain why an attempt's Pod does not run."""
+    # No node can attach two disks that are in different zones.
     has_two_claims = raw["spec"].get("fromVolume") and raw["spec"].get("claim")
     if has_two_claims and cause.reason is CauseReason.UNSCHEDULABLE:
         return (
