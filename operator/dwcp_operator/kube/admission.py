@@ -1,8 +1,10 @@
 """Decides whether the operator may create a Pod with a user's image, template and claims.
 
-The operator creates Pods with its own rights, for people who may have none. The API server has
-already applied the rules of the CRD. This module repeats them, and adds those that depend on the
-operator's settings or on other objects.
+The operator creates Pods with its own rights, for users who may not create Pods themselves. Without
+these checks, such a user could read a member's keys or borrow the rights of a ServiceAccount.
+
+The API server has already applied the rules of the CRD. This module checks them again. It also
+checks the rules that depend on the operator's settings or on other objects.
 """
 
 from __future__ import annotations
@@ -58,7 +60,11 @@ _JOB: Final = _Role(
 
 
 class PodPolicy:
-    """The checks for one cluster's Pods. They raise RefusedError, or ApiError if in doubt."""
+    """The checks for one cluster's Pods.
+
+    A check raises RefusedError if the Pod is not allowed. It raises ApiError if it cannot read an
+    object that it needs for the decision.
+    """
 
     def __init__(self, api: KubeApi, settings: PodSettings, subject: Subject) -> None:
         self._api = api
@@ -69,13 +75,13 @@ class PodPolicy:
 
     @classmethod
     def of(cls, api: KubeApi, settings: PodSettings, snapshot: KubeSnapshot) -> Self:
-        """The checks for a cluster that was just read. This saves a request."""
+        """Create the checks from a snapshot, which saves the request for the ServiceAccount."""
         self = cls(api, settings, snapshot.subject)
         self._owns_account = snapshot.find(ACCOUNT, snapshot.subject.account) is not None
         return self
 
     async def refusals(self) -> tuple[str, ...]:
-        """Why the resource's Pods would be refused, whether or not one is due. Raises ApiError."""
+        """Run the checks for all kinds of Pods, and return the refusals. Raises ApiError."""
         problems = []
         for check in (self.member, self.gateway, self.job):
             try:
@@ -108,7 +114,9 @@ class PodPolicy:
             self._require_job_account()
 
     def _require_job_account(self) -> None:
-        """A cloud grants roles by name, and nobody has agreed to lend the default account's."""
+        """Refuse a job that would use a bucket with the rights of the default ServiceAccount."""
+        # Clouds grant roles by an account's name, so the default account may have such a role.
+        # But nobody has agreed that this user may use it.
         template = self._spec.job_pod_template or PodOverrides()
         if "serviceAccountName" not in (template.spec or {}):
             raise RefusedError(
@@ -162,16 +170,19 @@ class PodPolicy:
             await self._account(spec["serviceAccountName"], f"{place}.serviceAccountName")
 
     async def _claim(self, name: str, place: str) -> None:
-        """A copy of a member's volume can have another name, so look at its labels too."""
-        claim = await self._labels(CLAIM, name)
-        if claim is None:
+        """Refuse a claim that does not exist, or that holds a member's data."""
+        labels = await self._labels(CLAIM, name)
+        if labels is None:
             raise RefusedError(f"{place} {name} does not exist: create it")
-        if CLUSTER_ID_LABEL in claim:
+        # Checking the name is not enough: a copy of a member's volume can have any name.
+        if CLUSTER_ID_LABEL in labels:
             raise RefusedError(f"{place} {name} {rules.OWN_CLAIM}")
 
     async def _account(self, name: str, place: str) -> None:
-        """We cannot know an account's rights, here or in a cloud. So its owner must agree."""
-        if (await self._labels(ACCOUNT, name) or {}).get(ACCOUNT_LABEL) != "true":
+        """Refuse a ServiceAccount unless its owner has allowed it with a label."""
+        # The operator cannot find out which rights an account has, in Kubernetes or in a cloud.
+        labels = await self._labels(ACCOUNT, name) or {}
+        if labels.get(ACCOUNT_LABEL) != "true":
             raise RefusedError(
                 f"{place} is {name}, which is missing or not allowed in templates. If everyone who "
                 "may edit a DWCPCluster or DWCPBackup here may have its rights, run: kubectl label "
@@ -179,7 +190,9 @@ class PodPolicy:
             )
 
     async def _default_account(self) -> None:
-        """Its name follows from the cluster's, so a user could aim at an existing account."""
+        """Refuse the default ServiceAccount if it belongs to somebody else."""
+        # The account is named after the cluster. A user could choose the cluster's name so that
+        # the Pods get an existing account.
         subject = self._subject
         labels = None if self._owns_account else await self._labels(ACCOUNT, subject.account)
         if labels is not None and labels.get(CLUSTER_LABEL) != subject.name:
@@ -194,7 +207,9 @@ class PodPolicy:
         if not re.fullmatch(rules.OBJECT_PATTERN, name):
             return None  # such a name could lead the request to another object
         existing = await self._api.get(kind, self._subject.namespace, name)
-        return None if existing is None else existing["metadata"].get("labels") or {}
+        if existing is None:
+            return None
+        return existing["metadata"].get("labels") or {}
 
 
 def _containers(spec: Mapping[str, Any]) -> list[Mapping[str, Any]]:
@@ -202,10 +217,17 @@ def _containers(spec: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 
 def _problems(spec: Mapping[str, Any], place: str, role: _Role) -> Iterator[str]:
-    """What is wrong with a template's spec. Only the first answer can be relied on."""
+    """Yield the problems of a template's spec.
+
+    Callers must stop at the first problem, because later checks assume that the schema is met.
+    """
     yield from template_schema.problems(spec, place)
     volumes = {volume["name"]: volume for volume in spec.get("volumes", ())}
-    sources = [s for v in volumes.values() for s in v.get("projected", {}).get("sources", ())]
+    sources = [
+        source
+        for volume in volumes.values()
+        for source in volume.get("projected", {}).get("sources", ())
+    ]
     has_token = any("serviceAccountToken" in source for source in sources)
     if (has_token or spec.get("automountServiceAccountToken")) and "serviceAccountName" not in spec:
         yield f"{place} asks for a token of a ServiceAccount: set serviceAccountName too"
@@ -214,9 +236,8 @@ def _problems(spec: Mapping[str, Any], place: str, role: _Role) -> Iterator[str]
         yield f"{place} sets runAsUser to 0, but DWCP does not run as root: use another id"
     for container in _containers(spec):
         here = f"{place}: the container {container['name']}"
-        if container is not ours and (
-            container["name"] == role.container or "image" not in container
-        ):
+        is_valid_sidecar = container["name"] != role.container and "image" in container
+        if container is not ours and not is_valid_sidecar:
             yield f"{here} needs an image and a name of its own; the operator's is {role.container}"
         for port in container.get("ports", ()):
             if any(value in role.ports for value in port.values()):

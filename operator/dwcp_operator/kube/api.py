@@ -1,7 +1,8 @@
 """A small client for the Kubernetes API. Objects are dicts, and every failure is an ApiError.
 
-Requests go through the `kubernetes` package's own aiohttp client; objects stay dicts, since a
-newer API server may send fields that the package's models do not know.
+The operator and the web console use it. Requests go through the aiohttp client of the `kubernetes`
+package. We don't use that package's models, because a newer API server may send fields that the
+models do not know.
 """
 
 from __future__ import annotations
@@ -29,15 +30,15 @@ from dwcp_operator.resource import backups
 from dwcp_operator.resource.cluster import API_VERSION, KIND
 
 REQUEST_TIMEOUT_S: Final = 4.0
-"""Shorter than the time between our last action and a takeover: see process/elector.py."""
+"""A request must end before another operator can take over the Lease: see process/elector.py."""
 IN_CLUSTER: Final = "KUBERNETES_SERVICE_HOST"
-"""A variable that every pod has."""
+"""An environment variable that Kubernetes sets in every Pod."""
 NO_ANSWER: Final = 0
 """The status of an ApiError when the server was not reached or did not answer in time."""
 
 
 class ApiError(ActionError):
-    """The API server refused or was not reached; `status` is HTTP's, or NO_ANSWER."""
+    """A request was refused or got no answer. `status` is the HTTP status, or NO_ANSWER."""
 
     def __init__(self, what: str, status: int, reason: str, message: str) -> None:
         super().__init__(f"{what}: {message}")
@@ -47,7 +48,7 @@ class ApiError(ActionError):
 
     @property
     def is_conflict(self) -> bool:
-        """True when the object has changed since it was read, or is there already."""
+        """True when the object has changed since it was read, or already exists."""
         return self.status == 409
 
     @property
@@ -116,6 +117,12 @@ def _path_of(body: Mapping[str, Any]) -> str:
     return kind_of(body).path(body["metadata"]["namespace"], body["metadata"]["name"])
 
 
+def _selector(wanted: Mapping[str, str] | None) -> str | None:
+    if not wanted:
+        return None
+    return ",".join(f"{key}={value}" for key, value in wanted.items())
+
+
 class KubeApi:
     """One connection pool to the API server; use it in `async with`. Methods raise ApiError."""
 
@@ -142,7 +149,7 @@ class KubeApi:
 
     @classmethod
     def without_credentials(cls, url: str, authority_file: str) -> Self:
-        """A connection for `acting_as`."""
+        """Connect without credentials. `acting_as` later adds the token of each user."""
         return cls(Configuration(host=url, ssl_ca_cert=authority_file))
 
     @classmethod
@@ -156,7 +163,10 @@ class KubeApi:
         return api
 
     def acting_as(self, token: str, manager: str) -> Self:
-        """The same connections with a user's token, and another field manager."""
+        """Return a client that shares these connections, but sends a user's token.
+
+        The API server records `manager` as the field manager of that client's writes.
+        """
         own = self._client.configuration
         # With credentials of our own, a request could succeed that the user may not make.
         assert not any((own.api_key, own.cert_file)), "our credentials would override the token"
@@ -189,21 +199,22 @@ class KubeApi:
         fields: Mapping[str, str] | None = None,
     ) -> list[Object]:
         """List all objects with these labels and fields, bypassing the API server's cache."""
-        selectors = {
-            name: ",".join(f"{k}={v}" for k, v in wanted.items()) if wanted else None
-            for name, wanted in (("labelSelector", labels), ("fieldSelector", fields))
-        }
-        listing = await self._request("get", kind.path(namespace), **selectors)
+        listing = await self._request(
+            "get",
+            kind.path(namespace),
+            labelSelector=_selector(labels),
+            fieldSelector=_selector(fields),
+        )
         # Items of a list do not name their kind.
-        named = {"apiVersion": kind.api_version, "kind": kind.kind}
-        return [{**named, **item} for item in listing["items"]]
+        type_fields = {"apiVersion": kind.api_version, "kind": kind.kind}
+        return [{**type_fields, **listed} for listed in listing["items"]]
 
     async def each(self, kind: Kind) -> AsyncIterator[Object]:
         """All objects of a kind, read in pages so that they need little memory."""
-        after = None
-        while after != "":
-            page = await self._request("get", kind.path(None), limit="100", **{"continue": after})
-            after = page.get("metadata", {}).get("continue", "")
+        cursor = None
+        while cursor != "":
+            page = await self._request("get", kind.path(None), limit="100", **{"continue": cursor})
+            cursor = page.get("metadata", {}).get("continue", "")
             for item in page["items"]:
                 yield item
 
@@ -225,14 +236,22 @@ class KubeApi:
 
     async def may(self, verb: str, kind: Kind, namespace: str, name: str = "") -> bool:
         """Whether the caller may do this, as in `kubectl auth can-i`."""
-        what = {"group": kind.api_version.rpartition("/")[0], "resource": kind.plural}
-        spec = {"resourceAttributes": {**what, "verb": verb, "namespace": namespace, "name": name}}
+        group, _, _ = kind.api_version.rpartition("/")
+        attributes = {
+            "group": group,
+            "resource": kind.plural,
+            "verb": verb,
+            "namespace": namespace,
+            "name": name,
+        }
         review = Kind("authorization.k8s.io/v1", "SelfSubjectAccessReview")
-        return bool((await self._review(review, spec=spec))["allowed"])
+        status = await self._review(review, spec={"resourceAttributes": attributes})
+        return bool(status["allowed"])
 
     async def _review(self, kind: Kind, **fields: Object) -> Object:
         body = {"apiVersion": kind.api_version, "kind": kind.kind, **fields}
-        status: Object = (await self._request("post", kind.path(None), body=body))["status"]
+        answer = await self._request("post", kind.path(None), body=body)
+        status: Object = answer["status"]
         return status
 
     # --- writing ---------------------------------------------------------------------------
@@ -243,11 +262,11 @@ class KubeApi:
         With `dry_run`, the server only validates the object.
         """
         path = kind_of(body).path(body["metadata"]["namespace"])
-        asked = {"dryRun": "All"} if dry_run else {}
-        return await self._request("post", path, body=body, fieldManager=self._manager, **asked)
+        query = {"dryRun": "All"} if dry_run else {}
+        return await self._request("post", path, body=body, fieldManager=self._manager, **query)
 
     async def apply(self, body: Object) -> Object:
-        """Server-side apply: our fields become as in `body`; those of others stay."""
+        """Set the fields in `body` with server-side apply. Fields of other managers are kept."""
         return await self._patch(body, body, "apply-patch+yaml", force="true")
 
     async def merge(
@@ -285,7 +304,7 @@ class KubeApi:
     async def evict(self, pod: Mapping[str, Any]) -> None:
         """Remove exactly the Pod that was read, unless its disruption budget forbids it now.
 
-        The server counts this together with the evictions of a drain; it refuses with 429.
+        The budget also counts the evictions of a node drain. A refusal has the status 429.
         """
         metadata = pod["metadata"]
         preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
@@ -328,14 +347,15 @@ class KubeApi:
         content_type: str = "application/json",
         **query: str | None,
     ) -> bytes:
-        """Send one request. We avoid DynamicClient, which formats a stack trace for each missing
-        object. That took a seventh of the operator's time with many new clusters."""
+        """Send one request, and return the body of the answer."""
+        # We avoid DynamicClient, which formats a stack trace for each missing object. With many
+        # new clusters, that took a seventh of the operator's time.
         headers = {**self._headers, "Content-Type": content_type}
-        asked = [(name, one) for name, one in query.items() if one is not None]
+        parameters = [(name, value) for name, value in query.items() if value is not None]
         request = await self._client.param_serialize(
             method.upper(),
             path,
-            query_params=asked,
+            query_params=parameters,
             header_params=headers,
             body=body,
             auth_settings=["BearerToken"],
@@ -357,7 +377,7 @@ def proxy_for(url: str) -> str | None:
 
 
 def _reason_and_message(error: ApiException) -> tuple[str, str]:
-    """The reason and message of a Kubernetes Status, or else the HTTP reason."""
+    """The reason and message in an error's body. Falls back to the HTTP status line."""
     try:
         status = json.loads(error.body or "")
         return str(status["reason"]), str(status["message"])

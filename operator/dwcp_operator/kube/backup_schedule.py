@@ -1,7 +1,9 @@
 """When the next backup is due, and when it is overdue. All times are Unix seconds.
 
-The next attempt is at the schedule's first time after the last attempt has ended. So attempts never
-overlap, and one attempt makes up for any number of missed ones.
+The reconciler of a DWCPBackup uses this module. Schedules have the syntax of a Kubernetes CronJob.
+
+When an attempt ends, the next one is due at the next scheduled time. So attempts never overlap, and
+one attempt makes up for any number of missed ones.
 """
 
 from __future__ import annotations
@@ -55,31 +57,35 @@ class Schedule:
         if next(times, None) is None:
             raise ScheduleError(f'spec.schedule "{text}" is never due: choose a date that exists')
         self.runs_per_day = len(times.hours) * len(times.minutes)
-        """On the days that have any."""
+        """The number of runs on a day that the schedule includes."""
 
     def _times_after(self, after_s: float) -> CronSim:
         return CronSim(self._expression, datetime.fromtimestamp(after_s, self._zone))
 
     def next_s(self, after_s: float) -> float:
-        """The first scheduled time after this one."""
+        """The first scheduled time after `after_s`."""
         times_s = (moment.timestamp() for moment in self._times_after(after_s))
         # In the hour that repeats when summer time ends, cronsim can return a past time.
         return next(at_s for at_s in times_s if at_s > after_s)
 
     def overdue_s(self, succeeded_s: float) -> float:
-        """When the next backup is late by half of the pause that follows it, or by 12 hours."""
+        """When the next backup counts as overdue, if the last one succeeded at `succeeded_s`.
+
+        The grace period is half of the time between two runs, but at most 12 hours.
+        """
         due_s = self.next_s(succeeded_s)
         pause_s = self.next_s(due_s) - due_s
         return due_s + min(pause_s / 2, GRACE_S_MAX)
 
 
 def _for_cronsim(text: str) -> str:
-    """Translate what a CronJob reads differently. Raises ValueError."""
+    """Rewrite a schedule so that cronsim reads it as a CronJob would. Raises ValueError."""
     fields = _MACROS.get(text, text).replace("?", "*").split()
     if len(fields) != 5:
         raise ValueError("it needs five fields")
     minute, hour, day, month, weekday = fields
-    # If both kinds of days are restricted, either may match. For a CronJob, */2 is a restriction.
+    # If both the day and the weekday are restricted, cron runs when either matches. A CronJob
+    # treats */2 as a restriction, but cronsim needs an explicit range for that.
     day = _STAR_WITH_STEP.sub("1-31", day)
     weekday = _STAR_WITH_STEP.sub("0-6", weekday)
     return f"{minute} {hour} {day} {month} {weekday}"

@@ -1,12 +1,13 @@
-"""Why a Pod does not run, as far as Kubernetes knows.
+"""Explains why a Pod does not run, for the status of a cluster or a backup.
 
-Most causes are in the Pod's status. Those of volumes are only in Events, which are read for Pods
-that have been pending for a while. The texts have no counts or times, so that they stay the same
-from one attempt to the next, and can be grouped.
+Most causes are in the Pod's status. Problems with volumes appear only in Events, so we also read
+the Events of a Pod that has been pending for a while. Our messages contain no counts or times. They
+stay the same from one attempt to the next, and the status can group Pods with the same message.
 
 In a cloud, a healthy Pod may wait minutes for a new node, or for its disk to be created, detached
-and attached. Kubernetes reports such waits just like failures. So these causes "may pass" until the
-Pod is older than spec.upgrade.stepDeadline, unless they name an object that does not exist.
+and attached. Kubernetes reports such waits just like failures. We mark these causes as `may_pass`
+until the Pod is older than spec.upgrade.stepDeadline. A missing object, such as a Secret, counts as
+a failure at once.
 """
 
 from __future__ import annotations
@@ -34,10 +35,10 @@ JOB_PATIENCE_S: Final = 300
 ENDING_S_MAX: Final = 60
 """How long a deleted Pod may outlast its grace period on a working node."""
 SHORT_RUN_S: Final = 600
-"""A kubelet, too, forgets earlier crashes of a container that has run for this long."""
+"""A longer run is not part of a crash loop. The kubelet uses the same limit."""
 DETAIL_LENGTH_MAX: Final = 400
 PODS_MAX: Final = 64
-"""A pending Pod costs a request, and anybody can give Pods our labels."""
+"""Limits our requests: each pending Pod costs one, and anybody can give Pods our labels."""
 
 _IMAGE: Final = frozenset(
     {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"}
@@ -55,7 +56,7 @@ _BACK_OFF: Final = re.compile(r'^Back-off pulling image "[^"]*"(: ErrImagePull)?
 async def read_causes(api: KubeApi, snapshot: KubeSnapshot, *, gateways: bool) -> dict[str, Cause]:
     """Why a cluster's Pods do not run, by their names. Raises ApiError."""
     subject = snapshot.subject
-    pods = [one for (kind, _), one in snapshot.objects.items() if kind == POD.kind]
+    pods = [pod for (kind, _), pod in snapshot.objects.items() if kind == POD.kind]
     if gateways:
         pods += await api.list(POD, subject.namespace, gateway.selector(subject))
     patience_s = subject.cluster.spec.upgrade.step_deadline_ms / 1000
@@ -77,7 +78,10 @@ async def fault_of(api: KubeApi, pod: Object) -> Cause | None:
 async def cause_of(
     api: KubeApi, pod: Object, claim: Object | None = None, patience_s: float = JOB_PATIENCE_S
 ) -> Cause | None:
-    """Why the Pod is not ready. None if it is, or if no cause is known. `claim` is its data."""
+    """Why the Pod is not ready. Returns None if it is ready, or if no cause is known.
+
+    `claim` is the claim of the Pod's data volume. Waiting is normal for the first `patience_s`.
+    """
     status = pod.get("status", {})
     if "deletionTimestamp" in pod["metadata"] or condition_of(pod, "Ready").get("status") == "True":
         return None
@@ -133,9 +137,9 @@ def why_not_gone(pod: Object) -> str | None:
 
 def is_being_provisioned(claim: Object) -> bool:
     """True for a new claim whose volume is being created without waiting for a Pod."""
-    marks = claim["metadata"].get("annotations") or {}
+    annotations = claim["metadata"].get("annotations") or {}
     is_pending = claim.get("status", {}).get("phase") == "Pending"
-    has_begun = "volume.kubernetes.io/storage-provisioner" in marks
+    has_begun = "volume.kubernetes.io/storage-provisioner" in annotations
     return is_pending and has_begun and age_s(claim) < PROVISIONING_S_MAX
 
 
@@ -150,9 +154,12 @@ def _of_containers(pod: Object) -> Iterator[Cause]:
     spec = pod.get("spec", {})
     containers = (*spec.get("initContainers", ()), *spec.get("containers", ()))
     images = {container["name"]: container.get("image") for container in containers}
-    for one in (*status.get("initContainerStatuses", ()), *status.get("containerStatuses", ())):
-        name = one.get("name")
-        waiting = one.get("state", {}).get("waiting", {})
+    for container_status in (
+        *status.get("initContainerStatuses", ()),
+        *status.get("containerStatuses", ()),
+    ):
+        name = container_status.get("name")
+        waiting = container_status.get("state", {}).get("waiting", {})
         reason = waiting.get("reason")
         detail = _detail(waiting.get("message", ""))
         if reason in _IMAGE:
@@ -162,16 +169,17 @@ def _of_containers(pod: Object) -> Iterator[Cause]:
         elif reason not in _NORMAL:
             text = f"the container {name} cannot start: {reason}: {detail}"
             yield Cause(CauseReason.CONTAINER, text)
-        elif not one.get("ready"):
-            yield from _of_exit(one)
+        elif not container_status.get("ready"):
+            yield from _of_exit(container_status)
 
 
 def _of_exit(container: Object) -> Iterator[Cause]:
-    """Why a container has ended, if it has not finished starting since."""
+    """Why a container last ended, unless it has started successfully since."""
     name = container.get("name")
     state = container.get("state", {})
     ended = state.get("terminated") or container.get("lastState", {}).get("terminated")
-    # A member may replay its log for a while before it refuses again.
+    # The member has refused the user's state machine. Report that even if it has started again,
+    # because it may replay its log for a while before it refuses again.
     if ended and (name, ended.get("exitCode")) == (CONTAINER, EXIT_MACHINE):
         yield machine_cause(ended.get("message") or "")
     if not ended or container.get("started"):
@@ -183,7 +191,8 @@ def _of_exit(container: Object) -> Iterator[Cause]:
         text = f"the container {name} ran out of memory: raise its memory limit"
         yield Cause(CauseReason.MEMORY, text)
     elif backs_off or (container.get("restartCount", 0) >= 2 and _run_s(ended) < SHORT_RUN_S):
-        last_line = _detail((ended.get("message") or "").strip().rpartition("\n")[2])
+        output = (ended.get("message") or "").strip()
+        last_line = _detail(output.split("\n")[-1])
         why = last_line or "its log before the last restart says why"
         text = f"the container {name} keeps ending with exit code {ended.get('exitCode')}: {why}"
         yield Cause(CauseReason.CRASH, text)
@@ -192,8 +201,9 @@ def _of_exit(container: Object) -> Iterator[Cause]:
 def _run_s(ended: Object) -> float:
     if not ended.get("startedAt") or not ended.get("finishedAt"):
         return 0
-    began, end = (datetime.fromisoformat(ended[key]) for key in ("startedAt", "finishedAt"))
-    return (end - began).total_seconds()
+    started_at = datetime.fromisoformat(ended["startedAt"])
+    finished_at = datetime.fromisoformat(ended["finishedAt"])
+    return (finished_at - started_at).total_seconds()
 
 
 def _unbound(claim: Object, why: str, *, is_early: bool) -> Cause:
@@ -210,13 +220,17 @@ async def _last_warning(api: KubeApi, resource: Object) -> Object:
     events: list[Object] = []
     with suppress(ApiError):
         events = await api.list(EVENT, metadata["namespace"], fields=fields)
-    return max(events, key=lambda e: e.get("lastTimestamp") or e.get("eventTime") or "", default={})
+    return max(
+        events,
+        key=lambda event: event.get("lastTimestamp") or event.get("eventTime") or "",
+        default={},
+    )
 
 
 def condition_of(resource: Object, kind: str) -> Object:
     """A condition of a Pod or a claim. Empty if it has none."""
     conditions: list[Object] = resource.get("status", {}).get("conditions") or []
-    return next((c for c in conditions if c["type"] == kind), {})
+    return next((condition for condition in conditions if condition["type"] == kind), {})
 
 
 def _detail(message: str) -> str:

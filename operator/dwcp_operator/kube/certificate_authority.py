@@ -1,9 +1,13 @@
 """The operator's own certificate authority for the gateways of one cluster.
 
-Everything is in Secrets. A certificate is renewed 30 days before it expires, and the authority a
-year before. The authority keeps its key and name, so its old and new certificates both verify all
-that it has issued. No certificate starts at the current time. A renewal is therefore harmless even
-if a wrong clock has caused it.
+Gateways serve the etcd API over TLS. If the user provides no certificate, gateways.py creates one
+with this module, and stores it in a Secret.
+
+A certificate is renewed 30 days before it expires, and the authority a year before. The authority
+keeps its key and name, so clients can keep using its old certificate.
+
+Every certificate is valid from a fixed date in the past, not from the time when it was issued. So
+clients accept it even if the operator's clock was ahead.
 """
 
 from __future__ import annotations
@@ -55,7 +59,7 @@ class Authority:
 
     @property
     def pem(self) -> bytes:
-        """`ca.crt`."""
+        """The authority's certificate, as stored in `ca.crt`."""
         return _pem(self.certificate)
 
     def data(self) -> dict[str, bytes]:
@@ -65,7 +69,7 @@ class Authority:
     def issue(self, name: str, hosts: Sequence[str], now: datetime) -> dict[str, bytes]:
         """Issue a key and certificate in cert-manager's layout.
 
-        With hosts, they are for a server. Otherwise they are for a user of that name.
+        With `hosts`, this is a server certificate. Without, it is a client certificate for `name`.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         usage = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
@@ -92,7 +96,7 @@ class Authority:
 
 
 def authority(old: Authority | None, name: str, now: datetime) -> Authority:
-    """The authority to use: the current one, with a new certificate if that expires soon."""
+    """Return `old`, renewed if it expires soon. If `old` is None, create a new authority."""
     if old is not None and old.certificate.not_valid_after_utc - now > AUTHORITY_RENEWED:
         return old
     key = ec.generate_private_key(ec.SECP256R1()) if old is None else old.key
@@ -117,7 +121,9 @@ def renewed(
     """The new data for a certificate's Secret, or None if it needs no renewal."""
     if data is None or _is_due(data, ca, hosts, now):
         return ca.issue(name, hosts, now)
-    return None if data.get(AUTHORITY) == ca.pem else {**data, AUTHORITY: ca.pem}
+    if data.get(AUTHORITY) != ca.pem:
+        return {**data, AUTHORITY: ca.pem}
+    return None
 
 
 def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now: datetime) -> bool:
@@ -128,11 +134,11 @@ def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now:
         issuer = certificate.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value
     except (KeyError, ValueError, TypeError, x509.ExtensionNotFound):
         return True
-    known = x509.SubjectKeyIdentifier.from_public_key(ca.key.public_key()).digest
+    authority_key_id = x509.SubjectKeyIdentifier.from_public_key(ca.key.public_key()).digest
     return (
         key.public_key() != certificate.public_key()
         or certificate.not_valid_after_utc - now <= RENEWED
-        or issuer.key_identifier != known
+        or issuer.key_identifier != authority_key_id
         or _hosts(certificate) != set(_alternative_names(hosts))
     )
 

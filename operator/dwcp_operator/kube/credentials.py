@@ -1,4 +1,8 @@
-"""Extracts keys and certificates from the Secrets that were read."""
+"""Extracts keys and certificates from a cluster's Kubernetes Secrets.
+
+These functions make no requests. They use the snapshot: the objects that the reconcile loop last
+read. If a Secret is missing or incomplete, they produce a message that tells the user what to do.
+"""
 
 from __future__ import annotations
 
@@ -15,16 +19,17 @@ from dwcp_runtime.expiry import Validity, validity_of
 
 
 def as_secret(subject: Subject, name: SecretId, held: Object | None) -> Secret:
-    """A Secret of Kubernetes, or its absence, as the store of secrets returns it."""
+    """Convert the Kubernetes Secret `held`, which is None if it is missing, to our own type."""
     place = f"the Secret {subject.secret(name)}"
     if held is None:
         return Secret(name, place, {}, problem=MISSING)
-    request = (held["metadata"].get("annotations") or {}).get(name.annotation)
+    annotations = held["metadata"].get("annotations") or {}
+    request = annotations.get(name.annotation)
     return Secret(name, place, secrets.data_of(held), request)
 
 
 def secret_in(snapshot: KubeSnapshot, name: SecretId) -> Secret:
-    """One of the cluster's secrets. That of another owner has no files."""
+    """Look up one of the cluster's secrets. If it has another owner, the result has no files."""
     subject = snapshot.subject
     secret = as_secret(subject, name, snapshot.find(SECRET, subject.secret(name)))
     if secret.problem and (SECRET.kind, subject.secret(name)) in snapshot.taken:
@@ -37,7 +42,7 @@ def secret_in(snapshot: KubeSnapshot, name: SecretId) -> Secret:
 def given_secret(
     snapshot: KubeSnapshot, name: str, field: str, keys: tuple[str, ...]
 ) -> dict[str, bytes]:
-    """The data of a Secret that the user provides. Raises StoreError when it lacks something."""
+    """The data of the user's Secret that `field` names. Raises StoreError if a key is missing."""
     secret = snapshot.given.get(name)
     if secret is None:
         raise StoreError(f"the Secret {name}, which {field} names, is missing: create it")
@@ -52,7 +57,7 @@ def given_secret(
 
 
 def certificates(snapshot: KubeSnapshot, now_s: float) -> dict[tuple[str, str], Validity]:
-    """The certificates in the user's Secrets and in ours, by the name of their Secret and file."""
+    """The validity of each certificate that the cluster uses, by Secret name and file name."""
     subject = snapshot.subject
     held = dict(snapshot.given)
     for name in map(subject.gateway_secret, ("ca", "tls", "client")):

@@ -1,4 +1,7 @@
-"""Kubernetes Events: what happened, for `kubectl describe` and `kubectl events`."""
+"""Posts Kubernetes Events, which users see in `kubectl describe` and `kubectl events`.
+
+This module also translates a container's exit code into a reason, for the Event about a restart.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ _BY_EXIT_CODE: Final = {
 
 
 def restart_reason(terminated: Object) -> RestartReason:
-    """The reason in a container's last state."""
+    """Why a container ended, given `lastState.terminated` from its status."""
     if terminated.get("reason") == "OOMKilled":
         return RestartReason.OUT_OF_MEMORY
     return _BY_EXIT_CODE.get(terminated.get("exitCode", -1), RestartReason.OTHER)
@@ -56,7 +59,7 @@ class Events:
     async def post(
         self, raw: Object, reason: EventReason, note: str, *, kind: EventKind = "Normal"
     ) -> None:
-        """Post an Event on a raw resource, which may be invalid."""
+        """Post an Event about a DWCPCluster. `raw` is a dict, so invalid resources work too."""
         metadata = raw["metadata"]
         where = f"{metadata['namespace']}/{metadata['name']}"
         _log.info("event", extra={"cluster": where, "reason": str(reason), "note": note})

@@ -1,4 +1,12 @@
-"""A cluster's gateways: their certificates, Deployment, Service and disruption budget."""
+"""Reconciles a cluster's gateways: their certificates, Deployment, Service and disruption budget.
+
+A gateway serves the etcd API, and forwards requests to the members as one of the cluster's clients.
+Its Pod mounts the Secrets of those clients. The operator publishes these Secrets once the cluster
+has been founded, and creates no gateway before that.
+
+In this module, `asked` is the resource's spec.gateway, and `snapshot` has the objects that the
+reconcile loop last read. kube/platform.py runs the actions.
+"""
 
 from __future__ import annotations
 
@@ -71,12 +79,14 @@ class Gateways:
         self._now = now
         self._ca: Authority | None = None
         self._applied: Object = {}
+        """The Deployment's metadata after our last write."""
         self._delivered_keys: dict[str, str] = {}
         self._waiting_since_s: float | None = None
 
     def is_waiting(self, snapshot: KubeSnapshot) -> bool:
-        """True until the gateways that the resource asks for are ready, and no others are left."""
-        if (asked := snapshot.subject.cluster.spec.gateway) is None:
+        """True until all requested gateways are up to date and ready, and old Pods are gone."""
+        asked = snapshot.subject.cluster.spec.gateway
+        if asked is None:
             return False
         deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name)
         if deployment is None or not _key_annotations(snapshot, asked):
@@ -86,19 +96,20 @@ class Gateways:
             return True
         status = deployment.get("status", {})
         metadata = deployment["metadata"]
-        # The snapshot is older than a change that this round has applied.
+        # If this round has changed the Deployment, the snapshot still has the old generation.
         applied = self._applied if self._applied.get("uid") == metadata["uid"] else metadata
-        generation = max(one.get("generation", 0) for one in (metadata, applied))
+        generation = max(metadata.get("generation", 0), applied.get("generation", 0))
         counts = {status.get(k, 0) for k in ("replicas", "updatedReplicas", "readyReplicas")}
         is_current = status.get("observedGeneration", 0) >= generation
         return not is_current or counts != {deployment["spec"]["replicas"]}
 
     def concerns(self, snapshot: KubeSnapshot, deadline_s: float) -> Iterator[Concern]:
-        """Why gateways do not run, or that they have not been ready for `deadline_s`."""
+        """Report why gateways do not run. If no cause is known, report only after `deadline_s`."""
         if not self.is_waiting(snapshot):
             self._waiting_since_s = None
             return
-        self._waiting_since_s = self._waiting_since_s or time.monotonic()
+        if self._waiting_since_s is None:
+            self._waiting_since_s = time.monotonic()
         name = snapshot.subject.gateway_name
         causes = [cause for pod, cause in snapshot.causes.items() if pod.startswith(f"{name}-")]
         causes = [cause for cause in causes if not cause.may_pass]
@@ -112,10 +123,10 @@ class Gateways:
     def actions(
         self, snapshot: KubeSnapshot, *, published: bool, pending_clients: Collection[str] = ()
     ) -> Iterator[Awaitable[object]]:
-        """The pending actions. Each may raise ActionError.
+        """Yield the actions that create, update or remove the objects. Each may raise ActionError.
 
-        Parts are removed in reverse order. Before the genesis is published none is created: a
-        gateway could only wait.
+        `published` says whether the clients' Secrets have been published. `pending_clients` are
+        the clients whose changes have not taken effect in the cluster yet.
         """
         subject = snapshot.subject
         asked = snapshot.subject.cluster.spec.gateway
@@ -126,7 +137,8 @@ class Gateways:
                 yield self._authority(snapshot)
                 yield self._certificates(snapshot, asked)
             yield self._service(snapshot, asked)
-            # One edit can limit a client and hand it to the gateways. The limit comes first.
+            # One edit can restrict a client's rights and give that client to the gateways. The
+            # gateways must not get its key before the restriction is in effect.
             is_early = any(name in pending_clients for name in build.clients(subject, asked))
             if not is_early or subject.cluster.spec.hibernate:
                 yield self._deployment(snapshot, asked)
@@ -134,6 +146,7 @@ class Gateways:
             if has_budget:
                 budget = build.disruption_budget(subject, asked.replicas)
                 yield self._writer.ensure(snapshot, budget)
+        # Remove unwanted objects in the reverse order of their creation.
         own_secrets = map(subject.gateway_secret, ("tls", "client", "ca"))
         for kind, name, is_wanted in (
             (BUDGET, subject.gateway_name, has_budget),
@@ -151,14 +164,14 @@ class Gateways:
             await self._events.post(snapshot.raw, EventReason.GATEWAY_REMOVED, note)
 
     async def _service(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
-        """A Service that was deleted gets its node port back, unless another one has taken it."""
+        """Apply the Service. If it was deleted, try to get its previous node port back."""
         subject = snapshot.subject
         last = snapshot.status.gateway if snapshot.status else None
         if last and last.node_port and snapshot.find(SERVICE, subject.gateway_name) is None:
             try:
                 await self._writer.ensure(snapshot, build.service(subject, asked, last.node_port))
             except ApiError as error:
-                if error.reason != "Invalid":
+                if error.reason != "Invalid":  # "Invalid": another Service has taken the port
                     raise
             else:
                 return
@@ -176,16 +189,18 @@ class Gateways:
             return
         is_new = snapshot.find(DEPLOYMENT, subject.gateway_name) is None
         body = build.deployment(subject, asked, self._settings)
-        self._applied = (await self._writer.ensure(snapshot, body))["metadata"]
+        deployment = await self._writer.ensure(snapshot, body)
+        self._applied = deployment["metadata"]
         if is_new:
             note = f"{asked.replicas} gateways are created: {build.endpoint(subject)}"
             await self._events.post(snapshot.raw, EventReason.GATEWAY_MADE, note)
         _require_admitted(snapshot)
 
     async def _deliver_keys(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
-        """Annotate the Pods with their keys, so that the kubelet updates their Secrets at once.
+        """Annotate the Pods with the public keys, so that the kubelet updates their Secrets now.
 
-        It would otherwise take a minute or more, in which a rotated key no longer works.
+        Without a change to the Pod, the kubelet takes a minute or more. After a key rotation, the
+        gateway would use an invalid key for that long.
         """
         keys = _key_annotations(snapshot, asked)
         if not keys or keys == self._delivered_keys:
@@ -223,15 +238,18 @@ class Gateways:
         self._ca = new  # only a stored authority may sign certificates
 
     async def _certificates(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
-        """The certificates of the gateways and of their users."""
+        """Create or renew the gateways' server certificate and their users' client certificate."""
         ca = self._ca
         if ca is None:
             return
         subject = snapshot.subject
         user, *_ = build.clients(subject, asked)
-        own = (*build.names(subject, asked), *_load_balancer(snapshot))
-        for what, name, hosts in (("tls", subject.gateway_name, own), ("client", user, ())):
-            secret = subject.gateway_secret(what)
+        server_hosts = (*build.names(subject, asked), *_load_balancer(snapshot))
+        for purpose, name, hosts in (
+            ("tls", subject.gateway_name, server_hosts),
+            ("client", user, ()),
+        ):
+            secret = subject.gateway_secret(purpose)
             existing = snapshot.find(SECRET, secret)
             data = None if existing is None else secrets.data_of(existing)
             renewal = renewed(data, ca, name, hosts, self._now())
@@ -242,13 +260,17 @@ class Gateways:
 
 
 def _key_annotations(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, str]:
-    """The public keys of the gateways' clients. Empty unless all have their Secret."""
-    # Names can coincide: the client "client" of the cluster web, and the cluster web-client.
+    """Annotations with the public keys of the gateways' clients. Empty if any key is missing."""
+    # `secret_in` also checks the owner, because the Secrets of two clusters can have the same
+    # name. An example is a cluster "web" with a client "client", and a cluster "web-client".
     clients = build.clients(snapshot.subject, asked)
-    mounted = {c: secret_in(snapshot, SecretId("published", c)) for c in clients}
+    mounted = {client: secret_in(snapshot, SecretId("published", client)) for client in clients}
     if not all(secret.valid_key() for secret in mounted.values()):
         return {}
-    return {f"client-key.dwcp.dev/{c}": mounted[c].key().public_key.hex() for c in clients}
+    return {
+        f"client-key.dwcp.dev/{client}": mounted[client].key().public_key.hex()
+        for client in clients
+    }
 
 
 def _require_admitted(snapshot: KubeSnapshot) -> None:

@@ -1,8 +1,11 @@
 """Finds Secrets that are missing or damaged, and reports those that cannot be repaired.
 
-The operator may not watch Secrets, so it asks for each by name. The Secrets that clients mount are
-repaired when they are published (platform.py), and the gateways' certificates when they are renewed
-(gateways.py). cluster/keys.py restores the keys of clients.
+The operator has no permission to watch Secrets, so it polls each one by name. Only the user can
+restore the admin key, a site's key, or a Secret that the user has provided. Each such loss becomes
+a Concern, which the cluster's status shows.
+
+Other modules repair the rest: platform.py the Secrets that clients mount, gateways.py the gateways'
+certificates, and cluster/keys.py the clients' keys.
 """
 
 from __future__ import annotations
@@ -36,11 +39,14 @@ TLS_KEYS: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
 
 
 async def have_changed(api: KubeApi, snapshot: KubeSnapshot) -> bool:
-    """Whether a Secret of the snapshot was changed or deleted since. Raises ApiError."""
-    ours = {name: one for (kind, name), one in snapshot.objects.items() if kind == SECRET.kind}
+    """Whether a Secret was changed or deleted after the snapshot was taken. Raises ApiError."""
+    ours = {
+        name: secret for (kind, name), secret in snapshot.objects.items() if kind == SECRET.kind
+    }
     known = {**ours, **snapshot.given}
-    now = await asyncio.gather(*(api.get(SECRET, snapshot.subject.namespace, n) for n in known))
-    return [_version(one) for one in now] != [_version(one) for one in known.values()]
+    namespace = snapshot.subject.namespace
+    current = await asyncio.gather(*(api.get(SECRET, namespace, name) for name in known))
+    return list(map(_version, current)) != list(map(_version, known.values()))
 
 
 def _version(secret: Object | None) -> str | None:
@@ -48,8 +54,13 @@ def _version(secret: Object | None) -> str | None:
 
 
 def concerns(snapshot: KubeSnapshot, *, begun: bool) -> Iterator[Concern]:
-    """The Secrets that only the user can bring back. `begun`: the keys were in use."""
-    for message in (*(_admin_problem(snapshot) if begun else ()), *_given_problems(snapshot)):
+    """Report the lost Secrets that only the user can restore.
+
+    `begun` says whether the cluster has been founded. Before that, no admin key can be lost.
+    """
+    messages = list(_admin_problem(snapshot)) if begun else []
+    messages.extend(_given_problems(snapshot))
+    for message in messages:
         yield Concern(EventReason.SECRET_MISSING, "Secret missing", message)
 
 
@@ -98,7 +109,7 @@ def is_being_issued(snapshot: KubeSnapshot, certificate: str) -> bool:
     tls = spec.tls if is_members or spec.gateway is None else spec.gateway.tls
     if tls is None or tls.issuer is None:
         return False
-    if asked is None:  # it is created in the round that first sees this spec
+    if asked is None:  # the operator creates the Certificate in its first round with this spec
         return snapshot.status is None or snapshot.status.observed_generation < snapshot.generation
     return age_s(asked) < ISSUING_S_MAX
 
@@ -116,7 +127,8 @@ def _tls_problem(snapshot: KubeSnapshot, name: str | None, field: str) -> str | 
         x509.load_pem_x509_certificates(data[secrets.AUTHORITY])
         certificate = x509.load_pem_x509_certificates(data[secrets.CERTIFICATE])[0]
         pem = data[secrets.PRIVATE_KEY]
-        key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)  # never used
+        # We only compare the public key, so the slow validation of RSA keys is not needed.
+        key = load_pem_private_key(pem, None, unsafe_skip_rsa_key_validation=True)
         if key.public_key() == certificate.public_key():
             return None
     except StoreError as error:
@@ -130,11 +142,11 @@ def _tls_problem(snapshot: KubeSnapshot, name: str | None, field: str) -> str | 
 
 
 def lost_tokens(snapshot: KubeSnapshot) -> Iterator[tuple[str, Object]]:
-    """The members and Pods that mount a token which is missing or empty."""
+    """Yield each member, with its Pod, whose one-time enrollment token is missing or empty."""
     for member in snapshot.subject.everyone:
         pod = snapshot.find(POD, member)
+        if pod is None or not mounts_token(pod) or "deletionTimestamp" in pod["metadata"]:
+            continue
         token = snapshot.find(SECRET, snapshot.subject.token_secret(member))
-        is_there = token is not None and secrets.data_of(token).get(secrets.TOKEN, b"").strip()
-        is_mounted = pod and mounts_token(pod) and "deletionTimestamp" not in pod["metadata"]
-        if pod is not None and is_mounted and not is_there:
+        if token is None or not secrets.data_of(token).get(secrets.TOKEN, b"").strip():
             yield member, pod

@@ -1,4 +1,11 @@
-"""Reads a member's state from its Pod and its volume claim."""
+"""Reads a member's state from its Pod and its volume claim.
+
+The planner decides the operator's next steps, and knows nothing of Kubernetes. `member_state`
+translates the objects into the planner's terms, such as "running", "serving" and "volume absent".
+
+A claim is blank until the operator admits its replica to the cluster. A blank claim holds no data
+or votes, so it is safe to delete. `is_discarded` decides when to do that.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from dwcp_operator.kube import sites
 from dwcp_operator.kube.api import CLAIM, POD
@@ -34,35 +41,51 @@ _Age = Callable[[str, str | None], int]
 """`Ages.age_ms` for one member."""
 
 
+class _Sighting(NamedTuple):
+    """A timestamp, the moment that it stands for, and when we last read it (both monotonic)."""
+
+    timestamp: str | None
+    began_s: float
+    looked_s: float
+
+
 class Ages:
     """The ages of Kubernetes' timestamps, by this process's monotonic clock.
 
-    Timestamps come from the clocks of other machines, and every wall clock can jump. So the wall
-    clock is read only when a timestamp is new, and then it cannot be older than our last look.
+    Timestamps come from the clocks of other machines, and any wall clock can jump. So we compare a
+    timestamp with the wall clock only once, when it first appears. Even then, we never date it
+    earlier than our previous reading of that field.
     """
 
     def __init__(self) -> None:
-        self._known: dict[tuple[str, str], tuple[str | None, float, float]] = {}
-        """By member and field: the timestamp, its monotonic time, and that of our last look."""
+        self._known: dict[tuple[str, str], _Sighting] = {}
+        """The last reading, by member and field."""
 
     def age_ms(self, member: str, field: str, timestamp: str | None) -> int:
         """Milliseconds since a timestamp, or 0 if there is none."""
         now_s = time.monotonic()
         key = (member, field)
         if key not in self._known:
-            self._known = {k: one for k, one in self._known.items() if now_s - one[2] < FORGET_S}
-        before, began_s, looked_s = self._known.get(key, (None, now_s, -math.inf))
+            self._forget_old(now_s)
+        before, began_s, looked_s = self._known.get(key, _Sighting(None, now_s, -math.inf))
         if timestamp is None:
             began_s = now_s
         elif timestamp != before:
             age_s = max(0.0, time.time() - datetime.fromisoformat(timestamp).timestamp())
             began_s = max(looked_s, now_s - age_s)
-        self._known[key] = (timestamp, began_s, now_s)
+        self._known[key] = _Sighting(timestamp, began_s, now_s)
         return int((now_s - began_s) * 1000)
+
+    def _forget_old(self, now_s: float) -> None:
+        self._known = {
+            key: sighting
+            for key, sighting in self._known.items()
+            if now_s - sighting.looked_s < FORGET_S
+        }
 
 
 def pod_url(pod: Mapping[str, Any], port: int) -> str | None:
-    """A port of this Pod, or None if the Pod has no address yet."""
+    """The URL of a port of this Pod, or None if the Pod has no address yet."""
     ip = pod.get("status", {}).get("podIP")
     return f"https://{join_address(ip, port)}" if ip else None
 
@@ -99,27 +122,34 @@ def termination_message(pod: Mapping[str, Any], container: str) -> str:
 
 
 def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = None) -> bool:
-    """True if this replica's claim is blank, and is not needed or must be created again.
+    """True if this replica's claim is blank and should be deleted.
 
-    A claim's class and node cannot change, and its size may not. A claim that could still work
-    stays, since a PersistentVolume that somebody made by hand can be bound only once.
+    Either the replica is no longer needed, or its claim needs another class, node or size, which
+    takes a new claim. We keep a claim that could still work, because a manually created
+    PersistentVolume can be bound only once.
     """
     subject = snapshot.subject
     claim = snapshot.find(CLAIM, subject.claim(name))
     if claim is None or (generation := blank_generation(claim)) is None:
         return False
-    # The annotation can come back with a restored claim, so the records have a veto.
-    is_founded = subject.present is not None or subject.adopted_id is not None
-    is_founded = is_founded or bool(snapshot.status and snapshot.status.membership)
+    # A claim that was restored from a backup may be marked as blank although it was used later.
+    # So the cluster's records must also show that this replica has never been a member.
+    is_founded = (
+        subject.present is not None
+        or subject.adopted_id is not None
+        or bool(snapshot.status and snapshot.status.membership)
+    )
     if is_founded and (subject.used is None or name in subject.used):
         return False
-    # Only once for each edit or lost node: the next claim may fare no better.
+    # Retry only after a change of the spec or the loss of the node, because the next claim may
+    # fail in the same way.
     is_due = generation != str(snapshot.generation) or node in (NodeState.GONE, NodeState.CORDONED)
     is_outdated = is_due and _is_wrong(snapshot, name, claim)
     return is_outdated or name not in subject.everyone or is_terminating(claim)
 
 
 def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bool:
+    """True if the claim differs from spec.storage, or may be why the Pod cannot start."""
     cause = snapshot.causes.get(name)
     wanted = snapshot.subject.cluster.spec.storage
     is_unbound = cause is not None and cause.reason is CauseReason.UNBOUND
@@ -134,12 +164,12 @@ def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bo
 
 def _may_be_to_blame(cause: Cause) -> bool:
     if cause.reason is CauseReason.UNSCHEDULABLE:
-        return True  # an empty volume, or the zones of the old spec, may tie it to the wrong place
+        return True  # the volume may tie the Pod to a node or zone where it cannot run
     return cause.reason in _ABOUT_THE_CLAIM and not cause.may_pass
 
 
 def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
-    """A member's Pod and volume. `begun`: a genesis exists, so a missing volume counts as lost.
+    """Describe a member's Pod and volume. `begun` says whether the cluster has been founded.
 
     A Pod or volume that is still terminating is reported as a process that has just ended. The
     planner then waits instead of starting a second Pod.
@@ -165,6 +195,7 @@ def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) 
     member = _with_claim(member, claim or {}, pod or {}, age_ms, size)
     is_outdated = pod is not None and not begun and not has_first_secrets(snapshot.subject, pod)
     must_restart = is_outdated or sites.must_restart(snapshot, name)
+    # "unknown" matches no revision, so the planner restarts the member.
     return replace(member, revision="unknown") if must_restart else member
 
 
@@ -198,21 +229,25 @@ def _with_claim(
     member: MemberObserved, claim: Object, pod: Object, age_ms: _Age, size: str
 ) -> MemberObserved:
     """Add a volume's requested size, whether it has that size, and whether it needs a restart."""
-    asked = _storage(claim.get("spec", {}).get("resources", {}).get("requests"))
-    holds = _storage(claim.get("status", {}).get("capacity"))
-    if 0 < holds < asked > (size_bytes(size) or 0):
-        asked = holds  # the user has taken back an increase that did not happen
+    requested_bytes = _storage(claim.get("spec", {}).get("resources", {}).get("requests"))
+    capacity_bytes = _storage(claim.get("status", {}).get("capacity"))
+    wanted_bytes = size_bytes(size) or 0
+    is_growing = 0 < capacity_bytes < requested_bytes
+    if is_growing and requested_bytes > wanted_bytes:
+        # The user has taken back an increase that did not happen.
+        requested_bytes = capacity_bytes
+        is_growing = False
     pending = condition_of(claim, "FileSystemResizePending")
-    created_ms = age_ms("created", pod.get("metadata", {}).get("creationTimestamp"))
+    pod_age_ms = age_ms("created", pod.get("metadata", {}).get("creationTimestamp"))
     waits = pending.get("status") == "True"
     waited_ms = age_ms("pending", pending.get("lastTransitionTime"))
     return replace(
         member,
-        volume_bytes=asked,
-        growing=0 < holds < asked,
+        volume_bytes=requested_bytes,
+        growing=is_growing,
         storage_class=claim.get("spec", {}).get("storageClassName"),
         # A Pod created after the volume began to wait counts as the required restart.
-        needs_restart=waits and GROWS_ONLINE_MS <= waited_ms < created_ms,
+        needs_restart=waits and GROWS_ONLINE_MS <= waited_ms < pod_age_ms,
     )
 
 

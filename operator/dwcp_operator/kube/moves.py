@@ -1,12 +1,15 @@
-"""Remembers the moves for a better spread, so that the operator does not fight an autoscaler.
+"""Limits how often the operator moves members, so that it does not fight a node autoscaler.
 
-Each move lowers the number of pairs of members that share a node or a zone. If a zone later has as
-many pairs as before its last move, that move has failed or was undone. The next attempt then waits
-longer each time, and after the last one the zone is left alone. The count starts again if the
-spread is still better some hours after a move, or if the spec changes.
+The operator moves members apart so that fewer of them fail together. An autoscaler may pack them
+together again to save nodes. Without a limit, the two would restart members forever.
 
-The record is kept by zone, since nodes and members get new names. It is an annotation of the
-genesis ConfigMap, so it outlives the operator.
+A move should lower the number of pairs of members that share a node or a zone. If a zone later has
+as many pairs as before, the move has failed or was undone. The operator then waits longer before
+each attempt, and finally gives up on that zone. The count of attempts starts again if the spec
+changes, or if an improvement lasts for six hours.
+
+Moves are counted by zone, because nodes and members get new names. The counts are stored in an
+annotation of the cluster's genesis ConfigMap, so they survive a restart of the operator.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class _Move(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Moves:
-    """The record in one snapshot. Changes take effect through `patch`."""
+    """The last move of each zone. To store a change, the caller applies `patch()`."""
 
     def __init__(self, snapshot: KubeSnapshot, observe: Callable[[str], MemberObserved]) -> None:
         self._snapshot = snapshot
@@ -66,7 +69,7 @@ class Moves:
         return frozenset(zone or None for zone in self._last if self._must_rest(zone))
 
     def add(self, member: MemberObserved) -> bool:
-        """Count that this member leaves its node. Returns True if that is the last attempt."""
+        """Record that this member leaves its node. Returns True if this is the last attempt."""
         zone = member.zone or ""
         last = self._last.get(zone)
         pod = self._snapshot.find(POD, member.name)
@@ -93,21 +96,22 @@ class Moves:
         return {"metadata": {"annotations": {MOVES: text}}}
 
     def _still_counts(self, zone: str, move: _Move) -> bool:
-        is_whole = all(member.serving for member in self._members)
-        has_lasted = is_whole and self._has_helped(zone, move) and move.age_s >= LASTING_S
+        all_serve = all(member.serving for member in self._members)
+        has_lasted = all_serve and self._has_helped(zone, move) and move.age_s >= LASTING_S
         return move.generation == self._snapshot.generation and not has_lasted
 
     def _must_rest(self, zone: str) -> bool:
         move = self._last[zone]
         if self._has_helped(zone, move):
             return False
-        return not 0 < move.attempts < ATTEMPTS_MAX or move.age_s < WAITS_S[move.attempts - 1]
+        has_attempts_left = 0 < move.attempts < ATTEMPTS_MAX
+        return not has_attempts_left or move.age_s < WAITS_S[move.attempts - 1]
 
     def _has_helped(self, zone: str, move: _Move) -> bool:
         return self._pairs(zone) < move.pairs_before
 
     def _pairs(self, zone: str) -> int:
-        """A pair that also shares a node counts twice."""
+        """Count the pairs of members in a zone. A pair that also shares a node counts twice."""
         nodes = [member.node for member in self._members if (member.zone or "") == zone]
         return sum(2 if first == second else 1 for first, second in combinations(nodes, 2))
 

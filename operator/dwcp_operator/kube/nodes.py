@@ -1,4 +1,8 @@
-"""The nodes of the Kubernetes cluster: their state, and which Pods they accept."""
+"""Reads the Kubernetes nodes, and estimates which of them would accept a Pod.
+
+placement.py uses this to choose a place for a new member, and to notice that a member's node is
+down or being drained. The estimate covers node selectors, node affinity and taints.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ DRAIN_TAINTS: Final = frozenset(
 UNNEEDED_TAINT: Final = "DeletionCandidateOfClusterAutoscaler"
 AGE_S_MIN: Final = 5.0
 NODES_PER_S: Final = 10
-"""A longer list is kept for longer, so that reading it costs the same in any Kubernetes cluster."""
+"""The cache lasts a second for this many nodes, so a large cluster causes no higher read rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +47,7 @@ class KubeNode:
         return labels.items() <= self.labels.items()
 
     def suits(self, spec: Object) -> bool:
-        """Whether a Pod with this spec is worth a try. The scheduler checks much more."""
+        """Whether a Pod with this spec might run here. The scheduler checks much more."""
         return self.state_for(spec) is NodeState.READY
 
     def state_for(self, spec: Object) -> NodeState:
@@ -59,9 +63,10 @@ class KubeNode:
         return NodeState.READY
 
     def matches(self, terms: list[Object]) -> bool:
-        """True if the labels meet one of these node selector terms, or if there is none."""
-        choices = (term.get("matchExpressions", ()) for term in terms)
-        return not terms or any(all(map(self._meets, rules)) for rules in choices)
+        """True if the node matches any of these selector terms. An empty list matches all nodes."""
+        if not terms:
+            return True
+        return any(all(map(self._meets, term.get("matchExpressions", ()))) for term in terms)
 
     def _meets(self, rule: Object) -> bool:
         value = self.labels.get(rule.get("key", ""))
@@ -72,11 +77,17 @@ class KubeNode:
 
 
 def _is_tolerated(taint: Object, tolerations: list[Object]) -> bool:
-    return taint["effect"] == "PreferNoSchedule" or any(
-        all(one.get(field) in (None, "", taint[field]) for field in ("key", "effect"))
-        and (one.get("operator") == "Exists" or one.get("value", "") == taint.get("value", ""))
-        for one in tolerations
-    )
+    if taint["effect"] == "PreferNoSchedule":
+        return True
+    return any(_tolerates(toleration, taint) for toleration in tolerations)
+
+
+def _tolerates(toleration: Object, taint: Object) -> bool:
+    # An empty key or effect matches every taint.
+    if any(toleration.get(field) not in (None, "", taint[field]) for field in ("key", "effect")):
+        return False
+    accepts_any_value = toleration.get("operator") == "Exists"
+    return accepts_any_value or toleration.get("value", "") == taint.get("value", "")
 
 
 class NodeCache:
@@ -92,13 +103,20 @@ class NodeCache:
         self._lock = asyncio.Lock()
 
     async def read(self, api: KubeApi) -> Mapping[str, KubeNode]:
-        """The nodes by name. Empty without permission; after another error, the last list."""
+        """Return the nodes by name.
+
+        The result is empty if the operator may not list nodes. After any other error, it is the
+        previous list.
+        """
         async with self._lock:
             if time.monotonic() >= self._due_s:
                 try:
-                    self._known = {n["metadata"]["name"]: _node(n) async for n in api.each(NODE)}
+                    self._known = {
+                        raw["metadata"]["name"]: _node(raw) async for raw in api.each(NODE)
+                    }
                 except ApiError as error:
-                    self._known = {} if error.is_refusal else self._known
+                    if error.is_refusal:
+                        self._known = {}
                 self._due_s = time.monotonic() + max(AGE_S_MIN, len(self._known) / NODES_PER_S)
             return self._known
 

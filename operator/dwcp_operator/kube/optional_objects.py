@@ -1,4 +1,8 @@
-"""Optional objects for the Prometheus operator, Grafana and cert-manager."""
+"""Reconciles a cluster's optional objects for the Prometheus operator, Grafana and cert-manager.
+
+An object is created when the spec asks for it, and deleted when the spec no longer does. If the
+program that provides its API is not installed, the operator warns once and checks again later.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +43,7 @@ class OptionalObjects:
         self._writer = writer
         self._events = events
         self._absent: dict[Kind, float] = {}
+        """When each missing API was last checked."""
 
     def actions(self, snapshot: KubeSnapshot) -> Iterator[Awaitable[object]]:
         """The pending actions. Each may raise ApiError or TakenError."""
@@ -52,12 +57,12 @@ class OptionalObjects:
                 yield self._writer.delete(existing)
 
     async def _ensure(self, snapshot: KubeSnapshot, kind: Kind, body: Object) -> None:
-        since = self._absent.get(kind)
-        if since is not None and time.monotonic() - since < RECHECK_S:
+        checked_s = self._absent.get(kind)
+        if checked_s is not None and time.monotonic() - checked_s < RECHECK_S:
             return
         if kind != CONFIG_MAP and snapshot.find(kind, body["metadata"]["name"]) is None:
             if not await self._writer.api.serves(kind):
-                if since is None:
+                if checked_s is None:
                     needed, reason = _NEEDED[kind]
                     note = (
                         f"no {kind.kind} is created: the API server does not know "

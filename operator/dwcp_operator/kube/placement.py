@@ -1,10 +1,17 @@
-"""Where one cluster's members are, and which places the scheduler has refused.
+"""Tracks the node and zone of each member, and steers new Pods to the places chosen for them.
 
-A new member's first Pod is pinned to the place that the planner chose. Refusals are kept only in
-memory: a new operator tries each place once more.
+The planner spreads members over zones and nodes. It chooses a place for each new member: a zone,
+and the nodes to avoid there. But only the Kubernetes scheduler knows whether that place has room:
 
-A Pod that moves is pinned only to a zone. Its anti-affinity leads it to the emptiest node there,
-and it can return to its old node if no other has room.
+1. `pinned` restricts the member's first Pod to the place, with node affinity.
+2. If the Pod cannot start in time, `update` counts the place as refused. The nodes of that place
+   are left out of `usable` for a while.
+3. `located` then reports the Pod as ended, so the operator replaces it.
+
+Refusals are kept only in memory. After a restart, the operator tries each place once more.
+
+The Pod of a member that moves is pinned only to a zone. Its anti-affinity leads it to the node with
+the fewest members there. It can return to its old node if no other node has room.
 """
 
 from __future__ import annotations
@@ -13,7 +20,7 @@ import time
 from collections.abc import Mapping
 from copy import deepcopy
 from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -32,15 +39,32 @@ from dwcp_operator.plan.placement import Place
 PLACE: Final = "dwcp.dev/place"
 """Annotation: the place to which a Pod is pinned."""
 ROOM_WAIT_S: Final = 15
-"""Long enough for the cluster autoscaler to see the Pod. A node that it adds later leads to a move.
-Karpenter ignores a Pod that avoids nodes by name, so it acts only on the next, unpinned Pod."""
+"""How long a pinned Pod may wait for a node.
+
+That is long enough for the cluster autoscaler to see the Pod. If it adds a node later, a member
+moves there. Karpenter ignores Pods that avoid nodes by name, so it acts on the next, unpinned Pod.
+"""
 START_WAIT_S: Final = 300
-"""The same for a Pod that has a node, but cannot start there."""
+"""How long a pinned Pod that has a node may fail to start there."""
 RETRY: Final = Backoff(120_000, 3_600_000)
 
 
+class _Attempt(NamedTuple):
+    """The place of a pinned Pod, and when we first tried to create that Pod."""
+
+    place: Place
+    since_s: float
+
+
+class _Retry(NamedTuple):
+    """How often a node had no room, and when to try it again."""
+
+    refusals: int
+    due_s: float
+
+
 class Places:
-    """The places of one cluster. `usable` are the nodes that are worth a try for a new member."""
+    """The places of one cluster's members. `usable` lists the nodes to try for a new member."""
 
     def __init__(self) -> None:
         self.usable: tuple[Node, ...] = ()
@@ -50,13 +74,15 @@ class Places:
         self._last: dict[str, Node] = {}
         """Where each member last ran. Its volume may tie it to that node."""
         self._refused: set[str] = set()
-        self._asked: dict[str, tuple[Place, float]] = {}
-        """Pinned Pods that do not exist yet, and when we first tried to create them."""
-        self._retries: dict[Node, tuple[int, float]] = {}
-        """For each suitable node: how often it had no room, and when to try it again."""
+        """The new members whose place was refused."""
+        self._asked: dict[str, _Attempt] = {}
+        """The pinned Pods that do not exist yet, by member."""
+        self._retries: dict[Node, _Retry] = {}
+        """Has an entry for each node that the spec allows."""
         self._reaches: dict[str, Reach | None] = {}
+        """Where each member's volume can be used. None if that is unknown."""
         self._destinations: dict[str, Place] = {}
-        """For the next Pod of a member that was stopped to move."""
+        """Where the next Pod must run, for a member that was stopped in order to move."""
 
     def update(
         self,
@@ -64,26 +90,38 @@ class Places:
         nodes: Mapping[str, KubeNode],
         volumes: Mapping[str, KubeVolume],
     ) -> None:
-        """Take in a new snapshot, which has its causes."""
+        """Find refused places and usable nodes. `snapshot.causes` must already be filled in."""
         subject = snapshot.subject
         now_s = time.monotonic()
         if self._generation is None and snapshot.status is not None:
-            self._last = {m.name: Node(m.node, m.zone) for m in snapshot.status.members}
+            self._last = {
+                member.name: Node(member.node, member.zone) for member in snapshot.status.members
+            }
         if self._generation != snapshot.generation:  # the new spec may need less room
-            self._generation, self._retries, self._refused = snapshot.generation, {}, set()
+            self._generation = snapshot.generation
+            self._retries = {}
+            self._refused = set()
         self._nodes = nodes
-        self._zones = {one.name: one.node_selector for one in subject.cluster.spec.placement.zones}
-        self._last = {m: n for m, n in self._last.items() if snapshot.find(CLAIM, subject.claim(m))}
-        self._retries = {n: self._retries.get(n, (0, now_s)) for n in self._suitable(snapshot)}
-        new = set(subject.joining if subject.present else subject.everyone)
-        self._refused &= new
-        absent = {name for name in new - self._refused if not snapshot.find(POD, name)}
-        self._asked = {name: one for name, one in self._asked.items() if name in absent}
-        for name in new - self._refused:
+        self._zones = {
+            zone.name: zone.node_selector for zone in subject.cluster.spec.placement.zones
+        }
+        self._last = {
+            name: node
+            for name, node in self._last.items()
+            if snapshot.find(CLAIM, subject.claim(name))
+        }
+        self._retries = {
+            node: self._retries.get(node, _Retry(0, now_s)) for node in self._suitable(snapshot)
+        }
+        newcomers = set(subject.joining if subject.present else subject.everyone)
+        self._refused &= newcomers
+        absent = {name for name in newcomers - self._refused if not snapshot.find(POD, name)}
+        self._asked = {name: attempt for name, attempt in self._asked.items() if name in absent}
+        for name in newcomers - self._refused:
             if place := self._refused_place(snapshot, name):
                 self._refused.add(name)
                 self._back_off(place, now_s)
-        self.usable = tuple(node for node, (_, due_s) in self._retries.items() if due_s <= now_s)
+        self.usable = tuple(node for node, retry in self._retries.items() if retry.due_s <= now_s)
         self._reaches = {member: self._reach(volume) for member, volume in volumes.items()}
 
     def _reach(self, volume: KubeVolume) -> Reach | None:
@@ -103,29 +141,37 @@ class Places:
         self._destinations = {member: place}
 
     def _back_off(self, place: Place, now_s: float) -> None:
-        for node, (count, due_s) in self._retries.items():
-            if node.zone == place.zone and node.name not in place.avoided and due_s <= now_s:
-                self._retries[node] = (count + 1, now_s + RETRY.wait_s(count))
+        for node, retry in self._retries.items():
+            is_in_place = node.zone == place.zone and node.name not in place.avoided
+            if is_in_place and retry.due_s <= now_s:
+                due_s = now_s + RETRY.wait_s(retry.refusals)
+                self._retries[node] = _Retry(retry.refusals + 1, due_s)
 
     def _suitable(self, snapshot: KubeSnapshot) -> list[Node]:
         if is_local(snapshot.subject):
-            return []  # its members belong on one node
+            return []  # the members of such a site must all run on one node
         spec = _template(snapshot)
         known = self._nodes
         nodes = [Node(name, self._zone(n.labels)) for name, n in known.items() if n.suits(spec)]
         for zone, labels in self._zones.items():
-            # We may not list its nodes, or an autoscaler has yet to create the first.
+            # Try a zone even if we know no node in it. We may lack the permission to list nodes,
+            # or an autoscaler may still create the zone's first node.
             if not any(node.has(labels) for node in known.values()):
                 nodes.append(Node(None, zone))
         return [node for node in nodes if node.zone or not self._zones]
 
     def _zone(self, labels: Mapping[str, str]) -> str | None:
+        """The zone of a node. Zones in spec.placement replace the standard zone label."""
+        if not self._zones:
+            return labels.get(ZONE_LABEL)
         names = (name for name, wanted in self._zones.items() if wanted.items() <= labels.items())
-        return next(names, None) if self._zones else labels.get(ZONE_LABEL)
+        return next(names, None)
 
     def _refused_place(self, snapshot: KubeSnapshot, name: str) -> Place | None:
-        if asked := self._asked.get(name):  # a quota or an admission policy may refuse the Pod
-            return asked[0] if time.monotonic() - asked[1] >= ROOM_WAIT_S else None
+        """The place to which this member is pinned, if we should give that place up."""
+        if attempt := self._asked.get(name):  # a quota or an admission policy may refuse the Pod
+            waited_s = time.monotonic() - attempt.since_s
+            return attempt.place if waited_s >= ROOM_WAIT_S else None
         pod = snapshot.find(POD, name)
         if pod is None or (place := _place_of(pod)) is None:
             return None
@@ -152,14 +198,16 @@ class Places:
         else:
             labels = {**pod["metadata"].get("labels", {}), **pod["spec"].get("nodeSelector", {})}
             earlier = last.zone if name and name == last.name else None
-            zone = place.zone if place else self._zone(labels) or earlier
-            zone = zone if zone in self._zones or not self._zones else None
+            zone = place.zone if place else (self._zone(labels) or earlier)
+            if self._zones and zone not in self._zones:
+                zone = None
             state = NodeState.GONE if name and self._nodes else None
-        self._last[member.name], was_refused = Node(name, zone), member.name in self._refused
+        self._last[member.name] = Node(name, zone)
+        was_refused = member.name in self._refused
         if place and was_refused:
             member = replace(member, running=False)
         if place and not name and member.name in snapshot.subject.joining:
-            member = replace(member, cause=None)  # no room at the first try is no fault
+            member = replace(member, cause=None)  # it is normal that the first place has no room
         if place and member.is_unschedulable and member.name in (snapshot.subject.present or ()):
             member = replace(member, running=False)  # a voter does not wait for a better place
         return replace(
@@ -173,7 +221,10 @@ class Places:
         )
 
     def pinned(self, pod: Object, member: MemberObserved, place: Place | None) -> Object:
-        """The Pod, restricted to the place. Without one, it stays in spec.placement's zones."""
+        """Return a copy of the Pod that can run only in `place`.
+
+        If `place` is None, the Pod is only restricted to the zones in spec.placement.
+        """
         pod = deepcopy(pod)
         place = self._destinations.pop(member.name, place)
         zone = place.zone if place else member.zone
@@ -182,11 +233,13 @@ class Places:
             spec["nodeSelector"] = {**spec.get("nodeSelector", {}), **self._zones[zone]}
         elif place:
             _require(spec, "matchExpressions", [[_is(ZONE_LABEL, zone)]])
-        elif not member.node:  # one outside the zones must restart there, until it has moved
+        elif not member.node:
+            # A member that already has a node outside the zones gets no restriction. It must be
+            # able to restart on that node until it has moved.
             zones = [[_is(*label) for label in labels.items()] for labels in self._zones.values()]
             _require(spec, "matchExpressions", zones)
         if place:
-            self._asked.setdefault(member.name, (place, time.monotonic()))
+            self._asked.setdefault(member.name, _Attempt(place, time.monotonic()))
             pod["metadata"]["annotations"][PLACE] = msgspec.json.encode(place).decode()
             others = [_is("metadata.name", name) | {"operator": "NotIn"} for name in place.avoided]
             _require(spec, "matchFields", [others])
@@ -212,9 +265,12 @@ def _is(key: str, value: str | None) -> Object:
 
 
 def _require(spec: Object, field: str, choices: list[list[Object]]) -> None:
-    """Require one of the choices too. Terms are alternatives, so each of the user's gets ours."""
+    """Add to a Pod's node affinity that the node must meet all rules of one of the `choices`."""
     if choices and all(choices):
         required = spec["affinity"].setdefault("nodeAffinity", {}).setdefault(REQUIRED, {})
         terms = required.get("nodeSelectorTerms") or [{}]
-        both = [{**t, field: [*t.get(field, ()), *rules]} for t in terms for rules in choices]
-        required["nodeSelectorTerms"] = both
+        # Kubernetes accepts a node that matches any term, so each of the user's terms needs our
+        # rules.
+        required["nodeSelectorTerms"] = [
+            {**term, field: [*term.get(field, ()), *rules]} for term in terms for rules in choices
+        ]

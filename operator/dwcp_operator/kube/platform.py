@@ -1,4 +1,18 @@
-"""A cluster on Kubernetes, as the reconcile loop sees it (dwcp_operator/platform.py)."""
+"""Runs a cluster on Kubernetes, by implementing `Platform` (dwcp_operator/platform.py).
+
+The reconcile loop first calls `read`, which takes a snapshot of the cluster's objects. The loop
+plans from that snapshot, and then calls actions such as `start_member`. `upkeep` yields the actions
+that need no plan, such as repairing a Service.
+
+    a member                                     a Pod and a PersistentVolumeClaim
+    a key                                        a Secret
+    a token, which enrolls a new replica once    a Secret
+    the epoch records                            a ConfigMap, and a copy in each client's Secret
+
+Epoch records are the signed history of the cluster's members and settings. The first record is the
+genesis. A cluster has "begun" once it has been founded with a genesis. A site is one operator's
+part of a cluster that spans several Kubernetes clusters.
+"""
 
 from __future__ import annotations
 
@@ -137,7 +151,7 @@ class KubePlatform:
         self._refused_pods: set[str] = set()
         """The replicas whose Pods do not exist, because we could not create them."""
         self._named: set[str] = set()
-        """The replicas that may have a token. We may not list Secrets."""
+        """The replicas that may have a token. We track them because we may not list Secrets."""
         self._records: tuple[bytes, bytes | None] | None = None
         """The verified genesis and epochs that we last published. They repair the ConfigMap."""
         self._refusals: tuple[str, ...] = ()
@@ -198,9 +212,10 @@ class KubePlatform:
         if self._snapshot is not None and self._subject.uid != snapshot.subject.uid:
             return False  # a new resource with the same name starts from scratch
         snapshot = await sites.prepared(self._writer, snapshot)
-        refusals = (snapshot.subject.refusal, *await self._admission(snapshot).refusals())
-        self._refusals = tuple(filter(None, refusals))
-        if before is None:  # our predecessor may have stopped in its turn, or left a token
+        pod_refusals = await self._admission(snapshot).refusals()
+        self._refusals = tuple(filter(None, (snapshot.subject.refusal, *pod_refusals)))
+        if before is None:
+            # The previous operator may have left the disruption budget open, or a token behind.
             self._is_drainable = sites.is_budget_open(snapshot)
             self._named = {*snapshot.subject.everyone, *snapshot.orphans, *snapshot.retained}
         gateways = self._gateways.is_waiting(snapshot)
@@ -220,7 +235,7 @@ class KubePlatform:
         return True
 
     async def have_keys_changed(self) -> bool:
-        """Ask for each Secret by name. Raises ApiError."""
+        """Whether a Secret has changed since `read`. Raises ApiError."""
         changed = await lost_secrets.have_changed(self._writer.api, self._current)
         return changed or await self._pull_secret.is_outdated(self._subject)
 
@@ -251,7 +266,7 @@ class KubePlatform:
         shown = unusable(previous, reason, problem, generation, utc_now())
         if shown == previous:
             return
-        conditions = [one.manifest() for one in shown]
+        conditions = [condition.manifest() for condition in shown]
         update = {"conditions": conditions, "observedGeneration": generation, "summary": "Stalled"}
         if await self._writer.replace_status(raw, status | update):
             await self._events.post(raw, reason, problem, kind="Warning")
@@ -262,16 +277,20 @@ class KubePlatform:
         """Reconcile Services, policies, the budget, monitoring, gateways and owner references."""
         snapshot = self._current
         subject = self._subject
-        faulty = sum(m.ready and m.name in seen.agreed.faulty for m in seen.observed.members)
+        faulty = sum(
+            member.ready and member.name in seen.agreed.faulty for member in seen.observed.members
+        )
         yield from takeover.actions(self._writer, self._events, snapshot)
+        if subject.has_other_sites:
+            budget = disruption.site_budget(subject, is_open=self._is_drainable)
+        else:
+            budget = disruption.disruption_budget(subject, faulty)
         for body in (
             network.account(subject),
             network.members_service(subject),
             network.client_service(subject),
             network.network_policy(subject),
-            disruption.site_budget(subject, is_open=self._is_drainable)
-            if subject.has_other_sites
-            else disruption.disruption_budget(subject, faulty),
+            budget,
         ):
             yield body["kind"], self._writer.ensure(snapshot, body)
         yield "ignored fields", self._warn_of_ignored_fields()
@@ -288,7 +307,8 @@ class KubePlatform:
             yield "gateway", action
         yield from takeover.kept_objects(self._writer, snapshot)
         yield from takeover.stamps(self._writer, snapshot)
-        if snapshot.sources and seen.begun and all(one.ready for one in seen.observed.members):
+        all_ready = all(member.ready for member in seen.observed.members)
+        if snapshot.sources and seen.begun and all_ready:
             yield "end of the recovery", self.drop_backup()
         if seen.begun:
             yield from self._used_tokens()
@@ -312,21 +332,23 @@ class KubePlatform:
                 yield f"volume of {member}", self._discard(member)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """Lost or nearly full Secrets, and why gateways or the restore server do not run."""
+        """Report lost or nearly full Secrets, and gateways or a restore server that cannot run."""
         snapshot = self._current
         name = self._subject.restore_name
         yield from lost_secrets.concerns(snapshot, begun=self.state.genesis is not None)
         yield from sites.concerns(snapshot)
-        if (stored := self.state.genesis) and len(stored.epochs or b"") > EPOCHS_WARNING_BYTES:
+        stored = self.state.genesis
+        if stored and len(stored.epochs or b"") > EPOCHS_WARNING_BYTES:
             text = f"{EPOCHS_FILE} is outgrowing the Secrets: plan a restore into a new cluster"
             yield Concern(EventReason.MANY_CHANGES, "Many changes", text)
-        if (cause := snapshot.causes.get(name)) is not None and not cause.may_pass:
+        cause = snapshot.causes.get(name)
+        if cause is not None and not cause.may_pass:
             yield Concern(cause.reason, f"Restore: {cause.reason}", f"{name}: {cause.text}")
         if seen.begun and not seen.desired.paused:
             yield from self._gateways.concerns(snapshot, seen.desired.rolling.deadline_ms / 1000)
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
-        """The gateways, until they are ready."""
+        """Make the cluster wait until its gateways are ready."""
         if seen.begun and self._gateways.is_waiting(self._current):
             yield WaitFor(WaitReason.GATEWAYS, ())
 
@@ -338,14 +360,16 @@ class KubePlatform:
         self._ignored_fields = warnings
 
     async def _renew_token(self, member: str, member_pod: Object, *, begun: bool) -> None:
-        """A Pod cannot start without its token, and reads it only when it starts."""
+        """Replace a lost token, because a Pod that mounts the token cannot start without it."""
         name = self._subject.token_secret(member)
         await self.delete_secret(SecretId("token", member))
         if begun and member in self._subject.members:
-            await Keyring(self).ensure_token(member)  # its value no longer matters
+            # The member is already enrolled, so any value will do.
+            await Keyring(self).ensure_token(member)
             await self.report(EventReason.SECRET_RESTORED, f"created the Secret {name} again")
         else:
-            await self._writer.delete(member_pod)  # its successor gets a new token
+            # A replica reads its token only at start-up. Its next Pod gets a new token.
+            await self._writer.delete(member_pod)
 
     def _used_tokens(self) -> Iterator[tuple[str, Awaitable[None]]]:
         """Remove a token once the genesis is published and no Pod mounts it."""
@@ -385,8 +409,10 @@ class KubePlatform:
         used: frozenset[str] | None = None,
     ) -> None:
         """Set the members from the newest epoch record; None before there is one."""
-        subject = replace(self._subject, present=members, joining=joining, used=used)
-        self._remember(replace(self._current, subject=replace(subject, urls=urls or {})))
+        subject = replace(
+            self._subject, present=members, joining=joining, used=used, urls=urls or {}
+        )
+        self._remember(replace(self._current, subject=subject))
 
     def member(self, name: str) -> MemberObserved:
         """The state of the member's Pod and volume."""
@@ -399,7 +425,7 @@ class KubePlatform:
         url = sites.client_url(self._current, name)
         running = self._current.find(POD, name)
         return MemberContact(
-            peer_address=url and peer_address(url),
+            peer_address=peer_address(url) if url else "",
             client_url=url,
             current_url=None if running is None else pod_url(running, CLIENT_PORT),
         )
@@ -424,7 +450,8 @@ class KubePlatform:
             await self._patch(claim, {"metadata": {"annotations": {storage.BLANK: None}}})
 
     async def _discard(self, name: str) -> None:
-        """Delete a claim. It goes last, so that the next operator can finish the job."""
+        """Delete a replica's Pod and claim."""
+        # Delete the claim last. After a crash, it shows the next operator that work is left.
         claim = self._current.find(CLAIM, self._subject.claim(name))
         await self.stop_member(name)
         if claim is not None and not is_terminating(claim):
@@ -464,9 +491,12 @@ class KubePlatform:
         try:
             self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:
-            if not error.is_conflict:  # a successor would have another name
+            # Replacing the member would solve a conflict, because its successor gets another name.
+            if not error.is_conflict:
                 self._refused_pods.add(name)
-            raise RefusedError(str(error)) if error.is_refusal else error from None
+            if error.is_refusal:
+                raise RefusedError(str(error)) from None
+            raise
         await self.report(EventReason.MEMBER_STARTED, f"created the Pod {name}")
 
     def _pod(
@@ -477,7 +507,10 @@ class KubePlatform:
         return pod(subject, name, settings, template, with_token=with_token, exposure=exposure)
 
     def _would_wait(self, name: str) -> bool:
-        """True while a new Pod would cause Warnings, because what it mounts is being created."""
+        """True while the Pod's volume or TLS Secret is still being created.
+
+        Creating the Pod now would only cause Warning events.
+        """
         snapshot = self._current
         subject = self._subject
         claim = snapshot.find(CLAIM, subject.claim(name))
@@ -502,9 +535,11 @@ class KubePlatform:
         except ApiError as error:
             if not fits_without(error.message, existing):
                 raise ActionError(with_advice(str(error), "spec.resources")) from None
-        # A site's budget stays closed, so that no drain takes a second member in this turn.
-        stop = self._writer.delete if self._subject.has_other_sites else self._writer.evict
-        await stop(existing)
+        if self._subject.has_other_sites:
+            # An eviction would need an open budget, and a drain could then stop a second member.
+            await self._writer.delete(existing)
+        else:
+            await self._writer.evict(existing)
         return True
 
     async def note_move(self, name: str, place: Place | None) -> None:
@@ -522,7 +557,7 @@ class KubePlatform:
             await self.report(EventReason.LAST_MOVE, note, kind="Warning")
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones where a move was undone, and the next one is not due."""
+        """The zones whose members must not move yet, because the last move there was undone."""
         return self._moves().resting_zones()
 
     def _moves(self) -> Moves:
@@ -549,7 +584,8 @@ class KubePlatform:
         is_running = existing is not None and not is_terminating(existing)
         if existing and is_running:
             await self._writer.delete(existing)
-        if name not in subject.everyone:  # second, or the kubelet might fail to mount it again
+        # Delete the token after the Pod. Otherwise the kubelet might try to mount it, and fail.
+        if name not in subject.everyone:
             await self.delete_secret(SecretId("token", name))
         return is_running
 
@@ -570,7 +606,8 @@ class KubePlatform:
             self._remember(self._current.with_object(created))
 
     async def delete_secret(self, name: SecretId) -> None:
-        """Read the Secret again, since the snapshot lacks those of former members and clients."""
+        """Delete the Secret, if it belongs to this cluster."""
+        # Read it again, because the snapshot lacks the Secrets of former members and clients.
         subject = self._subject
         held = await self._writer.api.get(SECRET, subject.namespace, subject.secret(name))
         if held is not None and is_ours(subject, held):
@@ -578,13 +615,17 @@ class KubePlatform:
             self._remember(self._current.without_object(held))
 
     def _published_files(self) -> Mapping[str, bytes]:
-        return self.secret(SecretId("published", self._subject.cluster.spec.client_names[0])).files
+        first_client = self._subject.cluster.spec.client_names[0]
+        return self.secret(SecretId("published", first_client)).files
 
     async def _patch(self, existing: Object, patch: Object) -> None:
         self._remember(self._current.with_object(await self._writer.merge(existing, patch)))
 
     def authority(self) -> bytes | None:
-        """`ca.crt` of the user's Secret, or else the clients' copy. Raises StoreError."""
+        """`ca.crt` from the Secret that spec.tls names. Raises StoreError.
+
+        While that Secret is missing or damaged, the clients' copy is used.
+        """
         name = self._subject.tls_secret
         if name is None:
             return None
@@ -597,7 +638,7 @@ class KubePlatform:
     # --- genesis ---------------------------------------------------------------------------------
 
     def _genesis(self) -> StoredGenesis | None:
-        """The record from the ConfigMap, and the published one from the first client's Secret."""
+        """Read the genesis from the ConfigMap, and its copy from the first client's Secret."""
         subject = self._subject
         kept = self._current.find(CONFIG_MAP, subject.genesis_map)
         if self._records is not None:
@@ -621,7 +662,7 @@ class KubePlatform:
         await self._writer.create(genesis.genesis_map(self._subject, record, epochs))
 
     async def store_history(self, history: bytes) -> None:
-        """Put it into the genesis ConfigMap, which outlives the resource as the volumes do."""
+        """Store the history in the genesis ConfigMap, which is kept as long as the volumes."""
         kept = self._current.find(CONFIG_MAP, self._subject.genesis_map)
         if kept is None:
             raise ActionError(f"the ConfigMap {self._subject.genesis_map} is missing")
@@ -640,16 +681,19 @@ class KubePlatform:
         return True
 
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
-        """Create or update the Secrets that clients mount, the first client's last.
+        """Create or update the Secrets that clients mount.
 
         Raises ActionError. If the epoch records do not fit, everything else is still updated.
         """
         authority = self.authority()
-        shared = {**files, **({} if authority is None else {AUTHORITY_FILE: authority})}
+        shared = dict(files)
+        if authority is not None:
+            shared[AUTHORITY_FILE] = authority
         epochs_bytes = len(shared.get(EPOCHS_FILE, b""))
         if epochs_bytes > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
         changed = await self._keep_records(files[GENESIS_FILE], shared.get(EPOCHS_FILE))
+        # The first client comes last, because `_genesis` takes its Secret to mean "published".
         for client in reversed(clients):
             key = self.secret(SecretId("client", client))
             copy = self.secret(SecretId("published", client))
@@ -680,5 +724,5 @@ class KubePlatform:
             await recovery.serve(self._writer, self._current, self._settings.pod)
 
     async def drop_backup(self) -> None:
-        """Delete the Pods. The Service has no endpoints then, and is deleted with the resource."""
+        """Delete the Pods that serve the backup. Their Service stays as long as the resource."""
         await recovery.stop(self._writer, self._current)

@@ -1,7 +1,8 @@
 """Copies the operator's registry credentials into a cluster's namespace.
 
-A Pod can use only Secrets in its own namespace. All of the operator's pull secrets go into one copy
-with a fixed name, because a Pod's list of them cannot change and the operator cannot list Secrets.
+A Pod can use only Secrets in its own namespace. All of the operator's pull secrets are merged into
+one copy with a fixed name. There are two reasons: a Pod's list of pull secrets cannot change, and
+the operator may not list Secrets to find copies with other names.
 """
 
 from __future__ import annotations
@@ -28,7 +29,10 @@ class PullSecret:
         self._may_exist = True
 
     async def reconcile(self, subject: Subject) -> None:
-        """Raises ActionError. The copy stays as it is while an original is unusable."""
+        """Create, update or delete the copy.
+
+        Raises ActionError if one of the operator's Secrets is unusable, and keeps the old copy.
+        """
         if not self._may_exist:
             return
         copy = await self._writer.api.get(SECRET, subject.namespace, subject.pull_secret)
@@ -43,7 +47,8 @@ class PullSecret:
         elif not is_ours(subject, copy):
             raise TakenError(SECRET.kind, subject.pull_secret)
         elif copy.get("data") != wanted["data"] or controller_of(copy) is None:
-            # An adopted copy needs its owner back, or the credentials would outlive the cluster.
+            # A copy from an earlier resource has no owner. Without one, the credentials would stay
+            # behind when the cluster is deleted.
             version = {"resourceVersion": copy["metadata"]["resourceVersion"]}
             metadata = {**version, "ownerReferences": [subject.owner()]}
             await self._writer.merge(copy, {"metadata": metadata, "data": wanted["data"]})
@@ -53,14 +58,18 @@ class PullSecret:
         if not self._settings.pull_secrets:
             return False
         copy = await self._writer.api.get(SECRET, subject.namespace, subject.pull_secret)
+        if copy is None:
+            return True
         try:
-            return copy is None or copy.get("data") != (await self._wanted(subject))["data"]
+            wanted = await self._wanted(subject)
         except ActionError:
             return True
+        return bool(copy.get("data") != wanted["data"])
 
     async def _wanted(self, subject: Subject) -> dict[str, Any]:
         registries: dict[str, Any] = {}
         for name in self._settings.pull_secrets:
+            # If two Secrets name the same registry, the first Secret wins.
             registries = await self._registries(name) | registries
         return secrets.pull(subject, registries)
 

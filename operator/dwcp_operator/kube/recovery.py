@@ -1,8 +1,14 @@
-"""Starts the Pods that serve a new cluster's first state, also from an earlier cluster's volumes.
+"""Starts the Pods that serve a new cluster's initial data.
 
-Volumes are usually in different zones, so no Pod can mount them all. One Pod for each volume serves
-it as a backup, and the restore Pod takes these as its sources. Any volume may be the only one with
-a confirmed write, so only the user can leave one out.
+The data comes from a backup or, in a recovery, from the volumes of an earlier cluster. Those
+volumes are usually in different zones, so no single Pod can mount them all. Each volume therefore
+gets a reader: a Pod that serves the volume's content as a backup.
+
+    old volume --> reader --+
+    old volume --> reader --+--> restore Pod --> new members
+
+Any volume may hold the only copy of a confirmed write. So the operator never skips a volume that it
+cannot read. It reports the problem, and the user decides.
 """
 
 from __future__ import annotations
@@ -29,17 +35,20 @@ from dwcp_operator.kube.writer import Writer
 
 
 async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -> None:
-    """Create the readers and, once all serve, the restore Pod. Raises ActionError, ApiError."""
+    """Create the readers, then the restore Pod if they are ready. Raises ActionError, ApiError."""
     subject = snapshot.subject
     old = replace(subject, adopted_id=subject.recovered_from)
-    if old_pods := sorted(name for name in snapshot.sources if (POD.kind, name) in snapshot.taken):
+    old_pods = sorted(name for name in snapshot.sources if (POD.kind, name) in snapshot.taken)
+    if old_pods:
         await _check_not_stuck(writer, subject.namespace, old_pods)
         return  # an old member may still write to its volume
     records = records_in(await writer.api.get(CONFIG_MAP, old.namespace, old.genesis_map))
-    last = snapshot.sources if records is None else {m.name for m in records[-1].members}
+    last_members = (
+        snapshot.sources if records is None else {member.name for member in records[-1].members}
+    )
     records_map = old.genesis_map if records and subject.recovered_from else None
     pods = {}
-    for claim in map(old.claim, sorted(snapshot.sources & last)):
+    for claim in map(old.claim, sorted(snapshot.sources & last_members)):
         pod = await writer.api.get(POD, subject.namespace, subject.reader(claim))
         if pod is None or not is_ours(subject, pod):
             pod = await writer.create_pod(backup.reader_pod(subject, claim, settings, records_map))
@@ -77,11 +86,14 @@ async def _records_map_of(writer: Writer, namespace: str, genesis_hash: str) -> 
 async def follow_readers(writer: Writer, snapshot: KubeSnapshot, server_pod: Object) -> None:
     """Delete a restore Pod that waits for a reader at an old address. Raises ApiError."""
     subject = snapshot.subject
-    asked = set(re.findall(r"(https://[^/]+)/backup#", str(server_pod["spec"]["containers"])))
-    if asked and not container_status(server_pod, backup.CONTAINER).get("ready"):
-        pods = await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name})
-        if asked - {pod_url(pod, SERVE_PORT) for pod in pods if not has_ended(pod)}:
-            await writer.delete(server_pod)
+    containers = str(server_pod["spec"]["containers"])
+    expected_urls = set(re.findall(r"(https://[^/]+)/backup#", containers))
+    if not expected_urls or container_status(server_pod, backup.CONTAINER).get("ready"):
+        return
+    pods = await writer.api.list(POD, subject.namespace, {backup.READER_LABEL: subject.name})
+    current_urls = {pod_url(pod, SERVE_PORT) for pod in pods if not has_ended(pod)}
+    if expected_urls - current_urls:
+        await writer.delete(server_pod)
 
 
 async def stop(writer: Writer, snapshot: KubeSnapshot) -> None:
@@ -93,7 +105,7 @@ async def stop(writer: Writer, snapshot: KubeSnapshot) -> None:
 
 
 def advice(pod: Object, claim: str) -> str:
-    """What the user can do about a Pod of a recovery that has failed."""
+    """Tell the user what to do after a reader or the restore Pod has failed."""
     name = pod["metadata"]["name"]
     namespace = pod["metadata"]["namespace"]
     return (
@@ -110,8 +122,11 @@ async def _url(writer: Writer, claim: str, pod: Object) -> str:
     if problem := why_not_gone(pod):
         raise ActionError(problem)
     cause = await fault_of(writer.api, pod)
-    why = termination_message(pod, backup.CONTAINER) or (cause and cause.text)
-    if why or has_ended(pod):
-        why = why or "its Pod has ended"
+    why = termination_message(pod, backup.CONTAINER)
+    if not why and cause is not None:
+        why = cause.text
+    if not why and has_ended(pod):
+        why = "its Pod has ended"
+    if why:
         raise ActionError(f"the volume {claim} cannot be read: {why}. {advice(pod, claim)}")
     return ""

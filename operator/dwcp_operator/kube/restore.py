@@ -1,4 +1,9 @@
-"""The server of the backup that a cluster starts from: its keys, its Service and its state."""
+"""Looks after the restore server: the Pod from which a new cluster's members download a backup.
+
+recovery.py starts that Pod. This module reconciles its Service, its NetworkPolicy, and the Secret
+with the TLS keys of the server and the members. It also asks the server for the backup's origin,
+which identifies the restored state. The new cluster is founded with that origin.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +46,7 @@ def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Await
         if subject.adopted_id is None and snapshot.find(POLICY, subject.restore_name):
             yield "removal of the restore", _remove(writer, subject)
         return
-    # Members mount it long after the restore, and cannot start if a file is missing.
+    # Members mount this Secret long after the restore, and cannot start if a file is missing.
     held = snapshot.find(SECRET, subject.restore_secret)
     if held is None:
         yield "keys of the restore", writer.create(new_secret(subject))
@@ -57,30 +62,33 @@ def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Await
 
 
 def _is_outdated(subject: Subject, server_pod: Object) -> bool:
-    """True if the spec was corrected, or sites have agreed on a first revision."""
+    """True if the server was started with other restore settings than the spec has now."""
     annotations: dict[str, str] = server_pod["metadata"].get("annotations", {})
     return annotations.get(SPEC_HASH) != backup.restore_hash(subject)
 
 
 async def _remove(writer: Writer, subject: Subject) -> None:
-    """spec.bootstrap was removed before the founding. The policy shows that work is left."""
+    """Delete the objects of a restore that was cancelled before the cluster was founded."""
+    # The NetworkPolicy goes last, because `actions` retries for as long as it exists.
     for kind in (POD, SECRET, SERVICE, POLICY):
         name = subject.restore_secret if kind is SECRET else subject.restore_name
-        if (one := await writer.api.get(kind, subject.namespace, name)) and is_ours(subject, one):
-            await writer.delete(one)
+        existing = await writer.api.get(kind, subject.namespace, name)
+        if existing and is_ours(subject, existing):
+            await writer.delete(existing)
 
 
 def new_secret(subject: Subject) -> Object:
-    """A Secret with new keys for both sides."""
+    """Build a Secret with new TLS keys for the server and for the members."""
     data = {}
     for side in (SERVER, MEMBER):
-        key = data[f"{side}.key"] = make_key_pem()
+        key = make_key_pem()
+        data[f"{side}.key"] = key
         data[f"{side}.crt"] = make_certificate_pem(key, side)
     return secrets.restore(subject, data)
 
 
 def server_trust(held: Object) -> ssl.SSLContext:
-    """A TLS context that accepts only the server of this Secret. Raises StoreError."""
+    """A TLS context that accepts only the server certificate in this Secret. Raises StoreError."""
     try:
         return pinning_context(secrets.data_of(held)[f"{SERVER}.crt"])
     except (KeyError, ssl.SSLError):
@@ -91,7 +99,11 @@ def server_trust(held: Object) -> ssl.SSLContext:
 async def served_backup(
     http: aiohttp.ClientSession, snapshot: KubeSnapshot, *, begun: bool
 ) -> ServedBackup:
-    """The state of the backup server, which has checked the genesis hash."""
+    """Report whether the server is ready, and which backup it serves.
+
+    The server has checked that the backup is from the expected cluster. `begun` says that the new
+    cluster is already founded, so the origin is no longer needed.
+    """
     name = snapshot.subject.restore_name
     server_pod = snapshot.find(POD, name)
     if server_pod is None or is_terminating(server_pod) or snapshot.find(SERVICE, name) is None:
@@ -102,7 +114,8 @@ async def served_backup(
     keys = snapshot.find(SECRET, snapshot.subject.restore_secret)
     if url is None or keys is None or _is_outdated(snapshot.subject, server_pod):
         return ServedBackup(Source.STARTING)
-    # An impostor could name an older backup of the same cluster, which would verify too.
+    # Check the server's certificate. An impostor could offer an older backup of the same cluster,
+    # and that backup would pass all other checks.
     server = MemberClient(http, name, url, server_trust(keys), NEARBY_S_MAX)
     try:
         origin = await server.fetch("/origin", _decode_origin, bytes_max=BRIEF_BYTES_MAX)

@@ -1,8 +1,18 @@
-"""Finds out which cluster a resource stands for: a new one, or one that was retained.
+"""Finds out whether a DWCPCluster starts a new cluster, or continues an earlier one.
 
-The decision (plan/adoption.py) has no place of its own. Each object of a resource has labels that
-repeat it, so the first object that is created settles it, and neither the loss of the status nor a
-crash can change it.
+Volumes and keys can be retained when a resource is deleted, or restored by a tool such as Velero. A
+new resource with the same name then has three options:
+
+- It adopts the earlier cluster, which continues with the same id on the same volumes.
+- It recovers the data into a new cluster.
+- It starts an empty cluster.
+
+A member may continue only on its original volume. A copy may lack the member's latest votes, so the
+member could vote twice.
+
+This module collects the facts, and plan/adoption.py decides. The decision is stored in the labels
+of every object that the resource creates. Once the first object exists, neither a crash nor the
+loss of the status can change it. A `Subject` is the resource together with that decision.
 """
 
 from __future__ import annotations
@@ -10,7 +20,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -62,42 +72,52 @@ def is_left(resource: Mapping[str, Any]) -> bool:
 # --- which cluster -------------------------------------------------------------------------------
 
 
+class _Decision(NamedTuple):
+    """The decision as an object's labels record it."""
+
+    cluster_id: str
+    recovered_from: str | None
+
+
 def id_in(status: Mapping[str, Any]) -> str | None:
-    """The id of the objects, by a status. A site's objects are older than the cluster's id."""
-    own: str | None = (status.get("policy") or {}).get("siteId") or status.get("clusterId")
-    return own
+    """The id with which the resource's objects are labelled, according to its status."""
+    # A site creates its objects before it learns the cluster's id, so it has an id of its own.
+    policy = status.get("policy") or {}
+    cluster_id: str | None = policy.get("siteId") or status.get("clusterId")
+    return cluster_id
 
 
 async def identify(
     api: KubeApi, raw: Object, subject: Subject, objects: Sequence[Object]
 ) -> Subject:
-    """The subject with its cluster's id. `objects` are all that have the cluster's label.
+    """Return the subject with its cluster's id. `objects` are those labelled with its name.
 
     Raises ApiError, and UndecidedError if the user has to decide.
     """
     own = replace(subject, adopted_id=None)
     status = raw.get("status") or {}
-    settled = Counter(
-        (cluster_id, label(one, RECOVERED_LABEL))
-        for one in objects
-        if (cluster_id := label(one, CLUSTER_ID_LABEL))
-        and (controller_of(one) == own.uid or cluster_id == own.cluster_id)
-    )
-    if settled:  # if somebody has changed labels, the status or the majority is right
-        best = max(settled, key=lambda ids: (ids[0] == id_in(status), settled[ids]))
-        return bound(subject, *best)
+    decisions: Counter[_Decision] = Counter()
+    for resource in objects:
+        cluster_id = label(resource, CLUSTER_ID_LABEL)
+        if cluster_id and (controller_of(resource) == own.uid or cluster_id == own.cluster_id):
+            decisions[_Decision(cluster_id, label(resource, RECOVERED_LABEL))] += 1
+    if decisions:
+        # The labels disagree only if somebody has edited them. Believe the status first, and then
+        # the majority.
+        best = max(decisions, key=lambda ids: (ids.cluster_id == id_in(status), decisions[ids]))
+        return bound(subject, best.cluster_id, best.recovered_from)
     if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
         return own
-    # Secrets are not listed, but this one has a known name, and may be restored before the claims.
-    secret = await api.get(
-        SECRET, own.namespace, own.client_secret(own.cluster.spec.client_names[0])
-    )
+    # A backup tool may restore Secrets before claims. We may not list Secrets, but we know the name
+    # of the first client's.
+    first_client = own.cluster.spec.client_names[0]
+    secret = await api.get(SECRET, own.namespace, own.client_secret(first_client))
     if secret is not None and label(secret, CLUSTER_LABEL) == own.name:
         objects = [*objects, secret]
     # Objects with another controller are about to be deleted, as spec.storage.reclaim asked.
     groups: dict[str, list[Object]] = defaultdict(list)
-    for one in filter(is_left, objects):
-        groups[label(one, CLUSTER_ID_LABEL) or ""].append(one)
+    for resource in filter(is_left, objects):
+        groups[label(resource, CLUSTER_ID_LABEL) or ""].append(resource)
     if subject.cluster_id != own.cluster_id:
         groups.setdefault(subject.cluster_id, [])  # only the status remembers it
     groups.pop("", None)
@@ -105,7 +125,8 @@ async def identify(
         await _describe(api, replace(own, adopted_id=cluster_id), groups[cluster_id])
         for cluster_id in sorted(groups)
     ]
-    start = decide(_new_resource(raw, own), [one for one in described if one is not None])
+    candidates = [cluster for cluster in described if cluster is not None]
+    start = decide(_new_resource(raw, own), candidates)
     if isinstance(start, Doubt):
         raise UndecidedError(start.message)
     return bound(subject, start.adopted_id or own.cluster_id, start.recovered_from)
@@ -132,7 +153,7 @@ def _new_resource(raw: Object, subject: Subject) -> NewResource:
 
 async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Retained | None:
     """What is left of a cluster, or None if it ended before it could store anything."""
-    claims = [one for one in objects if one["kind"] == CLAIM.kind]
+    claims = [resource for resource in objects if resource["kind"] == CLAIM.kind]
     kept = await api.get(CONFIG_MAP, old.namespace, old.genesis_map)
     if kept is None and claims and all(map(is_unused, claims)):
         return None
@@ -153,22 +174,24 @@ async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Re
         return replace(retained, obstacle=problem)
     last = records[-1]
     obstacle = _difference(old, last)
-    first_key = old.client_key_secret(old.cluster.spec.client_names[0])
-    for name in (first_key, *([old.site_secret] if last.has_sites else [])):
+    needed_secrets = [old.client_key_secret(old.cluster.spec.client_names[0])]
+    if last.has_sites:
+        needed_secrets.append(old.site_secret)
+    for name in needed_secrets:
         if not obstacle and await api.get(SECRET, old.namespace, name) is None:
             obstacle = f"the Secret {name} is missing"
     if foreign := sorted(name for name in volumes if not old.has_named(name)):
         obstacle = f"spec.site.name is not that of its member {foreign[0]}"
     names = (member.name for member in last.members)
+    original_backup = secrets.data_of(kept).get(genesis.BACKUP)
     return replace(
         retained,
         members=tuple(names if foreign else filter(old.has_named, names)),
-        # The other sites have the quorum that replaces a site's lost members.
+        # A site needs no quorum of its own: the other sites can replace its lost members.
         quorum=0 if last.has_sites else quorum(len(last.members), last.trust),
         obstacle=obstacle,
         has_lost_history=_has_lost_history(kept),
-        has_other_backup=genesis.backup_of(old)
-        not in (b"", secrets.data_of(kept).get(genesis.BACKUP)),
+        has_other_backup=genesis.backup_of(old) not in (b"", original_backup),
     )
 
 
@@ -180,7 +203,7 @@ def _has_lost_history(kept: Object) -> bool:
 
 
 def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:
-    """The claims that have the id of this cluster and the names that it gave them, by member."""
+    """This cluster's claims, by member. Both the id label and the claim's name must match."""
     by_member = ((label(claim, MEMBER_LABEL) or "", claim) for claim in claims)
     return {
         member: claim
@@ -208,17 +231,17 @@ def _has_other_format(kept: Object | None) -> bool:
 
 
 def records_in(kept: Object | None) -> list[EpochRecord] | None:
-    """The records in a genesis ConfigMap, not verified yet; None if they cannot be read."""
+    """The cluster's membership records from its ConfigMap, unverified. None if unreadable."""
     data = {} if kept is None else secrets.data_of(kept)
     try:
         later = read_records(data[genesis.RECORDS]) if genesis.RECORDS in data else ()
-        return [decode_genesis(data[genesis.RECORD]).record, *(one.record for one in later)]
+        return [decode_genesis(data[genesis.RECORD]).record, *(signed.record for signed in later)]
     except (KeyError, msgspec.DecodeError):
         return None
 
 
 def _difference(old: Subject, record: EpochRecord) -> str:
-    """A setting that cannot change, and that differs between the record and the resource."""
+    """Describe an immutable setting in which the resource differs from the record, if any."""
     spec = old.cluster.spec
     if record.has_sites:
         return "" if spec.site else "it has sites, so it needs spec.site"
@@ -234,8 +257,9 @@ def _difference(old: Subject, record: EpochRecord) -> str:
 def concerns(
     raw: Object, subject: Subject, claims: Sequence[Object], leftovers: Sequence[Object]
 ) -> Iterator[Concern]:
-    """Warnings about copies that arrive after this resource has settled on a cluster."""
-    if pods := " ".join(one["metadata"]["name"] for one in leftovers if is_being_restored(one)):
+    """Warn about volumes that a backup tool restores after the decision was made."""
+    pods = " ".join(pod["metadata"]["name"] for pod in leftovers if is_being_restored(pod))
+    if pods:
         message = (
             "Velero has not restored the files of all volumes yet. If its restore has failed: "
             f"`kubectl delete pod {pods} -n {subject.namespace}`"
@@ -273,18 +297,18 @@ def concerns(
 
 
 def _mounted(pod: Object) -> set[str]:
-    claims = (one.get("persistentVolumeClaim") for one in pod["spec"].get("volumes", ()))
+    claims = (volume.get("persistentVolumeClaim") for volume in pod["spec"].get("volumes", ()))
     return {claim["claimName"] for claim in claims if claim}
 
 
 def refilled_by(resource: Object) -> set[str]:
     """The claims into which Velero writes, or has written, a backup's files through this Pod.
 
-    It does that even if they are the originals, which then keep their UIDs and lose their votes.
+    Velero also overwrites original claims. They keep their UIDs, but lose their latest votes.
     """
     if resource["kind"] != POD.kind or not (label(resource, RESTORED_LABEL) and is_left(resource)):
         return set()
-    names = {one["name"] for one in resource["spec"].get("initContainers", ())}
+    names = {container["name"] for container in resource["spec"].get("initContainers", ())}
     return _mounted(resource) if RESTORING_CONTAINER in names else set()
 
 
@@ -295,23 +319,23 @@ def is_being_restored(resource: Object) -> bool:
 
 
 def mark_refilled(objects: Sequence[Object]) -> None:
-    """Make the refilled claims among these objects count as copies. takeover.py stores that."""
-    names = {name for one in objects for name in refilled_by(one)}
-    for one in objects:
-        is_refilled = one["kind"] == CLAIM.kind and one["metadata"]["name"] in names
-        if is_refilled and (patch := copy_patch(one)) is not None:
-            one["metadata"]["annotations"] |= patch["metadata"]["annotations"]
+    """Mark the claims that Velero has overwritten as copies, in memory. takeover.py stores that."""
+    names = {name for resource in objects for name in refilled_by(resource)}
+    for resource in objects:
+        is_refilled = resource["kind"] == CLAIM.kind and resource["metadata"]["name"] in names
+        if is_refilled and (patch := copy_patch(resource)) is not None:
+            resource["metadata"]["annotations"] |= patch["metadata"]["annotations"]
 
 
 def runs_on_a_copy(subject: Subject, pod: Object, objects: Sequence[Object]) -> bool:
     """True for a member's Pod that a backup tool has created, or whose claim is a copy."""
-    claims = (one for one in objects if one["kind"] == CLAIM.kind)
+    claims = (resource for resource in objects if resource["kind"] == CLAIM.kind)
     originals = {claim["metadata"]["name"] for claim in claims if is_original(subject, claim)}
     return label(pod, RESTORED_LABEL) is not None or not _mounted(pod) & originals
 
 
 def is_leftover(subject: Subject, resource: Object) -> bool:
-    """True for an object of an earlier resource with this name that needs an owner or must go."""
+    """True if an earlier resource left this object behind, and we must adopt or delete it."""
     is_named = subject.name in (label(resource, CLUSTER_LABEL), label(resource, RESTORE_LABEL))
     is_ours = label(resource, CLUSTER_ID_LABEL) == subject.cluster_id
     is_kept = resource["kind"] == CLAIM.kind or (

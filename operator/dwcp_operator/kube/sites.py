@@ -1,6 +1,11 @@
-"""A site on Kubernetes: its key, and its members' public addresses.
+"""Manages a site on Kubernetes: its signing key, and its members' public addresses.
 
-The newest epoch record has a member's address. Until a record names a replica, its Pod has it.
+A cluster can span several sites, each with its own operator. The site policy lists the sites and
+their public keys. Other sites reach our members through one Service at spec.site.address, where
+each member has two neighboring ports.
+
+A member's address comes from the newest epoch record, the cluster's signed list of members. A new
+replica is not in that list yet, so its address is read from its Pod.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ from dwcp_runtime.wire.site_rules import is_address
 
 
 async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
-    """Create a new site's key, and check that its first policy fits it.
+    """Create a new site's key, and check its first policy. Returns the updated snapshot.
 
     Raises ApiError, RefusedError and StoreError.
     """
@@ -37,9 +42,10 @@ async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
     if spec.site is None:
         return snapshot
     records = records_in(snapshot.find(CONFIG_MAP, subject.genesis_map))
-    shown = snapshot.status and snapshot.status.policy
-    if (records and records[-1].has_sites) or (shown and shown.version):
-        return snapshot  # the policy names its key, so a new one would only hide the loss
+    shown_policy = snapshot.status.policy if snapshot.status else None
+    if (records and records[-1].has_sites) or (shown_policy and shown_policy.version):
+        # The policy already names this site's key. If the key is lost, a new one would not help.
+        return snapshot
     if snapshot.find(SECRET, subject.site_secret) is None and not subject.cluster.paused:
         with suppress(TakenError):  # `_public_key` says what to do
             body = secrets.named(subject, SITE, {SITE.file: new_key()})
@@ -57,7 +63,7 @@ def _public_key(snapshot: KubeSnapshot) -> bytes:
 
 
 def client_url(snapshot: KubeSnapshot, member: str) -> str:
-    """The member's URL for records. Empty if a site's new replica has none yet."""
+    """The URL for the member's entry in the epoch record. Empty if none is assigned yet."""
     subject = snapshot.subject
     if not subject.is_exposed(member):
         return subject.client_url(member)
@@ -72,13 +78,21 @@ def _urls_in_use(snapshot: KubeSnapshot) -> list[str]:
 
 
 def exposure(snapshot: KubeSnapshot, member: str) -> Exposure | None:
-    """The address and key for a member's next Pod, if it has a site's name. Raises ActionError."""
+    """The public address and site key for a member's next Pod. Raises ActionError.
+
+    Returns None for a member that other sites do not reach.
+    """
     site = snapshot.subject.cluster.spec.site
     if site is None or not snapshot.subject.is_exposed(member):
         return None
-    taken = [*map(port_of, _urls_in_use(snapshot))]
-    free = (url for url in slot_urls(site.address) if all(abs(port_of(url) - p) > 1 for p in taken))
-    if not (url := client_url(snapshot, member) or next(free, "")):
+    taken_ports = [port_of(url) for url in _urls_in_use(snapshot)]
+    free_urls = (
+        url
+        for url in slot_urls(site.address)
+        if all(abs(port_of(url) - port) > 1 for port in taken_ports)
+    )
+    url = client_url(snapshot, member) or next(free_urls, "")
+    if not url:
         raise ActionError(f"all ports of {site.address} are in use: replace fewer members at once")
     return Exposure(url, _public_key(snapshot).hex())
 
@@ -87,19 +101,20 @@ def must_restart(snapshot: KubeSnapshot, member: str) -> bool:
     """True if the member's Pod has the wrong address or site key."""
     subject = snapshot.subject
     site = snapshot.subject.cluster.spec.site
-    if site is None or not subject.is_exposed(member) or not (pod := snapshot.find(POD, member)):
+    pod = snapshot.find(POD, member)
+    if site is None or not subject.is_exposed(member) or not pod:
         return False
     allowed = (subject.urls[member],) if member in subject.urls else slot_urls(site.address)
-    held = Exposure.of(pod)
-    return held.url not in allowed or held.key != _public_key(snapshot).hex()
+    current = Exposure.of(pod)
+    return current.url not in allowed or current.key != _public_key(snapshot).hex()
 
 
 def is_budget_open(snapshot: KubeSnapshot) -> bool:
     """True if a site's disruption budget allows an eviction."""
-    held = snapshot.find(BUDGET, snapshot.subject.name)
-    if held is None or TURNS_ANNOTATION not in held["metadata"].get("annotations", {}):
+    budget = snapshot.find(BUDGET, snapshot.subject.name)
+    if budget is None or TURNS_ANNOTATION not in budget["metadata"].get("annotations", {}):
         return False
-    return bool(held["spec"].get("minAvailable") != len(snapshot.subject.members))
+    return bool(budget["spec"].get("minAvailable") != len(snapshot.subject.members))
 
 
 def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
@@ -110,12 +125,12 @@ def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Await
 
 
 def concerns(snapshot: KubeSnapshot) -> Iterator[Concern]:
-    """A load balancer that has no address."""
+    """Warn if the site's load balancer has no external address."""
     name = snapshot.subject.site_service
-    held = snapshot.find(SERVICE, name) if snapshot.subject.cluster.spec.policy else None
-    if held is None or held["spec"].get("type") != "LoadBalancer":
+    site_service = snapshot.find(SERVICE, name) if snapshot.subject.cluster.spec.policy else None
+    if site_service is None or site_service["spec"].get("type") != "LoadBalancer":
         return
-    if not held.get("status", {}).get("loadBalancer", {}).get("ingress"):
+    if not site_service.get("status", {}).get("loadBalancer", {}).get("ingress"):
         message = (
             f"the Service {name} has no external address, so other sites cannot reach this one: "
             "wait for its load balancer, or set spec.site.service.type to NodePort"

@@ -1,4 +1,12 @@
-"""A snapshot of one cluster's objects on the API server."""
+"""Reads a DWCPCluster and all its Kubernetes objects into a snapshot, for the reconcile loop.
+
+`read` lists the objects that have the cluster's label, and fetches the rest by name. It then checks
+which of them belong to this cluster (`is_ours`). A name is no proof: the object may be left from a
+deleted cluster, be a restored copy, or belong to another application.
+
+The snapshot's `subject` is the parsed resource with the cluster's id and members. It knows the name
+of each object. retained.py explains how a resource takes over an earlier cluster.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +66,7 @@ _SEARCH: Final = re.compile(r"^search\s+[^.\s]+\.svc\.(\S+?)\.?\s+svc\.\1\.?(\s|
 
 @dataclass(frozen=True)
 class KubeSnapshot:
-    """The resource and its objects, without those of other owners that have the same names.
+    """The resource and the objects that belong to it.
 
     `raw` is the resource as it was read. A status is written back with its resourceVersion.
     """
@@ -69,7 +77,7 @@ class KubeSnapshot:
     taken: frozenset[Key]
     """Names that we need and that belong to something else."""
     given: Mapping[str, Object] = field(default_factory=dict)
-    """Secrets of the user's that the resource names."""
+    """The Secrets that the user provides, by name."""
     leftovers: tuple[Object, ...] = ()
     """Objects of an earlier resource with this name that have lost their owner."""
     sources: frozenset[str] = frozenset()
@@ -88,7 +96,9 @@ class KubeSnapshot:
 
     def without_object(self, deleted: Object) -> KubeSnapshot:
         """The snapshot without an object that we have just deleted."""
-        return replace(self, objects={k: o for k, o in self.objects.items() if k != _key(deleted)})
+        objects = dict(self.objects)
+        objects.pop(_key(deleted), None)
+        return replace(self, objects=objects)
 
     @property
     def orphans(self) -> tuple[str, ...]:
@@ -112,8 +122,8 @@ class KubeSnapshot:
         """The claims of replicas that are neither members nor joining, by the replica's name."""
         names = sorted(name for kind, name in (*self.objects, *self.taken) if kind == CLAIM.kind)
         subject = self.subject
-        end = self.subject.claim("")
-        claims = {name.removesuffix(end): name for name in names if name.endswith(end)}
+        suffix = self.subject.claim("")
+        claims = {name.removesuffix(suffix): name for name in names if name.endswith(suffix)}
         return {member: name for member, name in claims.items() if member not in subject.everyone}
 
     @property
@@ -129,12 +139,13 @@ class KubeSnapshot:
         except ValidationError:
             return None
         is_ours = retained.id_in(self.raw["status"]) in (None, self.subject.cluster_id)
-        return status if is_ours and status.observed_generation >= 0 else None  # -1: the default
+        was_written = status.observed_generation >= 0  # the CRD's default status has -1
+        return status if is_ours and was_written else None
 
 
 @cache
 def cluster_domain(resolv_conf: Path = Path("/etc/resolv.conf")) -> str:
-    """The cluster's DNS domain, from the operator's Pod. Outside a Pod, the usual one."""
+    """The Kubernetes DNS domain, from the Pod's resolv.conf. Outside a Pod, it is the default."""
     try:
         match = _SEARCH.search(resolv_conf.read_text(errors="replace"))
     except OSError:
@@ -147,20 +158,21 @@ def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
     plain = {key: raw[key] for key in ("apiVersion", "kind", "metadata", "spec")}
     status = raw.get("status") or {}
     uid = raw["metadata"]["uid"]
-    known = status.get("membership") or {}
+    membership = status.get("membership") or {}
     cluster_id = retained.id_in(status)
     try:
         cluster = DWCPCluster.model_validate(plain)
     except ValidationError as error:
         if "policy" not in plain["spec"] or "version" not in status.get("policy", {}):
             raise UnreadableError(first_problem(error)) from None
-        # The CRD cannot check all of a policy. A mistake in the next one must not stop repairs.
+        # The CRD cannot fully validate spec.policy. If a policy is already in effect, ignore the
+        # invalid new one, so that repairs continue.
         spec = {name: value for name, value in plain["spec"].items() if name != "policy"}
         return subject_of({**raw, "spec": spec}, first_problem(error))
     adopted_id = None if cluster_id == uid.replace("-", "") else cluster_id
     subject = Subject(cluster, uid, adopted_id=adopted_id, domain=cluster_domain(), refusal=refusal)
-    present = tuple(filter(subject.has_named, known["names"])) if known else None
-    return replace(subject, present=present, joining=tuple(known.get("joining") or ()))
+    present = tuple(filter(subject.has_named, membership["names"])) if membership else None
+    return replace(subject, present=present, joining=tuple(membership.get("joining") or ()))
 
 
 async def read(
@@ -173,9 +185,10 @@ async def read(
 ) -> KubeSnapshot | None:
     """Take a snapshot, or return None if the resource is gone or being deleted.
 
-    With `extras`, also look for optional objects that the resource no longer asks for. The objects
-    of `before` stay ours if somebody changes their labels. Raises ApiError if any part cannot be
-    read, UndecidedError and UnreadableError.
+    With `extras`, also look for optional objects that the resource no longer asks for. `before` is
+    the previous snapshot. Its objects stay ours even if somebody has changed their labels.
+
+    Raises ApiError if any part cannot be read. Also raises UndecidedError and UnreadableError.
     """
     raw = await api.get(CLUSTER, namespace, name)
     if raw is None or "deletionTimestamp" in raw["metadata"]:
@@ -183,8 +196,8 @@ async def read(
     if before is None:  # a cluster never changes its format
         await retained.check_format(api, raw)
     subject = subject_of(raw)
-    lists = asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
-    objects = [item for items in await lists for item in items]
+    lists = await asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
+    objects = [resource for listed in lists for resource in listed]
     retained.mark_refilled(objects)
     earlier = list(before.objects.values()) if before else []
     if before and subject.uid in map(retained.controller_of, earlier):
@@ -194,24 +207,37 @@ async def read(
         earlier = []
     by_name = [*_wanted_by_name(subject), *extra_objects(subject, only_asked=not extras)]
     by_name += gateway_objects(subject, only_asked=not extras)
-    named = asyncio.gather(*(api.get(kind, namespace, wanted) for kind, wanted in by_name))
-    theirs = asyncio.gather(*(api.get(SECRET, namespace, s) for s in _given(subject)))
-    single, given = await asyncio.gather(named, theirs)
-    objects += [item for item in single if item is not None]
+    own_reads = asyncio.gather(*(api.get(kind, namespace, wanted) for kind, wanted in by_name))
+    given_reads = asyncio.gather(
+        *(api.get(SECRET, namespace, wanted) for wanted in _given(subject))
+    )
+    fetched, given = await asyncio.gather(own_reads, given_reads)
+    objects += [resource for resource in fetched if resource is not None]
     unlisted = await _unlisted(api, subject, objects, earlier)
-    known = {o["metadata"]["uid"] for o in earlier}
-    every = objects + unlisted
-    ours = {_key(o): o for o in every if is_ours(subject, o, every, known)}
-    by_key = {_key(o): o for o in objects} | ours
+    known_uids = {resource["metadata"]["uid"] for resource in earlier}
+    candidates = objects + unlisted
+    ours = {
+        _key(resource): resource
+        for resource in candidates
+        if is_ours(subject, resource, candidates, known_uids)
+    }
+    by_key = {_key(resource): resource for resource in objects} | ours
     taken = frozenset(by_key.keys() - ours.keys())
     secrets = {secret["metadata"]["name"]: secret for secret in given if secret is not None}
-    leftovers = tuple(o for o in by_key.values() if retained.is_leftover(subject, o))
-    claims = [o for o in objects if o["kind"] == CLAIM.kind and retained.is_left(o)]
+    leftovers = tuple(
+        resource for resource in by_key.values() if retained.is_leftover(subject, resource)
+    )
+    claims = [
+        resource
+        for resource in objects
+        if resource["kind"] == CLAIM.kind and retained.is_left(resource)
+    ]
     old = replace(subject, adopted_id=subject.recovered_from)
     sources = frozenset(retained.member_claims(old, claims) if subject.recovered_from else ())
     concerns = tuple(retained.concerns(raw, subject, claims, leftovers))
-    for one in ours.values():  # no longer needed, and they take much of an object's memory
-        one["metadata"].pop("managedFields", None)
+    # We don't need managedFields any more, and they take much of an object's memory.
+    for resource in ours.values():
+        resource["metadata"].pop("managedFields", None)
     return KubeSnapshot(subject, raw, ours, taken, secrets, leftovers, sources, concerns)
 
 
@@ -222,18 +248,22 @@ def _key(resource: Object) -> Key:
 async def _unlisted(
     api: KubeApi, subject: Subject, listed: Sequence[Object], earlier: Sequence[Object]
 ) -> list[Object]:
-    """Read by name what the lists lack: it may only have lost its label.
+    """Fetch by name the expected objects that were not listed. They may have lost their label.
 
     If a claim without the label counted as lost, its member would be replaced.
     """
     kinds = {kind.kind: kind for kind in _LISTED}
-    expected = {_key(o) for o in earlier if o["kind"] in kinds}
-    is_new = not any(o["kind"] in (POD.kind, CLAIM.kind, CONFIG_MAP.kind) for o in listed)
-    for member in () if is_new and subject.present is None else subject.everyone:
-        expected |= {(POD.kind, member), (CLAIM.kind, subject.claim(member))}
-    keys = sorted(expected - set(map(_key, listed)))
-    objects = await asyncio.gather(*(api.get(kinds[k], subject.namespace, n) for k, n in keys))
-    return [one for one in objects if one is not None]
+    expected = {_key(resource) for resource in earlier if resource["kind"] in kinds}
+    is_new = not any(
+        resource["kind"] in (POD.kind, CLAIM.kind, CONFIG_MAP.kind) for resource in listed
+    )
+    if not is_new or subject.present is not None:
+        for member in subject.everyone:
+            expected |= {(POD.kind, member), (CLAIM.kind, subject.claim(member))}
+    missing = sorted(expected - set(map(_key, listed)))
+    reads = (api.get(kinds[kind], subject.namespace, name) for kind, name in missing)
+    objects = await asyncio.gather(*reads)
+    return [resource for resource in objects if resource is not None]
 
 
 async def read_without_secrets(api: KubeApi, raw: Object) -> KubeSnapshot:
@@ -243,28 +273,32 @@ async def read_without_secrets(api: KubeApi, raw: Object) -> KubeSnapshot:
     objects += await api.list(CLAIM, subject.namespace, subject.selector)
     if genesis := await api.get(CONFIG_MAP, subject.namespace, subject.genesis_map):
         objects.append(genesis)
-    ours = {(o["kind"], o["metadata"]["name"]): o for o in objects if is_ours(subject, o, objects)}
+    ours = {_key(resource): resource for resource in objects if is_ours(subject, resource, objects)}
     return KubeSnapshot(subject, raw, ours, frozenset())
 
 
 def _given(subject: Subject) -> list[str]:
     """The names of the Secrets that the user provides."""
     gateway = subject.cluster.spec.gateway
-    names = {subject.tls_secret, None if gateway is None else gateway.tls.secret_name}
-    names |= {gateway.users.secret_name} if gateway and gateway.users else set()
+    names = {subject.tls_secret}
+    if gateway is not None:
+        names.add(gateway.tls.secret_name)
+        if gateway.users:
+            names.add(gateway.users.secret_name)
     return sorted(name for name in names if name is not None)
 
 
 def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
-    """Secrets and ConfigMaps are read by name: the operator may not list them."""
+    """The objects to fetch by name. The operator may not list Secrets or ConfigMaps."""
     wanted = [(SECRET, subject.admin_secret)]
-    wanted += [(SECRET, subject.site_secret)] if subject.cluster.spec.site else []
+    if subject.cluster.spec.site:
+        wanted.append((SECRET, subject.site_secret))
     for client in subject.cluster.spec.client_names:
         wanted += [
             (SECRET, subject.client_secret(client)),
             (SECRET, subject.client_key_secret(client)),
         ]
-    wanted += [(SECRET, subject.token_secret(m)) for m in subject.everyone]
+    wanted += [(SECRET, subject.token_secret(member)) for member in subject.everyone]
     wanted += [(CONFIG_MAP, subject.genesis_map)]
     if subject.restores:
         wanted += [(POD, subject.restore_name), (SERVICE, subject.restore_name)]
@@ -309,22 +343,26 @@ def is_ours(
     were ours before: their labels do not matter.
     """
     if resource["kind"] == CLAIM.kind and not is_original(subject, resource):
-        return False  # its member could vote twice, so the volume counts as lost
+        return False  # a copy may lack recent votes, so its member could vote twice
     if (controller := retained.controller_of(resource)) is not None:
         return controller == subject.uid
     if resource["kind"] == POD.kind and retained.runs_on_a_copy(subject, resource, others):
         return False
     is_named = resource["metadata"]["name"] in map(subject.claim, subject.everyone)
     if resource["kind"] == CLAIM.kind and is_named and is_stamped(resource):
-        return True  # the name has the id, so lost labels must not cost the member its volume
+        return True  # the claim's name contains the cluster's id, so it needs no labels
     # A deleted cluster may have had the same name. Only the id tells its objects from ours.
-    name, cluster_id = (retained.label(resource, one) for one in (CLUSTER_LABEL, CLUSTER_ID_LABEL))
+    name = retained.label(resource, CLUSTER_LABEL)
+    cluster_id = retained.label(resource, CLUSTER_ID_LABEL)
     is_labelled = name in (subject.name, None) and cluster_id == subject.cluster_id
     return is_labelled or resource["metadata"]["uid"] in known
 
 
 def is_recovered(snapshot: KubeSnapshot) -> bool:
-    """True for a recovered cluster, until it has begun and the user deletes the old volumes."""
+    """True if this cluster gets its data from an earlier cluster's volumes.
+
+    It becomes False once the recovery has finished and the user has deleted those volumes.
+    """
     subject = snapshot.subject
     has_genesis = snapshot.find(CONFIG_MAP, subject.genesis_map) is not None
     is_served = snapshot.find(POD, subject.restore_name) is not None
@@ -333,10 +371,14 @@ def is_recovered(snapshot: KubeSnapshot) -> bool:
 
 
 def storage_size(snapshot: KubeSnapshot) -> str | None:
-    """The largest size that was requested for a member's volume, as far as it has grown."""
-    claims = (snapshot.find(CLAIM, snapshot.subject.claim(m)) for m in snapshot.subject.members)
+    """The size of the largest member volume. An expansion counts only once it has happened."""
+    claims = (
+        snapshot.find(CLAIM, snapshot.subject.claim(member)) for member in snapshot.subject.members
+    )
     sizes = []
     for claim in filter(None, claims):
-        both = (claim["spec"]["resources"]["requests"], claim.get("status", {}).get("capacity"))
-        sizes.append(min((one["storage"] for one in both if one), key=amount))
+        requests = claim["spec"]["resources"]["requests"]
+        capacity = claim.get("status", {}).get("capacity")
+        known_sizes = [amounts["storage"] for amounts in (requests, capacity) if amounts]
+        sizes.append(min(known_sizes, key=amount))
     return max(sizes, key=amount, default=None)

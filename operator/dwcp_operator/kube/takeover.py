@@ -1,4 +1,12 @@
-"""Repairs owners and labels. Takes over what an earlier resource has left, or asks the user."""
+"""Takes over the objects of an earlier DWCPCluster with the same name, and repairs their metadata.
+
+Objects lose their owner if a resource is deleted without them, or if a backup tool such as Velero
+restores them. We call them leftovers. retained.py finds out whether the new resource continues the
+earlier cluster, and this module acts on the result. If the user must decide, `wait` asks.
+
+A member must never run on a copy of its volume: the copy may lack recent votes, so the member could
+vote twice. The operator therefore stamps each original claim, and stops Pods that run on a copy.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +44,7 @@ SUMMARY: Final = "Waiting for a decision"
 _WITH_KEYS: Final = (POD.kind, SECRET.kind, DEPLOYMENT.kind)
 
 Actions = Iterator[tuple[str, Awaitable[object]]]
+"""Writes for the reconcile loop to await, each with a description for error messages."""
 
 
 def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
@@ -48,22 +57,29 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
         note = f"the cluster {subject.cluster_id} continues on its retained volumes"
         yield "event", events.post(snapshot.raw, EventReason.VOLUMES_ADOPTED, note)
     is_restoring = any(map(is_being_restored, snapshot.leftovers))
-    for one in snapshot.leftovers:
-        kind = one["kind"]
-        name = one["metadata"]["name"]
+    for leftover in snapshot.leftovers:
+        kind = leftover["kind"]
+        name = leftover["metadata"]["name"]
         if (kind, name) in snapshot.objects or kind not in _WITH_KEYS:
-            yield f"takeover of {kind} {name}", writer.merge(one, _owner_patch(subject, one))
+            yield (
+                f"takeover of {kind} {name}",
+                writer.merge(leftover, _owner_patch(subject, leftover)),
+            )
         elif not (is_restoring and kind == SECRET.kind):  # Velero's Pods need them to start
-            yield f"removal of {kind} {name}", _remove(writer, one)
-    # With the policy `update`, Velero also labels Pods that exist. Their members would not restart.
-    for (kind, name), one in snapshot.objects.items():
-        if kind == POD.kind and label(one, RESTORED_LABEL) is not None:
-            patch = {"metadata": {"uid": one["metadata"]["uid"], "labels": {RESTORED_LABEL: None}}}
-            yield f"labels of {name}", writer.merge(one, patch)
+            yield f"removal of {kind} {name}", _remove(writer, leftover)
+    # With its policy `update`, Velero also labels existing Pods as restored. A member refuses to
+    # start in such a Pod, so remove the label.
+    for (kind, name), resource in snapshot.objects.items():
+        if kind == POD.kind and label(resource, RESTORED_LABEL) is not None:
+            patch = {
+                "metadata": {"uid": resource["metadata"]["uid"], "labels": {RESTORED_LABEL: None}}
+            }
+            yield f"labels of {name}", writer.merge(resource, patch)
 
 
 async def _remove(writer: Writer, leftover: Object) -> None:
-    """Mark the claims first, because only the Pod shows that Velero has overwritten them."""
+    """Delete a leftover, unless Velero is still restoring files through it."""
+    # First mark the claims as copies. Only this Pod shows that Velero has overwritten them.
     for name in refilled_by(leftover):
         claim = await writer.api.get(CLAIM, leftover["metadata"]["namespace"], name)
         if claim is not None and (patch := copy_patch(claim)) is not None:
@@ -79,7 +95,7 @@ def labels(writer: Writer, snapshot: KubeSnapshot) -> Actions:
 
 
 def kept_objects(writer: Writer, snapshot: KubeSnapshot) -> Actions:
-    """Make claims and keys follow spec.storage: their owner, and the claims' metadata."""
+    """Apply spec.storage to the owner of claims and keys, and to the metadata of claims."""
     subject = snapshot.subject
     for kept in _reclaimed(snapshot):
         patch = storage.reclaim_patch(subject, kept)
@@ -101,7 +117,10 @@ def stamps(writer: Writer, snapshot: KubeSnapshot) -> Actions:
 
 
 async def wait(writer: Writer, events: Events, namespace: str, name: str, message: str) -> None:
-    """Show the question in the status, warn once, and stop members on copies. Raises ApiError."""
+    """Ask the user how the cluster should start, in the status and in one Event.
+
+    Also stops members that run on copied volumes. Raises ApiError.
+    """
     raw = await writer.api.get(CLUSTER, namespace, name)
     if raw is None:
         return
@@ -116,7 +135,8 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
     if not was_waiting:
         # The commands may not fit into an Event.
         command = f"kubectl describe dwcp {name} -n {namespace}"
-        note = f"{message.partition('. ')[0]}. To see your options: `{command}`"
+        first_sentence, _, _ = message.partition(". ")
+        note = f"{first_sentence}. To see your options: `{command}`"
         await events.post(raw, EventReason.RETAINED_VOLUMES, note, kind="Warning")
     if subject.cluster.paused:
         return
@@ -129,7 +149,8 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
 
 
 def _waiting(subject: Subject, message: str, since: str) -> ClusterStatus:
-    """It replaces a restored status, which would describe members that do not run."""
+    """The status while the operator waits for the user's decision."""
+    # Keep nothing of a restored status, because it describes members that do not run.
     generation = subject.cluster.metadata.generation
     return ClusterStatus(
         observed_generation=generation,
@@ -168,6 +189,7 @@ def _created_once(snapshot: KubeSnapshot) -> Iterator[tuple[Object, Object]]:
 
 def _reclaimed(snapshot: KubeSnapshot) -> Iterator[Object]:
     """The volumes and their keys: the objects that spec.storage.reclaim applies to."""
-    for place, kept in snapshot.objects.items():
-        if (place[0] == CLAIM.kind or place in snapshot.subject.kept) and not is_terminating(kept):
+    for (kind, name), kept in snapshot.objects.items():
+        is_reclaimed = kind == CLAIM.kind or (kind, name) in snapshot.subject.kept
+        if is_reclaimed and not is_terminating(kept):
             yield kept

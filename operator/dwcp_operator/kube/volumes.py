@@ -1,8 +1,11 @@
 """Which nodes can use a member's volume, according to its PersistentVolume's node affinity.
 
-Counting the matching nodes is not enough: a zone may have one node, or none for a while. So the
-names of the labels count too. Each storage driver has its own, such as
-topology.ebs.csi.aws.com/zone or topology.topolvm.io/node.
+A member with a network disk can restart on another node. A member with a local disk cannot, so it
+must be replaced when its node goes away. placement.py uses this module to tell the two apart.
+
+Counting the matching nodes is not enough, because a whole zone may have only one node. So we also
+check whether the affinity's labels name a node or a zone. Each storage driver has its own labels,
+such as topology.ebs.csi.aws.com/zone or topology.topolvm.io/node.
 """
 
 from __future__ import annotations
@@ -39,7 +42,10 @@ class KubeVolume:
         return [name for name, node in nodes.items() if node.matches(terms)]
 
     def is_local(self, node_count: int) -> bool | None:
-        """Whether only one node can ever use it, if this many do now. None if that is unknown."""
+        """Whether the volume is tied to a single node. Returns None if that is unknown.
+
+        `node_count` is the number of nodes that match the volume's affinity now.
+        """
         if not self._terms:
             return "hostPath" in self.spec  # on another node, the directory would be empty
         rules = [rule for term in self._terms for part in term.values() for rule in part]
@@ -71,7 +77,7 @@ class VolumeCache:
                 try:
                     raw = await api.get(VOLUME, None, name)
                 except ApiError:
-                    continue  # repairs go on, and this member is not replaced early
+                    continue  # an unreadable volume must not block other repairs
                 if raw is not None:
                     volumes[member] = KubeVolume(name, raw["spec"])
         self._known = volumes

@@ -1,11 +1,16 @@
-"""Writes one cluster's own objects, only while this process holds the lease."""
+"""Writes a cluster's Kubernetes objects, with two safety checks.
+
+Several operator processes may run, but only the holder of the Lease may act. So each write first
+checks the Lease. The writer also refuses to overwrite an object that has the name we need but
+belongs to somebody else.
+"""
 
 from __future__ import annotations
 
 import hashlib
 import json
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from dwcp_operator.errors import ActionError
 from dwcp_operator.kube.api import ApiError, KubeApi, kind_of
@@ -24,13 +29,20 @@ class TakenError(ActionError):
         )
 
 
+class _Applied(NamedTuple):
+    """The hash of the body that we last applied, and the object's version after that."""
+
+    body_hash: str
+    resource_version: str
+
+
 class Writer:
-    """Calls `require` before each write. It raises if this process has lost the lease."""
+    """Writes through `api`. The callback `require` raises if this process has lost the Lease."""
 
     def __init__(self, api: KubeApi, require: Callable[[], None]) -> None:
         self.api = api
         self._require = require
-        self._applied: dict[Key, tuple[str, str]] = {}
+        self._applied: dict[Key, _Applied] = {}
 
     async def create(self, body: Object) -> Object:
         """Create an object. Raises ApiError, and TakenError when its name is in use."""
@@ -52,7 +64,7 @@ class Writer:
             raise ApiError(what, error.status, error.reason, message) from None
 
     async def ensure(self, snapshot: KubeSnapshot, body: Object) -> Object:
-        """Apply `body` if it or the object has changed, and return the object.
+        """Apply `body` and return the object. Skips the write if neither has changed.
 
         Raises ApiError, TakenError.
         """
@@ -60,13 +72,13 @@ class Writer:
         name = body["metadata"]["name"]
         key = (kind.kind, name)
         existing = snapshot.find(kind, name)
-        wanted = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
+        body_hash = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
         if existing is None:
             # Server-side apply with force would take over an object of somebody else.
             existing = await self.api.get(kind, snapshot.subject.namespace, name)
             if existing is not None and not is_ours(snapshot.subject, existing):
                 raise TakenError(kind.kind, name)
-        elif self._applied.get(key) == (wanted, existing["metadata"]["resourceVersion"]):
+        elif self._applied.get(key) == _Applied(body_hash, existing["metadata"]["resourceVersion"]):
             return existing
         self._require()
         try:
@@ -74,12 +86,13 @@ class Writer:
         except ApiError as error:
             if not error.is_invalid or existing is None or "spec" not in body:
                 raise
-            # Somebody added a field that excludes ours, such as another port with the same name.
+            # Somebody added a field that conflicts with ours, such as a port with the same name.
+            # Server-side apply keeps the fields of others, so replace the whole spec first.
             self._require()
             await self.api.replace_spec(existing, body["spec"])
             self._require()
             applied = await self.api.apply(body)
-        self._applied[key] = (wanted, applied["metadata"]["resourceVersion"])
+        self._applied[key] = _Applied(body_hash, applied["metadata"]["resourceVersion"])
         return applied
 
     async def ensure_labels(self, existing: Mapping[str, Any], labels: Mapping[str, str]) -> None:
@@ -100,15 +113,18 @@ class Writer:
         await self.api.delete(existing)
 
     async def evict(self, pod: Mapping[str, Any]) -> None:
-        """Remove exactly the Pod that was read, as its disruption budget allows.
+        """Evict exactly the Pod that was read.
 
-        Raises ApiError, with status 429 when the budget does not.
+        Raises ApiError. Its status is 429 if the disruption budget forbids the eviction.
         """
         self._require()
         await self.api.evict(pod)
 
     async def replace_status(self, raw: Object, status: Object) -> Object | None:
-        """Write a resource's status. None if it has changed since it was read. Raises ApiError."""
+        """Write a resource's status, and return the updated resource. Raises ApiError.
+
+        Returns None if the resource was changed or deleted after it was read.
+        """
         self._require()
         try:
             return await self.api.replace({**raw, "status": status}, "status")

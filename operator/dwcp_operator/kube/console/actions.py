@@ -1,4 +1,8 @@
-"""The web console's actions on Kubernetes, with the rights of one user."""
+"""Carries out the web console's actions on Kubernetes, with the rights of the signed-in user.
+
+An action only patches the DWCPCluster or creates a DWCPBackup. The operator then does the work. To
+preview an action, the console observes the cluster with the operator's own code, but never writes.
+"""
 
 from __future__ import annotations
 
@@ -67,9 +71,15 @@ class _ReadOnlyPlatform(KubePlatform):
     """A platform that only observes, for a user who may not read Secrets."""
 
     def __init__(self, api: KubeApi, http: aiohttp.ClientSession, raw: Object) -> None:
-        where = raw["metadata"]["namespace"], raw["metadata"]["name"]
-        unused = OperatorMetrics(), KubeSettings(PodSettings("", None))
-        super().__init__(Writer(api, _never), Events(api, ""), http, *unused, *where)
+        super().__init__(
+            Writer(api, _never),
+            Events(api, ""),
+            http,
+            OperatorMetrics(),
+            KubeSettings(PodSettings("", None)),  # unused, because no Pod is created
+            raw["metadata"]["namespace"],
+            raw["metadata"]["name"],
+        )
         self._raw = raw
 
     async def read(self) -> bool:
@@ -77,12 +87,15 @@ class _ReadOnlyPlatform(KubePlatform):
         return True
 
     def contact(self, name: str) -> MemberContact:
-        """Members are asked by name: a forwarded port can replace a name, but not a Pod's IP."""
+        """Reach members by DNS name. Our port forwarding redirects names, but not Pod IPs."""
         contact = super().contact(name)
-        return replace(contact, current_url=contact.current_url and self._subject.client_url(name))
+        if not contact.current_url:
+            return contact
+        return replace(contact, current_url=self._subject.client_url(name))
 
     def _genesis(self) -> StoredGenesis | None:
-        """The published copy is in a Secret. The observer gets its signatures from the members."""
+        """The cluster's founding record, without reading its published copy in a Secret."""
+        # The observer fetches the record's signatures from the members instead.
         stored = super()._genesis()
         return None if stored is None else replace(stored, published=stored.record)
 
@@ -104,12 +117,12 @@ class KubeActions:
         self._name: str = raw["metadata"]["name"]
 
     async def offers(self) -> list[ActionOffer]:
-        """All actions; those that Kubernetes would refuse say which right is missing."""
+        """List all actions. If the user may not take one, its offer names the missing right."""
         with refusals():
             offers = offers_of(Resource(self._raw))
             if not await self._api.may("patch", CLUSTER, self._namespace, self._name):
                 refusal = "You need the right to patch this DWCPCluster."
-                offers = [msgspec.structs.replace(one, refusal=refusal) for one in offers]
+                offers = [msgspec.structs.replace(offer, refusal=refusal) for offer in offers]
             return [*offers, await self._backup_offer()]
 
     async def preview(self, action: Action) -> ActionPreview:
@@ -133,13 +146,13 @@ class KubeActions:
                     f"kubectl get dwcpbackup -n {self._namespace} {backup['metadata']['name']}"
                 )
                 return f"The backup is requested. Follow it with `{command}`."
-            patch = (await observe(self._api, self._raw)).confirmed_patch(action)
-            await self._patch(self._raw, patch)
+            view = await observe(self._api, self._raw)
+            await self._patch(self._raw, view.confirmed_patch(action))
             problem = why_stale(self._raw, self._api.answered_at_s)
             return f"The change is saved, but {problem}." if problem else APPLIED
 
     async def _patch(self, raw: Object, patch: Object, retries: int = 5) -> None:
-        """Patch the resource unless more than its status has changed since it was read."""
+        """Patch the resource. After a conflict, retry if its spec and annotations are unchanged."""
         patch.setdefault("metadata", {})["resourceVersion"] = raw["metadata"]["resourceVersion"]
         try:
             await self._api.merge(raw, patch)
@@ -156,7 +169,11 @@ class KubeActions:
         if not await self._api.may("create", BACKUP, self._namespace):
             return ActionOffer("backup", refusal="You need the right to create DWCPBackups.")
         claims = (claim["metadata"] for claim in await self._api.list(CLAIM, self._namespace))
-        names = tuple(one["name"] for one in claims if CLUSTER_LABEL not in one.get("labels", {}))
+        names = tuple(
+            claim_metadata["name"]
+            for claim_metadata in claims
+            if CLUSTER_LABEL not in claim_metadata.get("labels", {})
+        )
         refusal = "" if names else "Create a PersistentVolumeClaim for backups first."
         return ActionOffer("backup", names, refusal=refusal)
 

@@ -1,8 +1,8 @@
 """The web console on a user's own machine, as `kubectl dwcp console` serves it.
 
-It acts with that user's rights. Other users of the machine can reach its port, so a browser needs
-the random path in the address that the command prints. A cookie would not be safe: browsers send it
-to all ports of a host, including those of other users.
+The console acts with that user's Kubernetes rights, and has no sign-in. Other users of the machine
+can reach its port too. So every URL starts with a random, secret path, which the command prints. A
+cookie would not be safe: browsers send cookies to all ports of a host, including other users'.
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ from dwcp_operator.kube.objects.names import Object
 
 
 class PersonalSite(KubeSite):
-    """A site with one user, whose credentials `api` has. `cluster` is NAMESPACE/NAME."""
+    """The console for one user and one cluster.
+
+    `api` has the user's credentials. `cluster` is NAMESPACE/NAME.
+    """
 
     def __init__(self, api: KubeApi, cluster: str) -> None:
         super().__init__(api)
@@ -39,11 +42,11 @@ class PersonalSite(KubeSite):
         raise errors.Refused(Code.INVALID_ARGUMENT, "this console needs no sign-in")
 
     async def session(self, request: web.Request) -> UserSession:
-        """The rights of the client whose Secret the user may read."""
+        """Describe the user's rights, and tell the page that there is no sign-in."""
         return msgspec.structs.replace(await super().session(request), signs_in=False)
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
-        """Only the cluster that the command names: no ports are forwarded to others."""
+        """List only the chosen cluster, because no ports are forwarded to other clusters."""
         api = self._user(request).api
         with refusals():
             raw = await api.get(CLUSTER, *self._cluster.split("/"))
@@ -55,7 +58,7 @@ class PersonalSite(KubeSite):
         return await super()._resource(request)
 
     def _user(self, request: web.Request) -> KubeUser:
-        del request  # it has the secret path, or it would not have been routed here
+        del request  # only requests with the secret path are routed here
         return KubeUser("", self._api, math.inf)
 
 
@@ -64,7 +67,7 @@ async def serve_personal(
 ) -> None:
     """Serve on loopback until SIGTERM or SIGINT. Raises OSError.
 
-    `socket_path` is that of `kubectl proxy`. `on_ready` gets the address to open.
+    `kubectl proxy` listens on `socket_path`. `on_ready` is called with the URL to open.
     """
     async with KubeApi.through_proxy(socket_path) as api:
         cluster = f"{namespace}/{name}"

@@ -1,7 +1,11 @@
-"""Signs users in with Kubernetes tokens, and finds the cluster that a request names.
+"""The web console's access to clusters on Kubernetes. ("Site" here means the web site.)
 
-Monitors and clients are shared between users. So each request first reads, with its own token, the
-resource or the Secret that entitles it to one.
+A user signs in with a Kubernetes token, and each request names a cluster. For that cluster,
+`KubeSite` provides a monitor, which polls the members' state, and a backend, which reads and writes
+keys as one of the cluster's clients.
+
+Monitors and backends are shared between users. So each request must first prove its right with the
+user's own token: it reads the DWCPCluster to get a monitor, or a client's Secret to get a backend.
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -49,7 +53,7 @@ IDLE_S: Final = 600.0
 """Monitors and clients that nobody has used for this long are closed."""
 KEPT_MAX: Final = 10
 KEPT_S: Final = 7 * 86_400.0
-"""The monitors that were used last run for longer, so that their pages open with a history."""
+"""The KEPT_MAX most recently used monitors run this much longer, so that pages show a history."""
 SESSIONS_PER_USER_MAX: Final = 20
 TIMEOUT_MS: Final = 7000
 _NAME: Final = "[a-z0-9-]{1,63}"
@@ -64,8 +68,13 @@ class KubeUser:
     expires_s: float
 
 
+class _CachedBackend(NamedTuple):
+    backend: Backend
+    used_s: float
+
+
 class _Watched:
-    """A cluster's monitor, with the records and the status that its viewers have read last."""
+    """A cluster's monitor, its chain of membership records, and the status that was read last."""
 
     def __init__(self, chain: RecordChain) -> None:
         self.chain = chain
@@ -93,7 +102,7 @@ class _Watched:
         await asyncio.gather(self.monitor.run(), self._follow())
 
     async def _follow(self) -> None:
-        """Fetch new records from the members. That needs no user: the chain verifies them."""
+        """Fetch new records from the members. They are signed, so this needs no user's token."""
         while await self._is_behind.wait():
             self._is_behind.clear()
             async with http_session() as http:
@@ -112,11 +121,11 @@ class KubeSite:
         self._api = api
         self._users: dict[str, KubeUser] = {}
         self._watched: dict[str, _Watched] = {}
-        self._backends: dict[tuple[bytes | None, ...], tuple[Backend, float]] = {}
+        self._backends: dict[tuple[bytes | None, ...], _CachedBackend] = {}
         self.documents = OpenDocuments()
 
     def host_names(self) -> Collection[str]:
-        """None: without TLS, the console is reached through a forwarded port."""
+        """No extra host names: without TLS, users reach the console through a forwarded port."""
         return ()
 
     async def run(self) -> None:
@@ -131,12 +140,15 @@ class KubeSite:
             await self._close_unused(math.inf)
 
     async def _close_unused(self, since_s: float) -> None:
-        newest_first = sorted(self._watched.items(), key=lambda pair: -pair[1].used_s)
-        for rank, (uid, one) in enumerate(newest_first):
-            if one.used_s + (KEPT_S if rank < KEPT_MAX else 0) <= since_s:
+        newest_first = sorted(self._watched, key=lambda uid: -self._watched[uid].used_s)
+        for rank, uid in enumerate(newest_first):
+            extra_s = KEPT_S if rank < KEPT_MAX else 0
+            if self._watched[uid].used_s + extra_s <= since_s:
                 self._watched.pop(uid).task.cancel()
-        idle = [key for key, (_, used_s) in self._backends.items() if used_s <= since_s]
-        for backend, _ in [self._backends.pop(key) for key in idle]:
+        idle_keys = [key for key, cached in self._backends.items() if cached.used_s <= since_s]
+        # Remove all of them before the first await, so that no request gets a closing backend.
+        idle_backends = [self._backends.pop(key).backend for key in idle_keys]
+        for backend in idle_backends:
             self.documents.forget(backend.client)
             await backend.client.close()
 
@@ -146,7 +158,10 @@ class KubeSite:
             self._user(request)
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> str:
-        """The password is a token. It stays here, and the browser gets a random session id."""
+        """Check the Kubernetes token in `password`, and return a random session id.
+
+        The token stays in this process. The browser keeps only the session id.
+        """
         del request
         token = password.strip()
         # The token goes into a header, where a line break could inject other headers.
@@ -198,15 +213,19 @@ class KubeSite:
         if watched is None or (
             watched.has_lost_contact and status.get("epoch", 0) > watched.record.epoch
         ):
-            chain = (await observe(api, raw)).chain
-            watched = self._watched[uid] = self._watched.get(uid) or _Watched(chain)
-            if chain.current.epoch > watched.record.epoch:
-                watched.chain = chain
-        watched.status, watched.used_s = status, time.monotonic()
+            view = await observe(api, raw)
+            # Another request may have started a monitor while this one waited.
+            if uid not in self._watched:
+                self._watched[uid] = _Watched(view.chain)
+            watched = self._watched[uid]
+            if view.chain.current.epoch > watched.record.epoch:
+                watched.chain = view.chain
+        watched.status = status
+        watched.used_s = time.monotonic()
         return watched.monitor
 
     async def maintenance(self, request: web.Request) -> Maintenance:
-        """From the resource's status, and from the DWCPBackups if the user may list them."""
+        """The state of the certificates and, if the user may list DWCPBackups, of the backups."""
         api, raw = await self._resource(request)
         backups = None
         with refusals():
@@ -228,7 +247,8 @@ class KubeSite:
 
     async def actions(self, request: web.Request) -> KubeActions:
         """The actions on a cluster. The API server checks the user's rights for each."""
-        return KubeActions(*await self._resource(request))
+        api, raw = await self._resource(request)
+        return KubeActions(api, raw)
 
     def _user(self, request: web.Request) -> KubeUser:
         user = self._users.get(request.cookies.get(COOKIE, ""))
@@ -247,7 +267,8 @@ class KubeSite:
 
     async def _find_backend(self, request: web.Request) -> Backend | None:
         with refusals():
-            files = await _client_files(*await self._resource(request))
+            api, raw = await self._resource(request)
+            files = await _client_files(api, raw)
         if files is None:
             return None
         # The cache is keyed by the Secret's content, so only a user who has just read a key gets
@@ -257,8 +278,8 @@ class KubeSite:
         if known is None:
             backend = Backend(await client_of(parse_files(files)).__aenter__(), TIMEOUT_MS)
         else:
-            backend = known[0]
-        self._backends[key] = backend, time.monotonic()
+            backend = known.backend
+        self._backends[key] = _CachedBackend(backend, time.monotonic())
         return backend
 
 
@@ -271,31 +292,40 @@ def row_of(raw: Object, now_s: float) -> Object:
 
 
 def maintenance_of(raw: Object, backups: Sequence[Object] | None, now_s: float) -> Maintenance:
-    """What a resource and its namespace's DWCPBackups say. None: the user may not list them."""
+    """Summarize a cluster's backups and certificates.
+
+    `backups` are the namespace's DWCPBackups, or None if the user may not list them.
+    """
     status = raw.get("status", {})
     name = raw["metadata"]["name"]
-    own = {
-        one["metadata"]["name"]: one.get("status", {})
-        for one in backups or ()
-        if one["spec"].get("cluster") == name and "auditClient" not in one["spec"]
+    statuses = {
+        candidate["metadata"]["name"]: candidate.get("status", {})
+        for candidate in backups or ()
+        if candidate["spec"].get("cluster") == name and "auditClient" not in candidate["spec"]
     }
     # An earlier cluster of the same name may have left its DWCPBackups behind.
-    taken = [one["last"] for one in own.values() if one.get("last")]
-    taken = [one for one in taken if one["genesisHash"] == status.get("genesisHash")]
-    last = max(taken, key=lambda one: one["time"], default=None)
+    taken = [
+        backup_status["last"] for backup_status in statuses.values() if backup_status.get("last")
+    ]
+    taken = [result for result in taken if result["genesisHash"] == status.get("genesisHash")]
+    last = max(taken, key=lambda result: result["time"], default=None)
     unknown = "You need the right to list DWCPBackups." if backups is None else ""
     for resource in backups or ():
         backup_name = resource["metadata"]["name"]
-        if backup_name in own and (problem := why_stale(resource, now_s)):
+        if backup_name in statuses and (problem := why_stale(resource, now_s)):
             unknown = f"For {backup_name}, {problem}."
     newest = None if last is None else Backup(last["time"], last.get("revision"), last["sizeBytes"])
     return Maintenance(
         backup=newest,
         backups_unknown=unknown,
-        failing_backups=tuple(backup for backup, one in own.items() if one.get("failures")),
+        failing_backups=tuple(
+            backup for backup, backup_status in statuses.items() if backup_status.get("failures")
+        ),
         certificates=tuple(
-            CertificateExpiry(f"{one['file']} in {one['secret']}", one["expires"], one["renewBy"])
-            for one in status.get("certificates", ())
+            CertificateExpiry(
+                f"{entry['file']} in {entry['secret']}", entry["expires"], entry["renewBy"]
+            )
+            for entry in status.get("certificates", ())
         ),
         pinned=not (raw["spec"].get("tls") or {}).get("secretName"),
     )

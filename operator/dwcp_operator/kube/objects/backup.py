@@ -1,4 +1,13 @@
-"""Pods that take a backup, archive the audit trail, or serve a backup to a new cluster."""
+"""Builds the Pods that work with backups. Each runs a command of the `dwcp` CLI.
+
+    backup_pod    takes one backup for a DWCPBackup
+    archive_pod   copies new rows of the audit trail to an archive
+    restore_pod   verifies a backup, and serves it to the members of a new cluster
+    reader_pod    serves a volume of an earlier cluster to the restore Pod, in a recovery
+
+`subject` is the cluster that a Pod works for. Its genesis and later epoch records are the signed
+lists of its members. The Pods use them to verify the members' signatures.
+"""
 
 from __future__ import annotations
 
@@ -40,15 +49,18 @@ from dwcp_operator.resource.template import with_overrides
 BACKUP_LABEL: Final = "dwcp.dev/backup"
 RESTORE_LABEL: Final = "dwcp.dev/restore"
 READER_LABEL: Final = "dwcp.dev/reader"
-"""Of all Pods that serve a backup: the restore Pod, and those that read volumes for it."""
+"""The label of all Pods that serve a backup: the restore Pod and the readers."""
 AZURE_IDENTITY_LABEL: Final = "azure.workload.identity/use"
 """Azure gives a token only to Pods that have this label."""
 CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
 """The time for a Pod to start, and to back up an empty cluster."""
 _BYTES_PER_S: Final = 256 * 1024
-"""At this rate, 10 Mbit/s carry the quota four times: the chain of earlier backups, the members'
-documents, the state, and the upload."""
+"""An attempt gets one more second for this many bytes of the cluster's quota.
+
+That allows four transfers of the whole quota at 10 Mbit/s: the earlier backups, the members'
+documents, the state, and the upload.
+"""
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
 _PERMIT: Final = "/run/dwcp"
@@ -61,7 +73,7 @@ _RESULT: Final = "/dev/termination-log"
 
 @dataclass(frozen=True, slots=True)
 class BackupJob:
-    """One attempt at a backup; `name` is its Pod's."""
+    """One attempt at a backup. `uid` is the DWCPBackup's UID, and `name` is the Pod's name."""
 
     backup: DWCPBackup
     uid: str
@@ -87,7 +99,7 @@ class BackupJob:
 
 
 def permit(attempt: BackupJob, signed: bytes) -> Object:
-    """The admin's permit for one attempt, valid for 15 minutes."""
+    """The Secret with the signed permit, which lets one attempt download the members' data."""
     data = {"permit": base64.b64encode(signed).decode()}
     return manifest("v1", "Secret", attempt.metadata(), type="Opaque", data=data)
 
@@ -98,7 +110,8 @@ def _incremental(spec: BackupSpec, runs_per_day: int) -> int:
         return 0
     if spec.incremental is not None:
         return spec.incremental
-    # With full backups, a typo such as "* 2 * * *" would push out all older ones within minutes.
+    # By default, one backup a day is a full one. If all were, a typo such as "* 2 * * *" would
+    # replace all kept backups within minutes.
     return runs_per_day - 1
 
 
@@ -114,7 +127,7 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
         *("--permit", f"{_PERMIT}/permit", "--result", _RESULT),
     ]
     items = [{"key": name, "path": name} for name in (GENESIS, AUTHORITY, EPOCHS)]
-    # ca.crt exists only if spec.tls names a Secret, and epochs only after the first one
+    # The files are optional: ca.crt needs spec.tls, and a new cluster has no later epochs yet.
     genesis = {"secretName": client_secret, "items": items, "optional": True}
     body = _pod(subject, attempt.metadata(), arguments, settings)
     mount(body, {"name": "genesis", "secret": genesis}, _CLIENT)
@@ -134,12 +147,12 @@ def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> 
     """The Pod that adds new rows to the audit archive, and reports like a backup's Pod."""
     spec = attempt.backup.spec
     assert spec.audit_client is not None, "otherwise the resource takes backups"
-    # The retention of backups does not look into folders. The name has no cluster in it, so that a
-    # cluster that was restored under another name can continue the archive.
+    # Use a folder, because the deletion of old backups skips folders. Leave the cluster's name out,
+    # so that a cluster that was restored under another name can continue the archive.
     folder = f"{_location(spec)}/{attempt.backup.metadata.name}.audit"
     arguments = ["archive", "create", "--data", _CLIENT, "--to", folder, "--result", _RESULT]
     body = _pod(subject, attempt.metadata(), arguments, settings)
-    # Pod templates cannot mount a volume of this name.
+    # The volume name "genesis" is reserved, so no sidecar from a Pod template can read this key.
     mount(body, secret_volume("genesis", subject.client_secret(spec.audit_client)), _CLIENT)
     _add_store(body, spec, writes=True)
     return _as_attempt(body, subject)
@@ -150,7 +163,8 @@ def _as_attempt(pod: Object, subject: Subject) -> Object:
     deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
     pod["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     job = _as_job(pod, subject)
-    # An evicted attempt starts from the beginning. The cluster autoscaler waits for it anyway.
+    # An evicted attempt loses its progress, so ask Karpenter to wait. The cluster autoscaler waits
+    # without being asked.
     job["metadata"]["annotations"].setdefault("karpenter.sh/do-not-disrupt", "true")
     return job
 
@@ -165,9 +179,10 @@ def _as_job(pod: Object, subject: Subject) -> Object:
 
 
 def server_metadata(subject: Subject, name: str) -> Object:
-    """The metadata of the restore Pod or a reader. They are no members, and lack their label."""
+    """The metadata of the restore Pod or a reader, without the label that selects members."""
     labels = {READER_LABEL: subject.name, "app.kubernetes.io/part-of": "dwcp"}
-    labels |= {RESTORE_LABEL: subject.name} if name == subject.restore_name else {}
+    if name == subject.restore_name:
+        labels[RESTORE_LABEL] = subject.name
     return {**subject.metadata(name), "labels": labels | {MANAGER_LABEL: MANAGER}}
 
 
@@ -188,19 +203,23 @@ def restore_pod(
     readers: Sequence[str] = (),
     records_map: str | None = None,
 ) -> Object:
-    """The Pod that serves the first state to the members, after checking it.
+    """The Pod that verifies a new cluster's initial data, and serves it to the members.
 
-    That is the backup in spec.bootstrap, which must contain all that the URLs `readers` serve.
-    Without such a backup, those are joined. `records_map` is the old cluster's genesis
-    ConfigMap, if it still exists.
+    `readers` are the URLs of the reader Pods. If spec.bootstrap names a backup, the Pod serves that
+    backup, after checking that it contains all the readers' data. Otherwise it combines the
+    readers' data. `records_map` is the old cluster's genesis ConfigMap, if that still exists.
     """
     arguments = list(readers)
-    if source := subject.first_backup:
-        arguments = [f"{_location(source)}/{(source.file or '').lstrip('/')}"]
-        arguments += [*(f"--compare={url}" for url in readers), *revision_option(subject)]
-        arguments += ["--at", source.time] if source.time else []
+    source = subject.first_backup
+    if source:
+        file = (source.file or "").lstrip("/")
+        arguments = [f"{_location(source)}/{file}"]
+        arguments += [f"--compare={url}" for url in readers]
+        arguments += revision_option(subject)
+        if source.time:
+            arguments += ["--at", source.time]
         arguments += ["--genesis", source.genesis_hash]
-    # Without a backup, the user has chosen the last members' own volumes, and they are compared.
+    # Volumes need no further proof: the user has chosen them, and the Pod compares them.
     if source is None or source.accept_unproven:
         arguments.append(_ACCEPT_UNPROVEN)
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
@@ -236,7 +255,8 @@ def _server(
 
 
 def restore_hash(subject: Subject) -> str:
-    """Names the fields of the spec from which the restore Pod is made."""
+    """A hash of the restore Pod's settings. The operator replaces the Pod if the hash changes."""
+    # The text contains the Python names of these fields, so renaming one changes the hash.
     fields = {"bootstrap", "job_pod_template", "resources"}
     text = subject.cluster.spec.model_dump_json(include=fields, exclude_defaults=True)
     text += subject.cluster.spec.job_image or ""
@@ -261,7 +281,10 @@ def restore_service(subject: Subject) -> Object:
 
 
 def restore_policy(subject: Subject) -> Object:
-    """Only members and the restore Pod may reach a backup. The operator needs only its hashes."""
+    """The NetworkPolicy that lets only members and the restore Pod download a backup.
+
+    ORIGIN_PORT stays open. It serves no data, only the hashes that the operator needs.
+    """
     callers = subject.selector, {RESTORE_LABEL: subject.name}
     metadata = subject.metadata(subject.restore_name)
     readers = {READER_LABEL: subject.name}
@@ -303,7 +326,8 @@ def _add_bucket(pod: Object, bucket: BucketSpec) -> None:
 
 
 def _secret_variables(secret: str, cloud: clouds.Cloud) -> list[Object]:
-    """Only these keys of the Secret are used: other variables could change what the Pod runs."""
+    """The environment variables with a bucket's credentials."""
+    # Pass on only known keys of the Secret. Other variables could change what the Pod runs.
     keys = {name: name for name in (*cloud.keys, *cloud.optional_keys)}
     keys[clouds.AUTHORITY_VARIABLE] = "ca.crt"
     variables: list[Object] = []
@@ -314,7 +338,7 @@ def _secret_variables(secret: str, cloud: clouds.Cloud) -> list[Object]:
 
 
 def _pod(subject: Subject, metadata: Object, arguments: list[str], settings: PodSettings) -> Object:
-    """A Pod that runs the command line, without any rights."""
+    """An unprivileged Pod that runs `dwcp` with these arguments."""
     container: Object = {
         "name": CONTAINER,
         **settings.container_fields(subject.cluster.spec.job_image),

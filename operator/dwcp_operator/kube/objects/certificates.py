@@ -1,4 +1,8 @@
-"""Certificate objects for cert-manager, which fills the Secrets that the resource names."""
+"""Builds the Certificate objects for cert-manager.
+
+The operator creates them if spec.tls or spec.gateway.tls names an issuer. cert-manager then writes
+each certificate into the Secret that the members or gateways mount. `subject` is the cluster.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The disruption budget: how many members must remain after an eviction."""
+"""Builds the PodDisruptionBudgets that keep a node drain from stopping too many members.
+
+A cluster accepts writes only while a quorum of its members runs, so the usual budget keeps a
+quorum. That does not work for a cluster that spans several sites, because a budget sees only the
+Pods of its own site. The sites therefore take turns, and each allows an eviction only in its turn.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
     """
     n = len(subject.members)
     assert 0 <= ready_but_faulty <= n, f"{ready_but_faulty} of {n} members"
-    # A liar passes its readiness probe, but its vote cannot be counted on.
+    # A member that was caught lying still passes its readiness probe, but does not help a quorum.
     least = min(n, quorum(n, subject.cluster.spec.trust) + ready_but_faulty)
     if subject.joining:
         least = n  # allow no evictions during a change of members
@@ -26,8 +31,9 @@ def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
 
 
 def site_budget(subject: Subject, *, is_open: bool) -> Object:
-    """A site's budget cannot count other sites' members. The operator opens it in its turn."""
-    least = max(0, len(subject.members) - is_open)
+    """A site's budget. It allows one eviction while `is_open`, and none otherwise."""
+    evictions = 1 if is_open else 0
+    least = max(0, len(subject.members) - evictions)
     body = budget(subject.metadata(subject.name), subject.selector, least)
     body["metadata"]["annotations"] = {TURNS_ANNOTATION: "true"}
     return body

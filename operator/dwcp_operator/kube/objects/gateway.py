@@ -1,7 +1,10 @@
-"""The Deployment of the gateways, their Service and disruption budget.
+"""Builds the gateways' Deployment, Service and disruption budget, for kube/gateways.py.
 
-Gateway Pods do not have the members' label, so they count in no quorum and are not behind the
-members' Services.
+A gateway serves the etcd API, and forwards requests to the members with a client's key. In this
+module, `subject` is the cluster and `wanted` is its spec.gateway.
+
+Gateway Pods do not have the members' label, so the members' Services and disruption budget do not
+select them.
 """
 
 from __future__ import annotations
@@ -70,8 +73,8 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
     asked = wanted.service
     port: Object = {"name": "client", "port": PORT, "targetPort": "client"}
     spec = {"type": asked.type, **ALL_FAMILIES, "selector": selector(subject), "ports": [port]}
-    # A lost zone closes no connections, and clients without a keepalive wait for many minutes.
-    # Kubernetes 1.30 drops this field.
+    # Keep clients in their own zone. If a gateway's zone fails, its connections are not closed, and
+    # clients without a keepalive would wait for many minutes. Kubernetes 1.30 drops this field.
     spec["trafficDistribution"] = "PreferClose"
     if asked.type != "ClusterIP":
         spec["externalTrafficPolicy"] = asked.external_traffic_policy
@@ -79,7 +82,7 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
             port["nodePort"] = node_port
     if asked.type == "LoadBalancer" and asked.load_balancer_source_ranges:
         ranges = asked.load_balancer_source_ranges
-        spec["loadBalancerSourceRanges"] = [str(ip_network(one, strict=False)) for one in ranges]
+        spec["loadBalancerSourceRanges"] = [str(ip_network(cidr, strict=False)) for cidr in ranges]
     metadata = asked.added_to(subject.metadata(subject.gateway_name))
     return manifest("v1", "Service", metadata, spec=spec)
 
@@ -109,7 +112,7 @@ def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
     spec = {
         "replicas": 0 if subject.cluster.spec.hibernate else wanted.replicas,
         "selector": {"matchLabels": selector(subject)},
-        # stopping a gateway ends its watches, so start the new one first
+        # Stopping a gateway ends its clients' watches, so start the new gateway first.
         "strategy": {"rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
         "template": with_overrides(template, wanted.pod_template),
     }
@@ -118,8 +121,9 @@ def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
 
 def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
     gateways = {"matchLabels": selector(subject)}
-    # In a rolling update, the old Pods must not count: they would leave a zone without a gateway.
-    spread = [one | {"matchLabelKeys": ["pod-template-hash"]} for one in even_spread(gateways)]
+    # Spread each revision separately. If the old Pods counted during a rolling update, a zone could
+    # end up without a gateway.
+    spread = [rule | {"matchLabelKeys": ["pod-template-hash"]} for rule in even_spread(gateways)]
     return {
         "terminationGracePeriodSeconds": GRACE_PERIOD_S,
         "serviceAccountName": subject.account,
@@ -131,7 +135,7 @@ def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
 
 
 def _data(subject: Subject, wanted: Gateway) -> Object:
-    """The client's files; with users, the keys of other clients in a folder beside them."""
+    """The volume with the default client's files, and the keys of clients that users may act as."""
     own, *others = clients(subject, wanted)
     if wanted.users is None:
         return secret_volume("data", subject.client_secret(own))

@@ -1,4 +1,12 @@
-"""The ConfigMap that keeps a cluster's genesis and its later epoch records."""
+"""Builds the ConfigMap that stores a cluster's genesis and its later epoch records.
+
+An epoch record is a signed list of the cluster's members and settings. The genesis is the first
+record, and each change adds another. The ConfigMap also stores which backup the cluster started
+from, and the highest log position that the operator has verified.
+
+In this module, `signed` is the encoded genesis, `records` are the later records, and `kept` is the
+ConfigMap as it was read.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +22,7 @@ BACKUP = "backup.txt"
 def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -> Object:
     """The ConfigMap with the genesis record. The API server lets exactly one creation succeed.
 
-    It is kept with the volumes, because it says which of them belong to the last epoch.
+    The ConfigMap is kept as long as the volumes, because it says which of them are still in use.
     """
     metadata = subject.reclaimed_metadata(subject.genesis_map)
     return manifest(
@@ -46,7 +54,7 @@ def history_in(kept: Object | None) -> bytes | None:
 
 
 def backup_of(subject: Subject) -> bytes:
-    """Names the backup in spec.bootstrap; empty if there is none."""
+    """A text that identifies the backup in spec.bootstrap. Empty if there is none."""
     source = subject.cluster.spec.restore
     return b"" if source is None else f"{source.genesis_hash} {source.file} {source.time}".encode()
 

@@ -1,4 +1,9 @@
-"""Optional objects for Prometheus and Grafana."""
+"""Builds a cluster's PodMonitors, Prometheus alerts and Grafana dashboard.
+
+The operator creates these objects if spec.monitoring asks for them. `subject` is the cluster.
+Metrics named dwcp_operator_* come from the operator, and the others from members and gateways.
+Every alert has a section in docs/how-to/alerts.md that says what to do.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +69,7 @@ _PANELS: Final = (
     ("Suspected by members", "sum by (peer) (dwcp_peer_suspected{%s})", "short"),
     ("Proofs of lies", "sum by (kind) (dwcp_byzantine_evidence_total{%s}) or vector(0)", "short"),
 )
-"""Title, query with a place for the cluster's labels, and unit.
+"""Each dashboard panel's title, query and unit. The cluster's labels replace %s.
 
 Counters of rare events have no series before the first one; `or vector(0)` shows 0 until then.
 """
@@ -96,7 +101,7 @@ def _endpoint(port: str) -> Object:
 
 
 def prometheus_rule(subject: Subject) -> Object:
-    """Alerts. They also work while no operator runs."""
+    """The PrometheusRule with all alerts. Those on members' metrics work without an operator."""
     rules = [
         *_alerts(subject),
         *_store_alerts(subject),
@@ -123,10 +128,11 @@ def _quorum_alerts(subject: Subject) -> Iterator[Object]:
     need = quorum(n, subject.cluster.spec.trust)
     where = f"{subject.namespace}/{subject.name}"
     votes = f"(sum(dwcp_ready{{{labels}}}) or vector(0))"
-    # Prometheus takes minutes to load changed rules, so the operator's figure comes first.
+    # The quorum changes with the number of members, and Prometheus takes minutes to load changed
+    # rules. So prefer the operator's metric to the fixed number.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
     needed = f"(max(dwcp_operator_votes_needed{{{cluster}}}) or vector({need}))"
-    if subject.has_other_sites:  # Prometheus cannot scrape them
+    if subject.has_other_sites:  # Prometheus cannot scrape the members at other sites
         votes = f"(max(dwcp_operator_votes{{{cluster}}}) or {n} * max(dwcp_healthy{{{labels}}}))"
     if n and not subject.cluster.spec.hibernate:
         yield _alert(
@@ -175,7 +181,9 @@ def _consistency_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _impairment_alerts(subject: Subject) -> Iterator[Object]:
-    """Only the operator can tell a cut link from a stopped member, and sees other sites."""
+    """Alerts about links, disks and clocks."""
+    # They use the operator's metrics, because only the operator can tell a broken link from a
+    # stopped member. It also sees the members at other sites.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
     members = "{{ $labels.members }}"
     summaries = {
@@ -195,7 +203,7 @@ def _impairment_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _alerts(subject: Subject) -> Iterator[Object]:
-    """Every alert has a section in docs/how-to/alerts.md that says what to do."""
+    """Alerts about the quorum, the consistency of the data, and faulty members."""
     labels = _labels(subject)
     where = f"{subject.namespace}/{subject.name}"
     pod = "{{ $labels.pod }}"
@@ -247,7 +255,8 @@ def _alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _store_alerts(subject: Subject) -> Iterator[Object]:
-    """These use the median, so that one member can neither cause nor hide them."""
+    """Alerts about the quota and disk space."""
+    # The quota alerts use the median, so that one lying member can neither cause nor hide them.
     labels = _labels(subject)
     where = f"{subject.namespace}/{subject.name}"
     share = f"dwcp_store_used_bytes{{{labels}}} / dwcp_store_quota_bytes{{{labels}}}"
@@ -265,7 +274,8 @@ def _store_alerts(subject: Subject) -> Iterator[Object]:
         "critical",
         f"{where} refuses writes because its store is full.",
     )
-    used, free = (f"dwcp_disk_{what}_bytes{{{labels}}}" for what in ("used", "free"))
+    used = f"dwcp_disk_used_bytes{{{labels}}}"
+    free = f"dwcp_disk_free_bytes{{{labels}}}"
     yield _alert(
         "DWCPDiskLow",
         f"max by (pod) (dwcp_disk_low{{{labels}}}) > 0 or max by (pod) ({used} / {free}) > 4",
@@ -276,10 +286,11 @@ def _store_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _limit_alert(subject: Subject) -> Object:
-    """Any gateway raises it, but neither a minority of the members nor another site."""
+    """The alert for a limit that keeps refusing requests, on a gateway or on most members."""
     members = _labels(subject)
     rate = 'rate(dwcp_refusals_total{limit!="too-large",%s}[2m]) > 0'
     site = subject.cluster.spec.site
+    # Ignore other sites' requests, because a site can run into its limits whenever it likes.
     own = members + (f',owner="site/{site.name}"' if site else ',owner!="other"')
     gateways = f'namespace="{subject.namespace}",pod=~"{subject.name}-gateway-[^-]+-[^-]+"'
     return _alert(
@@ -294,25 +305,25 @@ def _limit_alert(subject: Subject) -> Object:
 
 
 def _member_alerts(subject: Subject) -> Iterator[Object]:
-    of = f"{{{_labels(subject)}}}"
+    selector = f"{{{_labels(subject)}}}"
     where = f"{subject.namespace}/{subject.name}"
     yield _alert(
         "DWCPClockSkew",
-        f"max by (pod) (abs(dwcp_clock_skew_seconds{of})) >= {CLOCK_SKEW_S}",
+        f"max by (pod) (abs(dwcp_clock_skew_seconds{selector})) >= {CLOCK_SKEW_S}",
         "5m",
         "warning",
         f"{where}: the clock of {{{{ $labels.pod }}}} differs from those of the other members.",
     )
     yield _alert(
         "DWCPDocumentsNearlyFull",
-        f"max(dwcp_documents_size_bytes{of} / dwcp_documents_share_bytes{of}) > 0.8",
+        f"max(dwcp_documents_size_bytes{selector} / dwcp_documents_share_bytes{selector}) > 0.8",
         "5m",
         "warning",
         f"{where}: documents take over 80% of their share.",
     )
     yield _alert(
         "DWCPInternalError",
-        f"max(increase(dwcp_internal_errors_total{of}[1h])) > 0",
+        f"max(increase(dwcp_internal_errors_total{selector}[1h])) > 0",
         "0m",
         "warning",
         f"{where}: an operation has failed because of a bug.",
@@ -320,7 +331,7 @@ def _member_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _of_schedules(subject: Subject, metric: str, more_labels: str = "") -> str:
-    """A metric of the cluster's DWCPBackups. If no operator runs, it has its last values."""
+    """A query for a metric of the DWCPBackups. It gives the last values while no operator runs."""
     labels = f'backup_namespace="{subject.namespace}",backup_cluster="{subject.name}"'
     series = f"{metric}{{{labels}{more_labels}}}"
     return f"{series} or (last_over_time({series}[30d]) unless on () dwcp_operator_leader == 1)"
@@ -339,12 +350,13 @@ def _backup_alert(subject: Subject) -> Object:
 
 
 def _audit_alerts(subject: Subject) -> Iterator[Object]:
-    """Only the archives of scheduled DWCPBackups count, so no other auditor can raise these."""
+    """Alerts about the audit archives of scheduled DWCPBackups. Other archives raise none."""
     where = f"{subject.namespace}/{subject.name}"
     gap_time = "dwcp_operator_audit_gap_timestamp_seconds"
     every = _of_schedules(subject, gap_time)
     started = _of_schedules(subject, gap_time, f',archive!="{NO_ARCHIVE}"')
-    # Without an operator, the series from before a schedule's first success would come back.
+    # Prefer a schedule's series with an archive id. While no operator runs, `last_over_time` also
+    # finds the outdated series from before the schedule's first success.
     schedules = f"max by (backup, archive) (({started}) or on (backup) ({every}))"
 
     def members_report(metric: str, above: float) -> str:
@@ -370,7 +382,7 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _certificate_alerts(subject: Subject) -> Iterator[Object]:
-    """Servers report the certificates that they use, and the operator those in the Secrets."""
+    """Alerts about expiring certificates: those that servers use, and those in the Secrets."""
     where = f"{subject.namespace}/{subject.name}"
     namespace = subject.namespace
     pods = f'namespace="{namespace}",pod=~"{subject.name}-([0-9]+|gateway-[^-]+-[^-]+)"'
@@ -409,7 +421,8 @@ def _certificate_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _stale_status_alert(subject: Subject) -> Object:
-    """It compares no clocks, and also fires if no operator exports the metric."""
+    """The alert for a status that no operator updates."""
+    # Looking for changes needs no comparison of clocks, and also works if the metric is missing.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
     return _alert(
         "DWCPStatusStale",

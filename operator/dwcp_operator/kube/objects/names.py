@@ -1,4 +1,14 @@
-"""Names, labels and owners of a cluster's objects on Kubernetes."""
+"""Names, labels and owners of a cluster's objects on Kubernetes.
+
+All code that builds or looks up an object gets its name from `Subject`, so the two always agree.
+
+Most objects are deleted with the DWCPCluster. Volumes and keys are "reclaimed" instead:
+spec.storage.reclaim decides whether they are deleted or kept. Most of their names contain a part of
+the cluster's id, so a later cluster with the same name does not use them by accident.
+
+An epoch record is the cluster's signed list of members, and the genesis is the first such record.
+A site is one operator's part of a cluster that spans several Kubernetes clusters.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +34,7 @@ RESTORED_LABEL: Final = "velero.io/restore-name"
 CLIENT_PORT: Final = 7420
 PEER_PORT: Final = 7421
 METRICS_PORT: Final = 7422
-"""Only a site's members have it, because other sites reach their client port."""
+"""A site's members serve metrics on this port, because other sites can reach their client port."""
 ORIGIN_PORT: Final = 7431
 SERVE_PORT: Final = 7430
 DEFAULT_DOMAIN: Final = "cluster.local"
@@ -34,27 +44,27 @@ ALL_FAMILIES: Final = {"ipFamilyPolicy": "PreferDualStack"}
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """The cluster that objects are built for. `uid` is the UID of its resource.
-
-    `present` are the members in the newest epoch record, or None if there is no record yet.
-    `joining` are the future members. `domain` is the DNS domain of Kubernetes.
-    `adopted_id` is the cluster's id if an earlier resource has created it. `recovered_from` is the
-    id of the cluster whose volumes supplied its first state.
-    `next_members` are all members after a change that adds some, if the caller knows them.
-    At a site, `present` are its own members, and `urls` has the URLs of all. `refusal` says why
-    the resource's spec.policy was left out of `cluster`.
-    """
+    """The cluster that objects are built for: its resource, its id and its members."""
 
     cluster: DWCPCluster
     uid: str
+    """The UID of the resource."""
     present: tuple[str, ...] | None = None
+    """This operator's members in the newest epoch record. None if there is no record yet."""
     joining: tuple[str, ...] = ()
+    """The replicas that will become members."""
     adopted_id: str | None = None
+    """The cluster's id, if an earlier resource has created the cluster."""
     recovered_from: str | None = None
+    """The id of the earlier cluster whose volumes supplied the initial data."""
     domain: str = DEFAULT_DOMAIN
+    """The DNS domain of Kubernetes."""
     next_members: tuple[str, ...] = ()
+    """While members are being added: all members after that change, if the caller knows them."""
     urls: Mapping[str, str] = field(default_factory=dict)
+    """The URL of each member, including the members at other sites."""
     refusal: str | None = None
+    """Why the resource's spec.policy is invalid. `cluster` then has no policy."""
     used: frozenset[str] | None = None
     """The names in all epoch records, or None if some records are missing."""
 
@@ -82,13 +92,13 @@ class Subject:
     def cluster_id(self) -> str:
         """The cluster's id in 32 hex digits: the resource's UID, or the adopted id.
 
-        Using the UID prevents two different ids, from two operators or after a crash.
+        With a random id, a second operator or a restarted one could choose a different value.
         """
         return self.adopted_id or self.uid.replace("-", "")
 
     @property
     def first_backup(self) -> BackupSource | None:
-        """The backup in spec.bootstrap, unless volumes replace it. At a site they never do."""
+        """The backup in spec.bootstrap. A recovery from volumes ignores it, except at a site."""
         spec = self.cluster.spec
         return spec.restore if spec.site or self.recovered_from is None else None
 
@@ -104,12 +114,12 @@ class Subject:
         return self.cluster.spec.site is not None and not runs_all
 
     def is_exposed(self, member: str) -> bool:
-        """True for a member with this site's name. Other sites can reach it."""
+        """True for a member named CLUSTER-SITE-N after this site. Other sites can reach it."""
         site = self.cluster.spec.site
         return site is not None and member.rpartition("-")[0] == f"{self.name}-{site.name}"
 
     def has_named(self, member: str) -> bool:
-        """False for the name of another site's member."""
+        """True if this operator has named the member. False for another site's member."""
         return member.rpartition("-")[0] == self.name or self.is_exposed(member)
 
     # --- names -----------------------------------------------------------------------------
@@ -181,12 +191,12 @@ class Subject:
 
     @property
     def restore_secret(self) -> str:
-        """The Secret with the TLS keys of that Pod and of the members that download from it."""
+        """The Secret with the TLS keys with which members download from the restore Pod."""
         return f"{self.name}-{self._tag}-restore"
 
     @property
     def restore_url(self) -> str:
-        """Where members fetch that backup."""
+        """Where members download the backup from the restore Pod."""
         return f"https://{self.restore_name}.{self.namespace}.svc:{SERVE_PORT}/backup"
 
     def client_secret(self, client: str) -> str:
@@ -208,7 +218,7 @@ class Subject:
         return f"{member}-{self._tag}-token"
 
     def secret(self, name: SecretId) -> str:
-        """The Secret that has this name in the store of secrets."""
+        """The Kubernetes name of a secret."""
         return {
             "admin": self.admin_secret,
             "site": self.site_secret,
@@ -282,7 +292,7 @@ class Subject:
     def kept_metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that stays when the resource is deleted."""
         labels = self.labels(member)
-        # Argo CD can prune objects without an owner if this label is an application's name.
+        # If this label matches an application's name, Argo CD may prune an object without an owner.
         del labels["app.kubernetes.io/instance"]
         return {"name": name, "namespace": self.namespace, "labels": labels}
 

@@ -1,4 +1,7 @@
-"""The members' Services, NetworkPolicy and ServiceAccount."""
+"""Builds the members' Services, NetworkPolicy and ServiceAccount. `subject` is the cluster.
+
+Each member has a client port for requests and a peer port for the consensus protocol.
+"""
 
 from __future__ import annotations
 
@@ -18,9 +21,9 @@ _PORTS = ({"name": "client", "port": CLIENT_PORT, "targetPort": CLIENT_PORT},)
 
 
 def members_service(subject: Subject) -> Object:
-    """The headless Service: a name for each member, published before it is ready.
+    """The headless Service, which gives each member a DNS name even before it is ready.
 
-    Members must be reachable to receive the genesis, and are not ready until then.
+    A member becomes ready only after others have reached it.
     """
     ports = [*_PORTS, {"name": "peer", "port": PEER_PORT, "targetPort": PEER_PORT}]
     spec = {
@@ -45,9 +48,10 @@ def client_service(subject: Subject) -> Object:
 
 
 def network_policy(subject: Subject) -> Object:
-    """Clients, probes and scrapers reach the client port; only members reach the peer port.
+    """The NetworkPolicy: anybody may reach the client port, but only members the peer port.
 
-    Other sites come through a load balancer or a node, so the firewall there must filter them.
+    If the cluster spans several sites, the peer port is open too. Traffic from other sites arrives
+    through a load balancer or a node, so the user must filter it there.
     """
     ports = (CLIENT_PORT, PEER_PORT, METRICS_PORT) if subject.cluster.spec.site else (CLIENT_PORT,)
     members = subject.selector
@@ -57,7 +61,11 @@ def network_policy(subject: Subject) -> Object:
 def ingress_policy(
     metadata: Object, pods: Object, public: Iterable[int], private: int, callers: Iterable[Object]
 ) -> Object:
-    """Open the `public` ports of Pods with these labels to all, and `private` only to `callers`."""
+    """A NetworkPolicy for the Pods with the labels `pods`.
+
+    Anybody may reach the `public` ports. Only Pods that match one of the label sets in `callers`
+    may reach the `private` port.
+    """
     sources = [{"podSelector": {"matchLabels": labels}} for labels in callers]
     ingress = [
         {"ports": [{"protocol": "TCP", "port": port} for port in public]},

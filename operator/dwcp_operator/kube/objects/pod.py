@@ -1,4 +1,9 @@
-"""The Pod of a member, and the parts that all our Pods share."""
+"""Builds a member's Pod, and the parts that it shares with gateway and backup Pods.
+
+The operator creates each member's Pod itself, without a StatefulSet, and decides when to restart
+it. `subject` is the cluster. A `PodTemplate` has the user's settings, and its hash is the Pod's
+revision. The operator restarts Pods whose revision is outdated.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +33,7 @@ GRACE_PERIOD_S: Final = 15
 CONTAINER: Final = "replica"
 ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 SPEC_HASH: Final = "dwcp.dev/spec-hash"
-"""Annotation: names the template that this Pod was made from."""
+"""Annotation: the revision of the template that this Pod was made from."""
 SAFE_TO_EVICT: Final = "cluster-autoscaler.kubernetes.io/safe-to-evict"
 """Annotation: without it, the cluster autoscaler never removes a node with a Pod of a custom
 controller. The disruption budget still applies."""
@@ -41,18 +46,17 @@ TLS_DIRECTORY: Final = "/run/dwcp-tls"
 
 @dataclass(frozen=True, slots=True)
 class PodSettings:
-    """The operator's settings for all Pods.
-
-    `image` runs where the resource names none; `pull_policy` None leaves it to Kubernetes.
-    `pull_secrets` are in the operator's `namespace`. With `assigned_ids`, the platform chooses the
-    user and group ids.
-    """
+    """The operator's settings for all Pods."""
 
     image: str
+    """The image to use if the resource names none."""
     pull_policy: str | None = None
+    """None leaves the choice to Kubernetes."""
     pull_secrets: tuple[str, ...] = ()
     namespace: str = ""
+    """The operator's namespace, which has the `pull_secrets`."""
     assigned_ids: bool = False
+    """True if the platform chooses the user and group ids, as OpenShift does."""
     allowed_images: tuple[str, ...] = field(default=("*",), kw_only=True)
     """Patterns for the images that a resource may name, besides `image`."""
     allowed_template_fields: tuple[str, ...] = field(default=("*",), kw_only=True)
@@ -72,8 +76,8 @@ class PodSettings:
     def pod_fields(self, subject: Subject) -> Object:
         """What all our Pods share: an unprivileged user, the pull secret, and no API token.
 
-        Without fsGroupChangePolicy, the kubelet gives the group access to all files at each mount.
-        A volume then stays usable if the user id changes.
+        We leave fsGroupChangePolicy unset on purpose. The kubelet then gives the group access to
+        all files at each mount, so a volume stays usable if the user id changes.
         """
         ids = {} if self.assigned_ids else {"runAsUser": USER, "runAsGroup": USER, "fsGroup": USER}
         security = {"runAsNonRoot": True, **ids, "seccompProfile": {"type": "RuntimeDefault"}}
@@ -93,16 +97,20 @@ def pod(
 ) -> Object:
     """The Pod that runs a member on its volume, made from `template`.
 
-    `with_token` mounts the member's one-time token: needed until it holds the complete genesis.
+    `with_token` mounts the one-time token with which the operator enrolls a new member.
+    `exposure` has the public address of a member that other sites must reach.
     """
     metadata = subject.metadata(member, member)
     metadata["annotations"] = {SPEC_HASH: template.revision}
-    metadata["annotations"] |= exposure.annotations() if exposure else {}
+    if exposure:
+        metadata["annotations"] |= exposure.annotations()
     container = _container(subject, member, settings, template, exposure)
     voters = _voters(subject, member)
     affinity = anti_affinity(voters)
     spread = even_spread(voters)
-    if is_local(subject):  # load balancers choose nodes for a whole Service, not for each port
+    if is_local(subject):
+        # With externalTrafficPolicy Local, a site's members must share a node. Each has its own
+        # port, but a load balancer chooses nodes for the whole Service.
         affinity = {"podAffinity": affinity["podAntiAffinity"]}
         spread = []
     spec = {
@@ -126,14 +134,21 @@ def pod(
 
 def mounts_token(pod: Mapping[str, Any]) -> bool:
     """Whether this Pod mounts the member's token."""
-    return any(v.get("name") == TOKEN for v in pod["spec"].get("volumes", ()))
+    return any(volume.get("name") == TOKEN for volume in pod["spec"].get("volumes", ()))
 
 
 def has_first_secrets(subject: Subject, pod: Mapping[str, Any]) -> bool:
-    """Whether a founder's Pod fits spec.tls and spec.bootstrap, which no revision covers."""
-    held = {v["name"]: v["secret"]["secretName"] for v in pod["spec"]["volumes"] if "secret" in v}
-    restores = subject.restore_secret in held.values()
-    return (held.get(_TLS), restores) == (subject.tls_secret, subject.restores)
+    """Whether a Pod mounts the Secrets that spec.tls and spec.bootstrap call for.
+
+    Users can change these fields until the cluster is founded, and the revision does not show that.
+    """
+    mounted = {
+        volume["name"]: volume["secret"]["secretName"]
+        for volume in pod["spec"]["volumes"]
+        if "secret" in volume
+    }
+    restores = subject.restore_secret in mounted.values()
+    return (mounted.get(_TLS), restores) == (subject.tls_secret, subject.restores)
 
 
 def environment(variables: Mapping[str, str]) -> list[Object]:
@@ -144,17 +159,19 @@ def environment(variables: Mapping[str, str]) -> list[Object]:
 def mount(pod: Object, volume: Object, path: str, *arguments: str, writes: bool = False) -> None:
     """Give a Pod's only container a volume, and the arguments that make it use the volume."""
     (container,) = pod["spec"]["containers"]
-    mounted = {"name": volume["name"], "mountPath": path, **({} if writes else {"readOnly": True})}
+    mounted = {"name": volume["name"], "mountPath": path}
+    if not writes:
+        mounted["readOnly"] = True
     pod["spec"].setdefault("volumes", []).append(volume)
     container.setdefault("volumeMounts", []).append(mounted)
     container["args"] = [*container["args"], *arguments]
 
 
 def claim_volume(name: str, claim: str) -> Object:
-    """A volume with a claim. Only its mount may be read-only.
+    """A volume with a claim. For read-only access, restrict the mount and not this volume.
 
     The kubelet applies no fsGroup to a read-only claim, so files that another user id has written
-    would be unreadable. Nor could it replay a journal.
+    would be unreadable. The file system could not replay its journal either.
     """
     return {"name": name, "persistentVolumeClaim": {"claimName": claim}}
 
@@ -172,6 +189,7 @@ def _container(
     exposure: Exposure | None,
 ) -> Object:
     ports = exposure.ports() if exposure else {"client": CLIENT_PORT, "peer": PEER_PORT}
+    client_port_name = next(iter(ports))
     tracing = tracing_variables(template.tracing, f"{subject.name}-member")
     return {
         "name": CONTAINER,
@@ -186,21 +204,27 @@ def _container(
             *template.arguments(),
             *(exposure.arguments() if exposure else ()),
         ],
-        # A volume that cannot be used is shown in the status; restarting would not help it.
+        # A member that refuses its volume keeps running, so that the status can show the reason.
         "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
-        **probes(next(iter(ports)), CLIENT_PORT, "/healthz", tls=True),
+        **probes(client_port_name, CLIENT_PORT, "/healthz", tls=True),
     }
 
 
 def _copy_checks() -> list[Object]:
-    """Variables that tell a member that its Pod was restored, before the operator can stop it."""
+    """Variables from which a member can tell that a backup tool has restored its Pod.
+
+    Such a member must not vote, and it may start before the operator can stop it.
+    """
     fields = {
         "DWCP_POD_NAMESPACE": "metadata.namespace",
         "DWCP_POD_RESTORED_BY": f"metadata.labels['{RESTORED_LABEL}']",
     }
-    return [{"name": n, "valueFrom": {"fieldRef": {"fieldPath": p}}} for n, p in fields.items()]
+    return [
+        {"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}
+        for name, path in fields.items()
+    ]
 
 
 def _add_volumes(body: Object, subject: Subject, member: str, *, with_token: bool) -> None:
@@ -212,14 +236,18 @@ def _add_volumes(body: Object, subject: Subject, member: str, *, with_token: boo
         options = ["--client-tls-certificate", f"{TLS_DIRECTORY}/{CERTIFICATE}"]
         options += ["--client-tls-key", f"{TLS_DIRECTORY}/{PRIVATE_KEY}"]
         mount(body, secret_volume(_TLS, subject.tls_secret), TLS_DIRECTORY, *options)
-    if subject.restores and member not in subject.joining:  # joining members ask the others
+    # A member that joins later copies the data from the other members instead.
+    if subject.restores and member not in subject.joining:
         keys = restore_keys.volume(subject, restore_keys.MEMBER)
         path = restore_keys.DIRECTORY
         mount(body, keys, path, "--restore", subject.restore_url, "--restore-tls", path)
 
 
 def _voters(subject: Subject, member: str) -> Object:
-    """Select the members of this one's epoch, so that it may start beside the one it replaces."""
+    """Select the members that will vote together with this one, to spread them over nodes.
+
+    That leaves out the member that this one replaces, so the two may share a node.
+    """
     voters = subject.next_members if member in subject.next_members else subject.members
     others = [name for name in subject.everyone if name not in (*voters, member)]
     rules = [{"key": MEMBER_LABEL, "operator": "NotIn", "values": others}] if others else []
@@ -260,7 +288,7 @@ def anti_affinity(selector: Object) -> Object:
 def probes(port_name: str, port: int, live_path: str, *, tls: bool = False) -> Object:
     """The three probes of a server that answers /readyz and `live_path`.
 
-    None fails while a container starts or stops as it should.
+    No probe fails during a normal start or stop.
     """
     where = {"port": port_name, "scheme": "HTTPS" if tls else "HTTP"}
     ready_path = f"/readyz?{QUERY}=1"
@@ -276,7 +304,7 @@ def probes(port_name: str, port: int, live_path: str, *, tls: bool = False) -> O
             "httpGet": {"path": ready_path, **where},
             "periodSeconds": PERIOD_S,
             "timeoutSeconds": 7,
-            "failureThreshold": 1,  # the server has waited before it says no
+            "failureThreshold": 1,  # the server itself waits before it reports a failure
         },
     }
 

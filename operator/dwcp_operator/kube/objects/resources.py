@@ -1,7 +1,8 @@
-"""The default requests of containers, and what to do if a namespace's limits refuse a Pod.
+"""Sets the CPU and memory of our containers, and explains refusals by a namespace's quota.
 
-There are no default limits: a member's memory grows with its keys, and a limit that is too low
-would end all members at once. The figures are explained in docs/reference/sizing.md.
+There are default requests, which docs/reference/sizing.md explains, but no default limits. A
+member's memory grows with the stored data, so a limit that is too low would kill all members at
+once.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ _BAD_AMOUNTS: Final = re.compile(
 
 
 def with_defaults(asked: Resources, defaults: Mapping[str, str]) -> Object:
-    """The user's resources, plus the default request of each resource that they do not mention.
+    """Add default requests to the resources that the user has set.
 
-    If there is only a limit, Kubernetes requests that amount.
+    A resource with a limit gets no default, because Kubernetes then requests the limit.
     """
     resources = asked.model_dump(mode="json", exclude_none=True)
     unlimited = {name: size for name, size in defaults.items() if name not in (asked.limits or {})}
@@ -39,7 +40,7 @@ def with_defaults(asked: Resources, defaults: Mapping[str, str]) -> Object:
 
 
 def of_job(members: Resources) -> Object:
-    """A job's resources. It holds no more data than a member, so it gets the members' limits."""
+    """The resources of a backup Pod. It needs no more than a member, so it gets the same limits."""
     limits = {name: size for name, size in (members.limits or {}).items() if name in JOB_REQUESTS}
     requests = {
         name: min(size, limits.get(name, size), key=amount) for name, size in JOB_REQUESTS.items()
@@ -48,13 +49,13 @@ def of_job(members: Resources) -> Object:
 
 
 def with_advice(refusal: str, field: str) -> str:
-    """Add what to do, if a Pod was refused because of the resources that `field` sets."""
+    """Append advice to an API error about a Pod's resources. `field` is where users set them."""
     if "exceeded quota" in refusal:
         return f"{refusal}; raise the namespace's ResourceQuota, or lower {field}"
     listed = re.findall(r" for: ([^;\s]+)", refusal)
-    added = sorted({name for names in listed for name in names.split(",")} - set(OWN_CONTAINERS))
-    if added:
-        field = f"{field}, and for {', '.join(added)} in the pod template"
+    sidecars = sorted({name for names in listed for name in names.split(",")} - set(OWN_CONTAINERS))
+    if sidecars:
+        field = f"{field}, and for {', '.join(sidecars)} in the pod template"
     if _BAD_AMOUNTS.search(refusal):
         return f"{refusal}; set requests and limits in {field}"
     return refusal
@@ -66,7 +67,9 @@ def fits_without(refusal: str, pod: Mapping[str, Any]) -> bool:
     if exceeded is None:
         return False
     requested, used, limited = (_amounts(text) for text in exceeded.groups())
-    return all(used[n] - _share(pod, n) + requested[n] <= limited[n] for n in requested)
+    return all(
+        used[name] - _share(pod, name) + requested[name] <= limited[name] for name in requested
+    )
 
 
 def _share(pod: Mapping[str, Any], name: str) -> Fraction:
@@ -75,10 +78,11 @@ def _share(pod: Mapping[str, Any], name: str) -> Fraction:
         return Fraction(1)
     section = "limits" if name.startswith("limits.") else "requests"
     resource = name.removeprefix(f"{section}.")
-    sidecars = [c for c in pod["spec"].get("initContainers", ()) if c.get("restartPolicy")]
-    sections = (
-        c.get("resources", {}).get(section, {}) for c in pod["spec"]["containers"] + sidecars
-    )
+    # An init container with a restartPolicy is a sidecar, which keeps running.
+    init_containers = pod["spec"].get("initContainers", ())
+    sidecars = [container for container in init_containers if container.get("restartPolicy")]
+    containers = pod["spec"]["containers"] + sidecars
+    sections = (container.get("resources", {}).get(section, {}) for container in containers)
     return sum((amount(amounts.get(resource, 0)) for amounts in sections), Fraction(0))
 
 

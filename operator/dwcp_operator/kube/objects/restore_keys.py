@@ -1,7 +1,10 @@
-"""The TLS keys with which the server of a backup and the new members recognize each other.
+"""Mounts the TLS keys that protect a backup while a new cluster's members download it.
 
-Each side gets its own key, and trusts only the other side's self-signed certificate. Pods that
-serve volumes to the server use the members' side, so that only the server can read them.
+There are two sides: the server, which is the Pod that offers the backup, and the members. Each side
+gets its own key, and trusts only the other side's self-signed certificate.
+
+In a recovery, the server in turn downloads from Pods that read the old volumes. Those Pods get the
+members' key, so they accept only the server.
 """
 
 from __future__ import annotations

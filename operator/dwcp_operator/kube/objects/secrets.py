@@ -1,4 +1,8 @@
-"""The Secrets with keys, one-time tokens, and the clients' files."""
+"""Builds and decodes a cluster's Kubernetes Secrets. `subject` is the cluster.
+
+Most Secrets are deleted with the DWCPCluster. Signing keys are kept as long as the members' volumes
+instead, because the volumes are of no use without them.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +44,10 @@ def data_of(resource: Mapping[str, Any]) -> dict[str, bytes]:
 def named(
     subject: Subject, name: SecretId, files: Mapping[str, bytes], request: str | None = None
 ) -> Object:
-    """A Secret of the store. Keys are kept with the volumes, which are unusable without them.
+    """The Secret for a signing key, a member's one-time token, or a client's published files.
 
-    Those that are rotated are mutable, so that one request can replace the key.
+    `request` is the annotation value with which the user asked for this key. Keys that can be
+    rotated are in mutable Secrets, so that a single write replaces them.
     """
     if name.kind in ("token", "published"):
         member = name.owner if name.kind == "token" else None
@@ -60,7 +65,8 @@ def replacing_patch(
     """A merge patch that leaves only these files. It fails if the Secret has changed."""
     version = held["metadata"]["resourceVersion"]
     metadata = {"resourceVersion": version, "annotations": {name.annotation: request}}
-    return {"metadata": metadata, "data": dict.fromkeys(held.get("data") or ()) | encoded(files)}
+    removals = dict.fromkeys(held.get("data") or ())  # in a merge patch, None deletes a key
+    return {"metadata": metadata, "data": removals | encoded(files)}
 
 
 def authority(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:

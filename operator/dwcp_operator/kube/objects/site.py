@@ -1,7 +1,10 @@
-"""How other sites reach this site's members: one Service, with two ports for each member.
+"""Builds the Service through which other sites reach this site's members.
+
+A site is one operator's part of a cluster that spans several places. Each member has two public
+ports: its client port, and the next higher port for its peers.
 
 Each port of the Service targets a port name that only one Pod has. So a site needs only one load
-balancer, and that does not change when a member is replaced.
+balancer, which does not change when a member is replaced.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class Exposure:
 
     @classmethod
     def of(cls, pod: Mapping[str, Any] | None) -> Exposure:
-        """What a Pod was created with. Both are empty for a Pod of no site."""
+        """Read the exposure from a Pod's annotations. Both fields are empty if it has none."""
         written = (pod or {}).get("metadata", {}).get("annotations") or {}
         return cls(written.get(URL_ANNOTATION, ""), written.get(KEY_ANNOTATION, ""))
 
@@ -71,9 +74,9 @@ def _name(port: int) -> str:
 
 
 def is_local(subject: Subject) -> bool:
-    """True if only a member's own node passes traffic on to it, with the source address.
+    """True if the Service has externalTrafficPolicy Local, which preserves source addresses.
 
-    A founder's members stay spread over the nodes until other sites take their places.
+    The members must then share a node. So this is False while this site runs the whole cluster.
     """
     site = subject.cluster.spec.site
     if site is None or site.service.type == "ClusterIP" or not subject.has_other_sites:
@@ -82,24 +85,28 @@ def is_local(subject: Subject) -> bool:
 
 
 def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
-    """The Service for the site's ports, and for those of `urls`, which may be older."""
+    """The Service for the site's ports. It also keeps the ports of `urls`, which are in use."""
     asked = site.service
-    own = slot_ports(site.address)
-    firsts = {*own, *map(port_of, urls)}
-    # The port of a former load balancer is no valid node port, and would get the Service refused.
-    pinned = {*own, *(first for first in firsts if first in _USUAL_NODE_PORTS)}
-    pinned |= {first + 1 for first in pinned}
-    ports = [
-        {"name": _name(port), "port": port, "targetPort": _name(port)}
-        | ({"nodePort": port} if asked.type == "NodePort" and port in pinned else {})
-        for port in sorted(firsts | {first + 1 for first in firsts})
-    ]
+    own_ports = slot_ports(site.address)
+    client_ports = {*own_ports, *map(port_of, urls)}
+    peer_ports = {port + 1 for port in client_ports}
+    # A member may still have a port from an earlier load balancer. If that is not a valid node
+    # port, asking for it would make the API server refuse the whole Service.
+    node_ports = {*own_ports, *(port for port in client_ports if port in _USUAL_NODE_PORTS)}
+    node_ports |= {port + 1 for port in node_ports}
+    ports = []
+    for port in sorted(client_ports | peer_ports):
+        entry = {"name": _name(port), "port": port, "targetPort": _name(port)}
+        if asked.type == "NodePort" and port in node_ports:
+            entry["nodePort"] = port
+        ports.append(entry)
     spec: Object = {"type": asked.type, **ALL_FAMILIES, "selector": subject.selector}
     # A member becomes ready only after other sites have reached it.
     spec |= {"publishNotReadyAddresses": True, "ports": ports}
     if asked.type != "ClusterIP":
         spec["externalTrafficPolicy"] = "Local" if is_local(subject) else "Cluster"
-    if asked.type == "LoadBalancer" and (ranges := asked.load_balancer_source_ranges):
-        spec["loadBalancerSourceRanges"] = [str(ip_network(one, strict=False)) for one in ranges]
+    ranges = asked.load_balancer_source_ranges
+    if asked.type == "LoadBalancer" and ranges:
+        spec["loadBalancerSourceRanges"] = [str(ip_network(cidr, strict=False)) for cidr in ranges]
     metadata = asked.added_to(subject.metadata(subject.site_service))
     return manifest("v1", "Service", metadata, spec=spec)

@@ -1,4 +1,14 @@
-"""The members' PersistentVolumeClaims, and the patches that reclaim and expand them."""
+"""Builds the members' PersistentVolumeClaims and their patches. `subject` is the cluster.
+
+A member must never run on a restored copy of its volume. The copy may lack its latest votes, so the
+member could vote twice. To recognize copies, each claim has an annotation that we call its stamp:
+
+    the DWCPCluster's UID   a new claim, whose own UID was not known when we created it
+    the claim's own UID     an original; the operator sets this once the cluster is founded
+    anything else           a copy, because a restored claim keeps its stamp but gets a new UID
+
+A function that builds a patch returns None if nothing needs to change.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +20,13 @@ from dwcp_operator.resource.cluster import ORIGINAL_ANNOTATION
 
 AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
 ADDED_KEYS: Final = "dwcp.dev/added-metadata"
-"""Annotation: the keys that a claim has from spec.storage, so that we remove only those."""
+"""Annotation: the labels and annotations that came from spec.storage. We remove only those."""
 BLANK: Final = "dwcp.dev/blank"
-"""Annotation: the generation of the resource for which a claim was created. It is removed before
-the replica gets a genesis or an invitation, so a claim that has it holds neither data nor votes."""
+"""Annotation: marks a claim that holds no data or votes yet.
+
+Its value is the generation of the spec for which the claim was created. The operator removes the
+annotation before it admits the replica to the cluster.
+"""
 
 
 def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
@@ -40,7 +53,8 @@ def _added(subject: Subject) -> dict[str, dict[str, str]]:
     """The labels and annotations of spec.storage, and the annotation that lists their keys."""
     storage = subject.cluster.spec.storage
     added = {"labels": {**(storage.labels or {})}, "annotations": {**(storage.annotations or {})}}
-    if keys := [f"{part}:{key}" for part, entries in added.items() for key in sorted(entries)]:
+    keys = [f"{part}:{key}" for part, entries in added.items() for key in sorted(entries)]
+    if keys:
         added["annotations"][ADDED_KEYS] = " ".join(keys)
     return added
 
@@ -52,6 +66,7 @@ def metadata_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | No
     listed = (metadata.get("annotations") or {}).get(ADDED_KEYS, "").split()
     for part, entries in _added(subject).items():
         before = [key.partition(":")[2] for key in listed if key.startswith(f"{part}:")]
+        # In a merge patch, None deletes a key. That removes what spec.storage no longer lists.
         wanted = {**dict.fromkeys([*before, ADDED_KEYS]), **entries}
         held = metadata.get(part) or {}
         if changed := {key: value for key, value in wanted.items() if held.get(key) != value}:
@@ -60,7 +75,7 @@ def metadata_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | No
 
 
 def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:
-    """False for a claim that was created again, and whose volume may have forgotten votes."""
+    """True for an original claim, and False for a copy."""
     return _stamp(existing) in (existing["metadata"]["uid"], subject.uid)
 
 
@@ -71,7 +86,7 @@ def blank_generation(existing: Mapping[str, Any]) -> str | None:
 
 
 def is_unused(existing: Mapping[str, Any]) -> bool:
-    """True for a claim that has not been stamped, because its cluster never had a genesis."""
+    """True for a claim that still has its first stamp, because its cluster was never founded."""
     cluster_id: str | None = existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
     return _stamp(existing).replace("-", "") == cluster_id
 
@@ -108,7 +123,7 @@ def reclaim_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | Non
     """
     metadata = existing["metadata"]
     before = metadata.get("ownerReferences", [])
-    after = [r for r in before if r["uid"] != subject.uid]
+    after = [owner for owner in before if owner["uid"] != subject.uid]
     if subject.cluster.spec.storage.reclaim == "Delete":
         after.append(subject.owner())
     if before == after or (not before and not after):

@@ -1,1 +1,1 @@
-"""What handlers.py is made of: options, the Lease, the loops, and the scope of the watches."""
+"""The operator's process, behind handlers.py: its options, leader election, loops and watches."""

@@ -1,7 +1,8 @@
-"""Whether the API server keeps every field that this operator writes.
+"""Warns at start-up if the installed CRD is older than this operator.
 
-If the definitions are managed apart from the chart, they can be older than the operator. The API
-server then silently drops unknown fields, and the status would lose what it must remember.
+That can happen if users manage the CRDs separately from the Helm chart. The API server then
+silently drops the fields that it does not know, including state that the operator keeps in the
+status.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 def fields(schema: Mapping[str, Any], named: Mapping[str, Any], place: str = "") -> Iterator[str]:
-    """Every field of a schema, such as spec.storage.size. Its references point into `named`."""
+    """Yield each field's path, such as spec.storage.size. `named` has the targets of $ref."""
     if "$ref" in schema:
         schema = named.get(schema["$ref"].rpartition("/")[2], {})
     for name, inner in schema.get("properties", {}).items():
@@ -32,12 +33,14 @@ def fields(schema: Mapping[str, Any], named: Mapping[str, Any], place: str = "")
 
 
 async def dropped(api: KubeApi) -> tuple[str, ...]:
-    """Fields that the API server would drop; none if it does not publish the kind's schema.
+    """The fields that the API server would drop. Empty if it has not published the schema.
 
     Raises ApiError.
     """
     schemas = await api.schemas(CLUSTER.api_version)
-    served = next((s for name, s in schemas.items() if name.endswith(f".{CLUSTER.kind}")), None)
+    served = next(
+        (schema for name, schema in schemas.items() if name.endswith(f".{CLUSTER.kind}")), None
+    )
     if served is None:
         return ()
     model = DWCPCluster.model_json_schema()
@@ -46,7 +49,7 @@ async def dropped(api: KubeApi) -> tuple[str, ...]:
 
 
 async def warn_if_old(api: KubeApi) -> None:
-    """Log an error if the CRD is older than this operator in two checks."""
+    """Log an error if two checks in a row find that the CRD lacks fields."""
     for _ in range(2):
         await asyncio.sleep(PUBLISHED_S)
         try:

@@ -2,12 +2,12 @@
 
 Two rules keep two operators from acting at once:
 
-- A holder relies on its lease for HOLD_S after it *sent* the last renewal that succeeded, by
-  its own monotonic clock, and asks `require` before every action. Another takes the lease only
-  after it has seen it unchanged for DURATION_S, by its own clock. Nobody compares clocks of two
-  machines. An action that begins in time has DURATION_S - HOLD_S to arrive.
-- Every write of the Lease names the resourceVersion that was read: of two that take it at once,
-  one is refused.
+- The holder stops acting before anybody else can start. It acts only for HOLD_S after it sent its
+  last successful renewal, and calls `require` before every action. A rival takes over only after it
+  has seen the Lease unchanged for DURATION_S. The difference leaves time for the holder's last
+  request to arrive. Each process uses only its own monotonic clock.
+- Every write of the Lease includes the resourceVersion that was read. If two processes try to take
+  the Lease at once, the API server refuses one of them.
 
 A holder that cannot renew exits: it may have lost the lease without knowing, and its plans may be
 stale. After the restart it waits for the lease again. (We do not use kubernetes.aio.leaderelection,
@@ -59,7 +59,9 @@ class Elector:
         self._name = name
         self._identity = identity
         self._lease: Object | None = None
-        self._seen: tuple[str, float] | None = None
+        self._seen_version: str | None = None
+        self._seen_since_s = 0.0
+        """When we first saw that version of another holder's Lease."""
         self._valid_until = 0.0
         self.last_holder = ""
         """Who held the Lease when this process last tried to take it."""
@@ -103,7 +105,8 @@ class Elector:
 
     async def release(self) -> None:
         """Release the lease, so that another operator need not wait for it to expire."""
-        lease, self._lease = self._lease, None
+        lease = self._lease
+        self._lease = None
         if lease is None:
             return
         lease["spec"] |= {"holderIdentity": "", "leaseDurationSeconds": 1}
@@ -115,7 +118,8 @@ class Elector:
     async def try_acquire(self) -> bool:
         """Try once to take the Lease. True if this process holds it now."""
         lease = await self._api.get(LEASE, self._namespace, self._name)
-        sent = self.contact_at = self._clock()
+        sent = self._clock()
+        self.contact_at = sent
         if lease is None:
             body = self._body(transitions=0)
             return await self._write(self._api.create(body), sent)
@@ -148,9 +152,10 @@ class Elector:
         # expired, so we time how long the version stays the same.
         version = lease["metadata"]["resourceVersion"]
         now = self._clock()
-        if self._seen is None or self._seen[0] != version:
-            self._seen = (version, now)
-        return now - self._seen[1] >= float(spec.get("leaseDurationSeconds", DURATION_S))
+        if self._seen_version != version:
+            self._seen_version = version
+            self._seen_since_s = now
+        return now - self._seen_since_s >= float(spec.get("leaseDurationSeconds", DURATION_S))
 
     async def renew(self) -> None:
         """Extend the Lease once."""
@@ -162,7 +167,7 @@ class Elector:
         except ApiError as error:
             if not error.is_conflict:
                 raise
-            # Either our own write, whose answer was lost, or another holder: ask the server.
+            # Either another process has taken the Lease, or we missed the answer to our own write.
             lease = await self._api.get(LEASE, self._namespace, self._name)
             holder = (lease or {}).get("spec", {}).get("holderIdentity")
             if holder != self._identity:
@@ -170,7 +175,8 @@ class Elector:
                 raise LeaseLostError(f"the lease is held by {holder or 'nobody'}") from None
             self._lease = lease
             return
-        self._valid_until, self.contact_at = sent + HOLD_S, self._clock()
+        self._valid_until = sent + HOLD_S
+        self.contact_at = self._clock()
 
     def _body(self, *, transitions: int) -> Object:
         now = _now()

@@ -1,4 +1,8 @@
-"""kopf's settings, and what handlers.py needs to adapt kopf's decorators."""
+"""Configures kopf, the operator framework, and adapts its decorators for handlers.py.
+
+We use kopf to watch objects and to run one daemon for each resource. kopf itself must write nothing
+to Kubernetes. docs/design/kopf.md explains why.
+"""
 
 from __future__ import annotations
 
@@ -33,14 +37,15 @@ def configure(settings: kopf.OperatorSettings) -> None:
     settings.watching.client_timeout = 310
     settings.networking.request_timeout = 30
     settings.networking.connect_timeout = 30
-    # By default kopf exits after a minute without the API server, and then restarts get slower.
+    # Retry forever. By default kopf exits after a minute without the API server, and Kubernetes
+    # then waits longer before each restart.
     settings.networking.error_backoffs = itertools.repeat(RETRY_S)
     settings.execution.default_backoff = RETRY_S
     settings.queueing.idle_timeout = 1.0  # an idle object's task costs memory
     settings.scanning.disabled = True  # it would download every CRD: see scope.py
     settings.peering.standalone = True  # we use a Lease
     settings.posting.enabled = False
-    # kopf removes a finalizer that it does not need, and other kopf operators use the default name.
+    # With the default name, kopf would remove the finalizers of other kopf-based operators.
     settings.persistence.finalizer = "dwcp.dev/unused"
     settings.persistence.progress_storage = kopf.MultiProgressStorage([])
     settings.persistence.diffbase_storage = kopf.MultiDiffBaseStorage([])
@@ -58,11 +63,12 @@ class FirstLists:
         self._count = 0
 
     async def wait(self) -> None:
-        """Return when the first lists have arrived, and at once from then on."""
+        """Wait until the initial objects have arrived. Later calls return at once."""
         self._count += 1
         if self._count > 1:
             await self._arrived.wait()
             return
+        # The first caller waits for a pause in the arrivals, and then releases the others.
         counted = 0
         deadline = time.monotonic() + FIRST_LISTS_S_MAX
         while counted < self._count and time.monotonic() < deadline:

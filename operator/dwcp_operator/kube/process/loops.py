@@ -1,4 +1,9 @@
-"""The pace of the reconcile loops: when each runs its next round, and whether one hangs."""
+"""Schedules the rounds of all reconcile loops, and notices if one hangs.
+
+Each DWCPCluster and DWCPBackup has a loop. In one round, the loop observes its resource, acts, and
+says how long to wait until the next round. A change of one of its objects ends that wait early.
+The limits below keep one busy loop, or many idle ones, from overloading the operator.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +27,8 @@ ROUND_S_MAX: Final = 90.0
 """A longer round is cancelled, before it fails the liveness probe of the whole operator."""
 WAKES_BURST: Final = 20
 WAKE_EVERY_S: Final = 1.0
-"""After a burst, events start a loop's rounds only this often. Otherwise a controller that undoes
-our repairs could take all of the operator's time."""
+"""After WAKES_BURST quick wake-ups, changes wake a loop only this often. Otherwise another
+controller that keeps undoing our repairs could take all of the operator's time."""
 REFUSALS_SHOWN: Final = 4
 """The status shows the API server's refusal once this many rounds in a row have failed."""
 IDLE_S_MIN: Final = 1.0
@@ -49,7 +54,7 @@ class Loop(Protocol):
         """Read everything in the next round."""
 
     async def round(self) -> float | None:
-        """One round; seconds until the next, or None when the resource is gone."""
+        """Run one round. Returns the seconds until the next, or None if the resource is gone."""
 
     async def report_failure(self, problem: str) -> None:
         """Show in the status that rounds fail."""
@@ -64,6 +69,7 @@ class _Running:
 
     beat: float
     versions: int | None = None
+    """A hash of the object versions that `notice` last saw."""
     wakes_at: float = -math.inf
     """No event starts a round before this time."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
@@ -83,19 +89,22 @@ class Loops:
         self._running: dict[Name, _Running] = {}
 
     def notice(self, name: Name, versions: Iterable[str]) -> None:
-        """Start a round that reads everything, unless these versions were noticed before.
+        """Wake a loop if the versions of its objects have changed.
 
-        The index only says when to read. It can lag behind our own writes, and a claim that seems
-        to be missing would get its member replaced.
+        The loop then reads the objects from the API server. kopf's cached view can lag behind our
+        own writes, and the operator would replace a member whose claim seems to be missing.
         """
         running = self._running.get(name)
-        if running is not None and running.versions != (current := hash(frozenset(versions))):
+        if running is None:
+            return
+        current = hash(frozenset(versions))
+        if running.versions != current:
             running.versions = current
             running.woken.set()
 
     def age_s(self) -> float:
         """Seconds since the slowest loop's last round ended. An API error ends a round too."""
-        beats = [one.beat for one in self._running.values()]
+        beats = [running.beat for running in self._running.values()]
         return self._clock() - min(beats) if beats else 0.0
 
     async def run(self, name: Name, loop: Loop) -> None:
@@ -104,14 +113,16 @@ class Loops:
         while (previous := self._running.get(name)) is not None:
             previous.woken.set()
             await previous.ended.wait()
-        self._running[name] = running = _Running(self._clock())
+        running = _Running(self._clock())
+        self._running[name] = running
         self._counts[name.kind].inc()
         try:
             await self._rounds(name, loop, running)
         except LeaseLostError:
             raise
         except Exception as error:
-            # Not a matter for the liveness probe: one odd object would stop every cluster's loop.
+            # Report this only on the resource. Failing the liveness probe would let one bad object
+            # stop the loops of all clusters.
             self._metrics.errors.labels(type(error).__name__).inc()
             with suppress(ApiError):
                 await loop.report_failure(
@@ -140,6 +151,7 @@ class Loops:
             with suppress(TimeoutError):
                 async with asyncio.timeout(self.spread(delay_s)):
                     await running.woken.wait()
+                    # This is a token bucket: each wake-up moves `wakes_at` forward by one step.
                     await asyncio.sleep(max(0.0, running.wakes_at - self._clock()))
                     earliest = self._clock() - WAKES_BURST * WAKE_EVERY_S
                     running.wakes_at = max(running.wakes_at, earliest) + WAKE_EVERY_S

@@ -1,4 +1,9 @@
-"""What the handlers share: the connections, the Lease, the loops and the metrics."""
+"""The state of one operator process, which the kopf handlers in handlers.py share.
+
+A process starts as a standby. Once it holds the Kubernetes Lease, it runs a reconcile loop for each
+DWCPCluster and DWCPBackup. If it loses the Lease, it exits at once, and Kubernetes restarts it as a
+standby. In both roles it serves /readyz and /metrics.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +45,7 @@ STANDBY_CHECK_S: Final = 60.0
 """How long a standby may keep the daemon of a deleted resource."""
 GONE_CHECK_S: Final = 5.0
 AGE_S_MAX: Final = 120.0
-"""Rounds have a shorter timeout, so a loop that ends none for this long is stuck."""
+"""A loop that finishes no round for this long is stuck, because rounds time out sooner."""
 CONTACT_S_MAX: Final = 30.0
 
 _log = logging.getLogger(__name__)
@@ -48,11 +53,13 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class OperatorHealth:
-    """The current health, with ages in seconds."""
+    """The facts on which the liveness and readiness probes are based."""
 
     leads: bool
     age_s: float
+    """The time since the slowest loop finished a round."""
     contact_age_s: float
+    """The time since the API server last answered a request for the Lease."""
     may_watch: bool = True
 
     def problem(self) -> str | None:
@@ -85,7 +92,7 @@ class Operator:
         self._tasks: list[asyncio.Task[None]] = []
         self.metrics = OperatorMetrics()
         self.loops = Loops(self.metrics)
-        app = web.Application()  # kopf serves one path, which is the liveness probe's
+        app = web.Application()  # kopf's own server offers only the liveness probe
         app.add_routes([web.get("/readyz", self._readyz), web.get("/metrics", self._render)])
         self._server = HttpServer(runner_of(app, shutdown_s=0.5))
 
@@ -134,7 +141,8 @@ class Operator:
                     raise
                 # If kopf restarted the loop, its metrics would vanish, and with them its alerts.
                 _log.exception("round-failed", extra={"cluster": f"{name.namespace}/{name.name}"})
-            # A 404 can come from a proxy, and kopf never restarts a daemon that has returned.
+            # Keep going until kopf confirms the deletion. The loop may have ended on a false 404
+            # from a proxy, and kopf never restarts a daemon that has returned.
             if not is_deleted():
                 await asyncio.sleep(GONE_CHECK_S)
 
@@ -176,8 +184,8 @@ class Operator:
             await asyncio.sleep(PLACEMENT_EVERY_S)
 
     async def _follow_scope(self) -> None:
-        """Say what cannot be watched, and restart the process when that changes."""
-        if not {*RESOURCES}.isdisjoint(self._scope.missing):
+        """Log which kinds cannot be watched. Restart the process once more of them can."""
+        if any(kind in self._scope.missing for kind in RESOURCES):
             detail = "apply the CRDs, or set the chart's crds.enabled"
             _log.error("definition-missing", extra={"detail": detail})
         for namespace, kind in self._scope.forbidden.items():
@@ -199,11 +207,12 @@ class Operator:
 
     def health(self) -> OperatorHealth:
         """The current health."""
+        namespaces = self._options.namespaces or (None,)  # None stands for all namespaces
         return OperatorHealth(
             leads=self._elector.held,
             age_s=self.loops.age_s(),
             contact_age_s=time.monotonic() - self._elector.contact_at,
-            may_watch=not {*(self._options.namespaces or [None])} <= self._scope.forbidden.keys(),
+            may_watch=any(namespace not in self._scope.forbidden for namespace in namespaces),
         )
 
     async def _readyz(self, _request: web.Request) -> web.Response:
@@ -218,7 +227,7 @@ class Operator:
 
 
 async def _or_exit(work: Coroutine[Any, Any, None]) -> None:
-    """kopf does not supervise our tasks, and the operator must not run on without one."""
+    """Run a background task, and exit if it fails. kopf does not supervise our tasks."""
     try:
         await work
     except Exception as error:  # noqa: BLE001 - it ends the process

@@ -1,4 +1,7 @@
-"""The operator's options. The chart sets them all; the defaults suit a developer's machine."""
+"""Reads the operator's options from environment variables.
+
+The Helm chart sets the variables. The defaults suit an operator on a developer's machine.
+"""
 
 from __future__ import annotations
 
@@ -70,7 +73,7 @@ def _names(variable: str) -> tuple[str, ...]:
 
 
 def _allowed(variable: str) -> tuple[str, ...]:
-    """A restriction. Without the variable everything is allowed; with an empty one, nothing."""
+    """Read an allow list. An unset variable allows everything, and an empty one allows nothing."""
     return _names(variable) if variable in os.environ else ("*",)
 
 

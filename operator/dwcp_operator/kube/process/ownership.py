@@ -1,4 +1,9 @@
-"""Which resource an object belongs to, and which of its changes need a reconcile round."""
+"""Decides which reconcile loop to wake when a watched Kubernetes object changes.
+
+`owner_of` finds the DWCPCluster or DWCPBackup that an object belongs to. handlers.py wakes that
+resource's loop whenever `version_of` the object changes. The version leaves out what the operator
+itself writes regularly, so that a loop does not keep waking itself.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ _OWNER_LABELS: Final = {
     READER_LABEL: CLUSTER.kind,
     RESTORE_LABEL: CLUSTER.kind,
 }
-"""Owner references would not do: retained claims and gateways' Pods have none to the resource."""
+"""We use labels, because retained claims and gateway Pods have no owner reference to a resource."""
 
 
 def owner_of(body: Mapping[str, Any]) -> Name | None:
@@ -37,15 +42,18 @@ def owner_of(body: Mapping[str, Any]) -> Name | None:
 
 
 def version_of(body: Mapping[str, Any]) -> str:
-    """A text that changes when the object changes. A status that we write does not count."""
+    """A text that changes whenever the object changes in a way that its loop must see."""
     metadata = body["metadata"]
     if TURNS_ANNOTATION in (metadata.get("annotations") or {}):
-        return str(metadata["uid"])  # we change it in every turn, which also repairs it
-    if HISTORY_FILE in (files := dict(body.get("binaryData") or {})):
-        del files[HISTORY_FILE]  # it changes as often as the status
+        # The operator regularly opens and closes this disruption budget, which also repairs it.
+        return str(metadata["uid"])
+    files = dict(body.get("binaryData") or {})
+    if HISTORY_FILE in files:
+        del files[HISTORY_FILE]  # the operator rewrites this file as often as the status
         kept = ("uid", "labels", "annotations", "ownerReferences", "deletionTimestamp")
         return str(hash(repr([files, *map(metadata.get, kept)])))
     if body["kind"] not in _RESOURCES:
         return f"{body['kind']} {metadata['resourceVersion']}"
+    # Unlike the resourceVersion, these fields stay the same when we write the status.
     parts = ("uid", "generation", "labels", "annotations", "deletionTimestamp")
     return str(hash(repr([metadata.get(part) for part in parts])))

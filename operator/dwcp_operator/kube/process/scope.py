@@ -1,8 +1,8 @@
-"""What the operator can watch: the kinds that the API server serves, where it has permission.
+"""Finds the kinds of objects that the operator cannot watch, for lack of a CRD or a permission.
 
-kopf decides what to watch once, at start-up. It could follow changes only by watching all CRDs and
-namespaces, which takes much memory and cluster-wide permissions. So the operator checks what it
-lacked at start-up, and restarts when that becomes available.
+kopf, the operator framework, decides what to watch once, at start-up. It could follow changes only
+by watching all CRDs and namespaces, which takes much memory and cluster-wide permissions. So the
+operator calls `survey` at start-up, polls `has_grown`, and restarts when it can watch more.
 """
 
 from __future__ import annotations
@@ -38,13 +38,14 @@ class WatchScope:
     is_known: bool = True
     """False if the API server did not answer."""
     missing: tuple[Kind, ...] = ()
+    """The kinds whose CRD is not installed."""
     forbidden: Mapping[str | None, Kind] = field(default_factory=dict)
     """By namespace, one kind that the operator may not watch there."""
 
     async def has_grown(self, api: KubeApi) -> bool:
         """Whether more can be watched now. Raises ApiError."""
         if not self.is_known:
-            await api.serves(kinds.CLUSTER)
+            await api.serves(kinds.CLUSTER)  # raises while the API server is still unreachable
             return True
         checks = [api.serves(kind) for kind in self.missing]
         checks += [api.may("watch", kind, where or "") for where, kind in self.forbidden.items()]

@@ -1,12 +1,12 @@
 """Moves the standby operator off the active operator's node.
 
-The chart only prefers different nodes. A requirement would leave a Pod Pending in a cluster with
-one node, and `helm --wait` would fail. So both can start on one node, for example during a drain,
-and Kubernetes never moves a running Pod.
+If both operators share a node and that node fails, no operator can take over. The Helm chart only
+prefers different nodes. Requiring them would leave a Pod Pending in a cluster with one node, and
+`helm --wait` would fail. So both can start on one node, and Kubernetes never moves a running Pod.
 
-The standby therefore evicts itself when another node becomes available. That node may be full, and
-the next standby may land in the same place. To come to rest, a standby tries the nodes that were
-already available at its start only after RETRY_S.
+The standby therefore evicts itself when another node becomes available. That node may be full, so
+the new standby may land on the same node as before. To avoid an endless series of evictions, a
+standby ignores the nodes that were already available when it started, until RETRY_S has passed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 
 class StandbyPlacement:
-    """The place of this operator's Pod. The chart sets `identity` to POD_UID@NODE."""
+    """Checks where this standby runs. `identity` has the form <Pod name>_<Pod UID>@<node>."""
 
     def __init__(self, api: KubeApi, nodes: NodeCache, namespace: str, identity: str) -> None:
         self._api = api
@@ -35,13 +35,18 @@ class StandbyPlacement:
         """The other nodes that have been available since the first check."""
 
     async def check(self, holder: str, waited_s: float) -> None:
-        """Evict this Pod if it can get away from the Lease's holder. Raises ApiError."""
+        """Evict this Pod if it shares a node with the active operator, and could run elsewhere.
+
+        `holder` is the active operator's identity. `waited_s` is the time on standby so far.
+        Raises ApiError.
+        """
         if not self._node or holder == self._identity or _node_of(holder) != self._node:
             return
         pod = None
         # An operator that is limited to some namespaces may read neither nodes nor its own Pod.
         if nodes := await self._nodes.read(self._api):
-            pod = await self._api.get(POD, self._namespace, self._identity.partition("_")[0])
+            pod_name, _, _ = self._identity.partition("_")
+            pod = await self._api.get(POD, self._namespace, pod_name)
         available = {name for name, node in nodes.items() if pod and node.suits(pod["spec"])}
         available.discard(self._node)
         if self._passed_over is None:
