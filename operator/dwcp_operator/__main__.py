@@ -28,13 +28,13 @@ async def run(options: OperatorOptions) -> None:
     """Run the operator until SIGTERM or SIGINT."""
     async with await KubeApi.connect() as api:
         scope = await survey(api, options.namespaces or (None,))
+    # kopf starts no daemon until it has listed every namespace, so leave out deleted ones.
+    readable_namespaces = [name for name in options.namespaces if name not in scope.forbidden]
     await kopf.operator(
         # Otherwise kopf looks up the user's name, which fails for a bare user id.
         identity=options.identity,  # type: ignore[arg-type]
         clusterwide=not options.namespaces,
-        # kopf starts no daemon until it has listed every namespace, so leave out deleted ones.
-        namespaces=[n for n in options.namespaces if n not in scope.forbidden]
-        or options.namespaces,
+        namespaces=readable_namespaces or options.namespaces,
         liveness_endpoint=options.liveness_url,
         memo=kopf.Memo(scope=scope),
     )

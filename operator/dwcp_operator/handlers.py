@@ -3,6 +3,9 @@
 Each cluster and each backup has a daemon. It runs a level-triggered loop: read, plan, act, write
 the status. Events only wake the loop. There are no create, update or delete handlers, and kopf
 writes nothing. docs/design/kopf.md explains why.
+
+Several operator processes can run at once. Only the process that holds a Kubernetes Lease acts. The
+others are standbys: they watch the same objects, and wait for the Lease.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ async def start(settings: kopf.OperatorSettings, memo: kopf.Memo, **_: Any) -> N
 
 @kopf.on.login()
 def login(**arguments: Any) -> kopf.ConnectionInfo | None:
-    """Log in with the Pod's service account, or else with the developer's kubeconfig."""
+    """Log in with the Pod's service account. Outside a Pod, use the developer's kubeconfig."""
     return kopf.login_with_service_account(**arguments) or kopf.login_via_client(**arguments)
 
 
@@ -71,10 +74,10 @@ async def wake(
 ) -> None:
     """Wake the owner's loop if its entry in the index has changed."""
     memo.is_deleted = event["type"] == "DELETED"  # each object has its own copy of the memo
-    # The previous owner too: the change may have removed the label that names it.
-    before = memo.get("owner")
+    # Wake the previous owner too, because the change may have removed the owner's label.
+    previous_owner = memo.get("owner")
     memo.owner = ownership.owner_of(event["object"])
-    for owner in {before, memo.owner} - {None}:
+    for owner in {previous_owner, memo.owner} - {None}:
         memo.operator.loops.notice(owner, owned.get(owner, ()))
 
 

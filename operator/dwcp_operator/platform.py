@@ -1,7 +1,12 @@
 """The interface between the reconcile loop and the platform on which a cluster runs.
 
-`kube` offers this with Pods, volumes and Secrets, `local` with processes and files. Actions may
-raise ActionError: the loop reports it and tries again in the next round.
+The package `kube` implements it with Pods, volumes and Secrets. The package `local` implements it
+with processes and files. Any action may raise ActionError. The loop then reports the error, and
+tries again in its next round.
+
+A replica is a server process with its volume. A member is a replica that the newest epoch record
+lists. Epoch records form a signed chain, with one record for each change of members or settings.
+The first record is the genesis. The operator publishes the records by giving clients a copy.
 """
 
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
@@ -74,8 +79,9 @@ class MemberContact:
     """How to reach a replica."""
 
     peer_address: str
+    """The address for other members, as written into epoch records. It never changes."""
     client_url: str
-    """The two addresses for epoch records. They never change."""
+    """The address for clients, as written into epoch records. It never changes."""
     current_url: str | None
     """Where its client API can be reached right now."""
 
@@ -97,13 +103,14 @@ class Platform(SecretStore, Protocol):
         """The result of the last `read`, updated by `set_members` and `write_status`."""
 
     async def read(self) -> bool:
-        """Read everything; False when the resource is gone.
+        """Read the resource and its objects into `state`. Returns False if the resource is gone.
 
-        Raises RefusedError, UnreadableError, and UndecidedError after reporting it.
+        Raises RefusedError, UnreadableError or UndecidedError. The platform has already shown an
+        UndecidedError to the user.
         """
 
     async def have_keys_changed(self) -> bool:
-        """Whether keys or certificates have changed since `read`. No event tells of that."""
+        """Whether keys or certificates have changed since `read`. Such changes cause no event."""
 
     def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
         """The part of a status that `write_status` keeps."""
@@ -121,7 +128,7 @@ class Platform(SecretStore, Protocol):
         """Actions that reconcile the platform's supporting objects, by name."""
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """What is wrong with the supporting objects, and only the user can repair."""
+        """Problems of the supporting objects that only the user can repair."""
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
         """The supporting objects that do not match the resource yet."""
@@ -137,8 +144,8 @@ class Platform(SecretStore, Protocol):
     ) -> None:
         """Set the members of the newest epoch record (None if there is none), and those joining.
 
-        `urls` are those of all members, also at other sites, as far as verified records have them.
-        `used` are the names of all present and former members, or None if records are missing.
+        `urls` has the members' URLs from the verified records, including members at other sites.
+        `used` has the names of all present and former members. It is None if records are missing.
         """
 
     def member(self, name: str) -> MemberObserved:
@@ -162,9 +169,9 @@ class Platform(SecretStore, Protocol):
         next_members: tuple[str, ...] = (),
         place: Place | None = None,
     ) -> None:
-        """Start the member; it needs its one-time token unless it knows the published genesis.
+        """Start the member. With `published=False`, it gets a one-time token for its enrollment.
 
-        `next_members` are all members after a change that adds some, if one is under way.
+        While a change adds members, `next_members` lists all members after that change.
         `place` is where a new member must run.
         """
 
@@ -172,19 +179,22 @@ class Platform(SecretStore, Protocol):
         """Stop the member so that it starts again from `template`; False if it was stopping."""
 
     async def note_move(self, name: str, place: Place | None) -> None:
-        """Remember that the member leaves its node for a better spread.
+        """Remember that the member leaves its node, so that the members are spread more evenly.
 
-        `place` is where it starts next. None if it is replaced instead.
+        `place` is where the member starts next. It is None if a new member replaces this one.
         """
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones where a move was undone, and the next one is not due."""
+        """The zones whose members must not move yet, because the last move there was undone."""
 
     async def stop_member(self, name: str) -> bool:
         """Stop the member and keep its volume; False if there was nothing to stop."""
 
     async def allow_drain(self, *, is_allowed: bool) -> bool:
-        """Say whether a site's node may be drained now. True if that must be withdrawn soon."""
+        """Allow or forbid the drain of a node that runs one of this site's members.
+
+        Returns True if the caller must withdraw the permission soon.
+        """
 
     # --- genesis ---------------------------------------------------------------------------------
 

@@ -1,4 +1,8 @@
-"""A store of named secrets. Each platform has one, and `cluster/keys.py` fills it."""
+"""The interface through which the operator stores a cluster's keys and tokens.
+
+A secret is a named set of small files. Each platform (Kubernetes, local processes) implements
+`SecretStore`, so that `cluster/keys.py` can create and rotate keys in the same way on both.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +20,19 @@ MISSING: Final = "is missing: restore it"
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Secret:
-    """What a store has under a name."""
+    """The files of one secret, or the reason why they are not available."""
 
     name: SecretId
     place: str
-    """Where it is, in words for the user."""
+    """Where the secret is stored, for use in messages."""
     files: Mapping[str, bytes]
     request: str | None = None
-    """The value of the annotation that asked for its newest key."""
+    """The value of the annotation with which the user last requested a key rotation."""
     problem: str = ""
-    """Why the cluster has no such secret, and what to do. Empty if it has."""
+    """Why the secret is not available, and what to do. Empty if it is available."""
 
     def key(self, file: str = "") -> Ed25519Signer:
-        """The key in its usual file, or in this one. Raises StoreError."""
+        """Read the key in `file`, by default the secret's main key file. Raises StoreError."""
         if self.problem:
             raise StoreError(f"{self.place} with the {self.name.kind}'s key {self.problem}")
         file = file or self.name.file
@@ -44,7 +48,7 @@ class Secret:
 
 
 class SecretStore(Protocol):
-    """One cluster's secrets. It never returns, changes or deletes those of another owner."""
+    """One cluster's secrets. The store never returns, changes or deletes another owner's secret."""
 
     def secret(self, name: SecretId) -> Secret:
         """The secret as it was last read or written."""
@@ -52,10 +56,11 @@ class SecretStore(Protocol):
     async def put_secret(
         self, name: SecretId, files: Mapping[str, bytes], request: str | None = None
     ) -> None:
-        """Make these the secret's only files, durably. Raises ActionError, OSError.
+        """Durably replace the secret's content with `files`. Raises ActionError or OSError.
 
-        A crash leaves each file old or new. Other files are removed, and the request is stored,
-        only once all of `files` are. So a crash loses no key, and at worst repeats a rotation.
+        After a crash, each file has either its old or its new content. The store writes all of
+        `files` first. Only then does it remove other files and store `request`. A crash therefore
+        loses no key. At worst, the operator repeats a rotation.
         """
 
     async def delete_secret(self, name: SecretId) -> None:
