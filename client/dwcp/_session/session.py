@@ -1,4 +1,8 @@
-"""A client session: operations in, signed envelopes out; replies in, verified answers out.
+"""Turns a client's operations into signed requests, and the replies into verified answers.
+
+Each call gets a *ticket*, a number under which its outcome is reported. Its operations form a
+*group*, and several groups are *folded* into one signed request, an *envelope*. Up to f members may
+lie, and up to d may refuse a request that the others execute (`ReplyChecker.refusals_max`).
 
     submit ──> waiting ──fold──> in flight ──f+1 matching──> Answered
                   │                  ├──d+1 rejected, never executed──> Declined
@@ -6,10 +10,9 @@
                   └──cancel──> gone, never sent
 
 An envelope is (session, sequence, acked, operations), signed once. It is repeated byte for byte
-until its outcome is known, so that replicas execute it at most once. What was sent is never put
-into another envelope, except for operations that the replicas have deferred, those that an evicted
-session has never executed, and reads whose answer was lost and that no replica keeps any more.
-`acked` is the highest sequence number below which every outcome is known.
+until its outcome is known, so that replicas execute it at most once. `acked` is the sequence number
+up to which every outcome is known. An operation moves to another envelope in only three cases: the
+replicas deferred it, its session was evicted before it ran, or it is a read whose answer was lost.
 
 An operation leaves at once when no envelope is out. While one is, operations gather and share the
 next envelope and its signature (request_pacer.py); send_window.py limits how many. Envelopes of
@@ -26,10 +29,10 @@ refused it, if its reply was unusable, or if even the slowest link must have del
 envelope keeps its short time-out, so it overtakes large ones through the other members.
 Large results come from one member, and as hashes from the others (large_reply.py).
 
-A session is opened through the log when there is something to send; after a long idle time, or
-when replicas reject it, the next one is opened. Opening is harmless to repeat: a nonce
-opens at most one session. The next one is also opened if a lease renewal would have to wait for a
-late answer, because the sequence numbers are `Limits.window` ahead of it.
+A session is opened through the log when there is something to send. Opening is safe to repeat,
+because a nonce opens at most one session. The client replaces its session after a long idle time,
+or when the replicas reject it. It also does so if a lease renewal is stuck because one late answer
+keeps the window of sequence numbers (`Limits.window`) from moving.
 
 A session belongs to one key. When that key ends, no member reports the outcomes of its envelopes
 any more. Their writes end as Unknown, because a copy with the next key could be executed too.
@@ -37,8 +40,8 @@ any more. Their writes end as Unknown, because a copy with the next key could be
 Once an answer proves that the cluster's history went back (history_guard.py), `poll` gives no
 output any more, not even that answer. The shell then fails all calls.
 
-Sans-IO: time and randomness come in as arguments, so that a simulator may drive it.
-After any input the shell calls `open` if `wants_session` says so, and then `poll`.
+This module does no I/O. Its caller, the *shell*, is `Driver` or the simulator, and supplies time
+and randomness. After any input the shell calls `open` if `wants_session` says so, and then `poll`.
 
 Reads may skip the log: `Reads` (reads.py) handles them, and returns those that need the log after
 all.
@@ -52,6 +55,7 @@ from typing import Final
 
 import msgspec
 
+from dwcp._session.current_session import CurrentSession
 from dwcp._session.in_flight import (
     INDETERMINATE,
     NEVER_EXECUTED,
@@ -108,8 +112,6 @@ from dwcp.wire.receipt import make_receipt
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer, Verifier
 
-OPEN_ATTEMPTS_MAX: Final = 3
-REOPEN: Final = Backoff(100, 1000)
 BUSY_MS_MAX: Final = 2000
 
 _CARRY_VIEW: Final = (Reply, Committed, QueryReply)
@@ -135,7 +137,6 @@ class SessionCore:
         self.large_reply_bytes = LARGE_REPLY_BYTES
         self.lies: dict[int, Lie] = {}
         self.refused: Counter[str] = Counter()
-        self._genesis = genesis
         self._genesis_hash = genesis.hash()
         self._signer = signer
         self.checker = ReplyChecker(genesis, verifier)
@@ -147,13 +148,9 @@ class SessionCore:
             self.reads = Reads(genesis, signer, self.checker, self.sources, seed)
         self._out = Output()
         self._next_ticket = 1
-        self._session: int | None = None
-        self._sequence = self.envelopes = 0
-        self._acked = 0
-        self._settled: set[int] = set()
-        self._last_used_ms = self._now_ms = 0
-        self._open_attempts = 0
-        self._reopen_at_ms: int | None = None
+        self._session = CurrentSession()
+        self.envelopes = 0
+        self._now_ms = 0
         self._session_wanted_ms: int | None = None
         self._in_flight: dict[bytes, InFlight] = {}
         self._pacer = RequestPacer(self.limits.apart_ms, FULL_ENVELOPE)
@@ -164,6 +161,7 @@ class SessionCore:
         self._history = SettledRequests()
         self._connected: set[int] = set()
         self._views: dict[int, tuple[int, int]] = {}
+        """The highest (epoch, view) that each member has reported."""
         self._stamps_ms: dict[int, int] = {}
 
     # --- what the shell asks ---------------------------------------------------------------
@@ -185,13 +183,17 @@ class SessionCore:
     def learn(self, certified: Sequence[CertifiedRecord], now_ms: int) -> str | None:
         """Follow epochs, or return why a record is invalid. Pending requests are resent to all."""
         before = self.checker.epoch
-        for item in self._in_flight.values():
-            if item.session and item.groups[0].wants_receipt:  # the chain may now drop records
-                item.records |= {one.record.epoch: one for one in self.checker.records.certified}
+        for pending in self._in_flight.values():
+            if (
+                pending.session and pending.groups[0].wants_receipt
+            ):  # the chain may now drop records
+                pending.records |= {
+                    known.record.epoch: known for known in self.checker.records.certified
+                }
         fault = self.checker.learn(certified)
         if self.checker.epoch > before:
-            for item in self._in_flight.values():
-                self._resend(item, now_ms)
+            for pending in self._in_flight.values():
+                self._resend(pending, now_ms)
         return fault
 
     @property
@@ -200,13 +202,13 @@ class SessionCore:
 
         An honest member has reached it, and f liars cannot hold it back.
         """
-        named = (self._stamps_ms.get(one, 0) for one in self.checker.current)
+        named = (self._stamps_ms.get(member, 0) for member in self.checker.current)
         return agreed_highest(named, self.checker.f, 0)
 
     @property
     def session(self) -> int | None:
         """The number of the open session, if there is one."""
-        return self._session
+        return self._session.number
 
     @property
     def idle(self) -> bool:
@@ -220,18 +222,18 @@ class SessionCore:
             bool(self._waiting.groups)
             and bool(self._connected)  # members name the agreed time when they connect
             and not self._usable(now_ms)
-            and not any(item.session == 0 for item in self._in_flight.values())
-            and (self._reopen_at_ms is None or now_ms >= self._reopen_at_ms)
+            and not any(pending.session == 0 for pending in self._in_flight.values())
+            and (self._session.reopen_at_ms is None or now_ms >= self._session.reopen_at_ms)
         )
 
     def deadline_ms(self) -> int | None:
         """The time at which the next `tick` matters."""
-        times = [item.due_ms for item in self._in_flight.values()]
-        if self._waiting.groups and self._connected and self._reopen_at_ms is not None:
-            times.append(self._reopen_at_ms)
+        times = [pending.due_ms for pending in self._in_flight.values()]
+        if self._waiting.groups and self._connected and self._session.reopen_at_ms is not None:
+            times.append(self._session.reopen_at_ms)
         if self._session_wanted_ms is not None:
             times.append(self._session_wanted_ms)
-        if self._has_room() and self._session is not None:
+        if self._has_room() and self._session.number is not None:
             times.append(self._pacer.due_ms(*self._waiting.load))
         if self.reads is not None and (read_ms := self.reads.deadline_ms()) is not None:
             times.append(read_ms)
@@ -244,16 +246,16 @@ class SessionCore:
         needed = self.checker.needed
         if ticket in self._waiting.groups:
             return TicketProgress(sent=False, needed=needed)
-        for item in self._in_flight.values():
-            for group in item.groups:
+        for pending in self._in_flight.values():
+            for group in pending.groups:
                 if group.ticket == ticket:
-                    return item.progress(group, needed)
+                    return pending.progress(group, needed)
         return TicketProgress(sent=True, needed=needed)
 
     def tickets_of(self, request: bytes) -> list[int]:
         """The tickets in the envelope with this digest, while it is in flight."""
-        item = self._in_flight.get(request)
-        return [] if item is None else [group.ticket for group in item.groups]
+        pending = self._in_flight.get(request)
+        return [] if pending is None else [group.ticket for group in pending.groups]
 
     # --- inputs ----------------------------------------------------------------------------
 
@@ -268,13 +270,13 @@ class SessionCore:
         receipt: bool = False,
     ) -> int:
         """Queue operations for one envelope. Returns a ticket. Raises Busy, Refused, TypeError."""
-        # Encoding a transaction could be most of the work.
+        # Refuse a transaction before encoding it, because encoding can be most of the work.
         if operations and type(operations[0]) is TxnRequest:
             self.check_room(owner, now_ms)
         group = group_of(self._next_ticket, operations, timeout_ms)
         group.began_ms = now_ms
         group.owner = owner
-        group.due_ms = wait_ms and now_ms + wait_ms
+        group.due_ms = now_ms + wait_ms if wait_ms else 0
         group.wants_receipt = receipt
         if self.reads is not None and not receipt and all(map(reads_only, group.operations)):
             self.reads.add(group)
@@ -285,8 +287,8 @@ class SessionCore:
 
     def cancel(self, ticket: int) -> bool:
         """Withdraw a ticket. Returns True if its operations were not sent, and never will be."""
-        for item in self._in_flight.values():
-            item.withdrawn.add(ticket)
+        for pending in self._in_flight.values():
+            pending.withdrawn.add(ticket)
         withdrawn = self.reads is not None and self.reads.withdraw(ticket)
         return withdrawn or self._waiting.withdraw(ticket)
 
@@ -297,30 +299,32 @@ class SessionCore:
     def open(self, nonce: bytes, now_ms: int) -> None:
         """Ask for a new session; `nonce` is 16 fresh random bytes."""
         assert self.wants_session(now_ms), "a session is open, or being opened, or not needed"
-        self._session = None
-        self._reopen_at_ms = None
+        self._session.begin_opening()
         self._send_new(0, 0, 0, (OpenSession(nonce, self.stamp_ms),), (), now_ms)
 
     def close(self) -> None:
         """Close the session at the replicas, if nothing is in flight; the answer is not awaited."""
-        if self._session is None or not self.idle:
+        session = self._session.number
+        if session is None or not self.idle:
             return
-        session, self._session = self._session, None
-        envelope = self._sign(session, self._sequence + 1, self._acked, (CloseSession(),))
+        self._session.give_up()
+        envelope = self._sign(
+            session, self._session.sequence + 1, self._session.acked, (CloseSession(),)
+        )
         self._out.send.extend((member, envelope) for member in sorted(self._connected))
 
     def end_key(self, why: str) -> None:
         """The members no longer accept the key. Give up its session and its envelopes."""
-        self._session = None
-        for item in self._in_flight.values():
-            if item.session:
-                self._waiting.window.remove(item.groups[0].ticket)
-                self._read_again(item, why)
+        self._session.give_up()
+        for pending in self._in_flight.values():
+            if pending.session:
+                self._waiting.window.remove(pending.groups[0].ticket)
+                self._read_again(pending, why)
         self._in_flight.clear()
 
     def use_key(self, signer: Signer) -> None:
         """Continue with another key, after `end_key`."""
-        assert self._session is None, "a session belongs to one key"
+        assert self._session.number is None, "a session belongs to one key"
         self._signer = signer
         if self.reads is not None:
             self.reads.use_key(signer)
@@ -330,9 +334,9 @@ class SessionCore:
         self._connected.add(member)
         if self.reads is not None:
             self.reads.connected(member)
-        for item in self._in_flight.values():
-            if item.broadcast or not item.sent_to:
-                self._send_to(item, (member,))
+        for pending in self._in_flight.values():
+            if pending.broadcast or not pending.sent_to:
+                self._send_to(pending, (member,))
 
     def disconnected(self, member: int, now_ms: int) -> None:
         """A member has disconnected. Send the requests that went only to it to all others."""
@@ -340,23 +344,23 @@ class SessionCore:
         self.sources.now_ms = now_ms
         if self.reads is not None:
             self.reads.disconnected(member)
-        for item in self._in_flight.values():
-            if member in item.sent_to:
-                item.sent_to.remove(member)
-                item.repeat_at_ms.pop(member, None)
-                if not item.sent_to:
-                    self._resend(item, now_ms)
+        for pending in self._in_flight.values():
+            if member in pending.sent_to:
+                pending.sent_to.remove(member)
+                pending.repeat_at_ms.pop(member, None)
+                if not pending.sent_to:
+                    self._resend(pending, now_ms)
 
     def tick(self, now_ms: int) -> None:
         """Resend the envelopes whose retry time has passed."""
         self._now_ms = self.sources.now_ms = now_ms
         if self.reads is not None:
             self.reads.tick(now_ms)
-        for item in list(self._in_flight.values()):
-            if now_ms < item.resend_at_ms:
+        for pending in list(self._in_flight.values()):
+            if now_ms < pending.resend_at_ms:
                 continue
-            item.collector.forget_busy()
-            self._resend(item, now_ms)
+            pending.collector.forget_busy()
+            self._resend(pending, now_ms)
 
     def received(self, member: int, message: ReplicaMessage | ReplyHash, now_ms: int) -> bool:
         """Take a message from the connection to `member`. False if it needs no `poll`."""
@@ -372,14 +376,14 @@ class SessionCore:
     def _take_large(
         self, member: int, request: bytes, message: Reply | ReplyHash, now_ms: int
     ) -> None:
-        if (item := self._in_flight.get(request)) is not None:
-            if item.large_reply is None:
+        if (pending := self._in_flight.get(request)) is not None:
+            if pending.large_reply is None:
                 source = self.sources.choose(self._connected | {member})
-                item.large_reply = LargeReply(self.sources, source, item.timeout_ms)
+                pending.large_reply = LargeReply(self.sources, source, pending.timeout_ms)
             # If our request for the results was lost, the member would keep them forever.
-            if isinstance(message, ReplyHash) and item.large_reply.has_asked(member):
+            if isinstance(message, ReplyHash) and pending.large_reply.has_asked(member):
                 self._out.releases.append((member, ReleaseReply(request, is_wanted=True)))
-            for signer, reply in item.large_reply.add(member, message):
+            for signer, reply in pending.large_reply.add(member, message):
                 self._take(signer, reply, now_ms)
         elif isinstance(message, ReplyHash):
             self._out.releases.append((member, ReleaseReply(request)))
@@ -390,8 +394,8 @@ class SessionCore:
         if isinstance(message, _CARRY_VIEW) and 0 <= member < self.checker.n:
             seen = (message.epoch, min(message.view, 2**62))
             self._views[member] = max(self._views.get(member, (0, 1)), seen)
-        item = self._in_flight.get(message.request)
-        collector = item.collector if item else self._history.get(message.request)
+        pending = self._in_flight.get(message.request)
+        collector = pending.collector if pending else self._history.get(message.request)
         finding = None
         if collector is not None:
             finding = collector.add(member, message)
@@ -400,15 +404,15 @@ class SessionCore:
         if finding is None:
             self.refused["unknown-request"] += 1
             return False
-        if item is not None and (finding.refused or not isinstance(message, _CARRY_VIEW)):
-            item.repeat_at_ms.pop(member, None)  # only another copy can bring an answer
+        if pending is not None and (finding.refused or not isinstance(message, _CARRY_VIEW)):
+            pending.repeat_at_ms.pop(member, None)  # only another copy can bring an answer
         if finding.refused is not None:
             self.refused[finding.refused] += 1
             return False
         self._report(finding.lies)
-        is_settled = item is not None and self._settle_if_decided(item, now_ms)
-        if item is not None and not is_settled and not isinstance(message, _CARRY_VIEW):
-            self._on_refusal(item, member, now_ms)
+        is_settled = pending is not None and self._settle_if_decided(pending, now_ms)
+        if pending is not None and not is_settled and not isinstance(message, _CARRY_VIEW):
+            self._on_refusal(pending, member, now_ms)
             return True
         return is_settled or collector is None or bool(finding.lies)
 
@@ -420,19 +424,21 @@ class SessionCore:
         self._poll_reads(now_ms)
         self._fetch_large_replies()
         if self._is_blocked() and self._waiting.has_vital:
-            self._session = None  # its envelopes stay in flight, and are repeated as before
+            self._session.give_up()  # its envelopes stay in flight, and are repeated as before
         waiting = self._waiting.groups
         self._pacer.note_waiting(len(waiting), now_ms)
         is_due = waiting and self._pacer.due_ms(*self._waiting.load) <= now_ms
         while is_due and waiting and self._has_room() and self._usable(now_ms):
-            assert self._session is not None, "only an open session is usable"
-            if not (groups := self._waiting.fold(now_ms, self._out.outcomes)):
+            session = self._session
+            assert session.number is not None, "only an open session is usable"
+            groups = self._waiting.fold(now_ms, self._out.outcomes)
+            if not groups:
                 break
-            operations = tuple([msgspec.Raw(one) for group in groups for one in group.encoded])
-            self._sequence += 1
+            operations = tuple([msgspec.Raw(data) for group in groups for data in group.encoded])
+            sequence = session.next_sequence(now_ms)
             self.envelopes += 1
             self._pacer.sent(now_ms)
-            self._send_new(self._session, self._sequence, self._acked, operations, groups, now_ms)
+            self._send_new(session.number, sequence, session.acked, operations, groups, now_ms)
         # a read that falls back to the log may be the first request that needs a session
         self._session_wanted_ms = now_ms if self.wants_session(now_ms) else None
         out, self._out = self._out, Output()
@@ -449,9 +455,9 @@ class SessionCore:
             self._queue(group)
 
     def _fetch_large_replies(self) -> None:
-        for request, item in self._in_flight.items():
-            if item.large_reply is not None:
-                source = item.large_reply.next_source(
+        for request, pending in self._in_flight.items():
+            if pending.large_reply is not None:
+                source = pending.large_reply.next_source(
                     self.checker.f, self.checker.faulty_max, self._connected
                 )
                 if source is not None:
@@ -474,20 +480,29 @@ class SessionCore:
 
     def _has_room(self) -> bool:
         # Replicas keep only so many replies for each session, and refuse envelopes beyond.
-        return self._waiting.may_send and self._sequence - self._acked < self.limits.window
+        unacked = self._session.sequence - self._session.acked
+        return self._waiting.may_send and unacked < self.limits.window
 
     def _is_blocked(self) -> bool:
         """True if only a late answer, such as a large one, keeps the session from continuing."""
-        if self._sequence - self._acked < self.limits.window or not self._waiting.may_send:
+        unacked = self._session.sequence - self._session.acked
+        if unacked < self.limits.window or not self._waiting.may_send:
             return False
-        return any(one.retries for one in self._in_flight.values() if one.session == self._session)
+        return any(
+            pending.retries
+            for pending in self._in_flight.values()
+            if pending.session == self._session.number
+        )
 
     def _usable(self, now_ms: int) -> bool:
         """True if a session is open, and was used so recently that the replicas still know it."""
-        if self._session is None:
+        if self._session.number is None:
             return False
-        is_fresh = now_ms - self._last_used_ms <= self.limits.session_idle_ms_max
-        return is_fresh or any(item.session == self._session for item in self._in_flight.values())
+        idle_ms = now_ms - self._session.last_used_ms
+        is_fresh = idle_ms <= self.limits.session_idle_ms_max
+        return is_fresh or any(
+            pending.session == self._session.number for pending in self._in_flight.values()
+        )
 
     def _sign(
         self, session: int, sequence: int, acked: int, operations: _Operations, *users: bytes
@@ -510,7 +525,7 @@ class SessionCore:
         envelope = self._sign(session, sequence, acked, operations, *users_of(groups))
         request = envelope.digest()
         assert request not in self._in_flight, "two envelopes are the same: was a nonce repeated?"
-        item = InFlight(
+        pending = InFlight(
             session=session,
             sequence=sequence,
             envelope=envelope,
@@ -518,115 +533,109 @@ class SessionCore:
             collector=Collector(self.checker, request, envelope.sig),
             seen=self.checker.position,
             started_ms=now_ms,
-            is_behind_bulk=any(i.size_bytes > SAMPLE_BYTES_MAX for i in self._in_flight.values()),
+            is_behind_bulk=any(
+                other.size_bytes > SAMPLE_BYTES_MAX for other in self._in_flight.values()
+            ),
             resend_at_ms=now_ms + self.limits.retry_ms,
         )
-        self._in_flight[request] = item
-        self._last_used_ms = now_ms
+        self._in_flight[request] = pending
         primary = self.primary
         if primary != self._last_primary:
             self._last_primary = primary
             self._pacer.leader_changed()
-        may_lie = self._genesis.trust != "Crash"
+        may_lie = self.checker.records.genesis.trust != "Crash"
         wants_all = may_lie and self._sampler.should_broadcast(len(envelope.body), now_ms)
         # A member answers an opening only on the connection that asked.
         if session and primary in self._connected and not wants_all:
-            item.sent_first_to = primary
-            item.allow_for_transfer(now_ms)
-            self._send_to(item, (primary,))
+            pending.sent_first_to = primary
+            pending.allow_for_transfer(now_ms)
+            self._send_to(pending, (primary,))
         else:
-            self._broadcast(item)
+            self._broadcast(pending)
 
-    def _resend(self, item: InFlight, now_ms: int) -> None:
-        item.retries += 1
-        item.resend_at_ms = now_ms + self._retry.wait_ms(item.retries)
-        self._broadcast(item)
+    def _resend(self, pending: InFlight, now_ms: int) -> None:
+        pending.retries += 1
+        pending.resend_at_ms = now_ms + self._retry.wait_ms(pending.retries)
+        self._broadcast(pending)
 
-    def _broadcast(self, item: InFlight) -> None:
-        item.broadcast = True
-        self._send_to(item, sorted(self._connected))
+    def _broadcast(self, pending: InFlight) -> None:
+        pending.broadcast = True
+        self._send_to(pending, sorted(self._connected))
 
-    def _send_to(self, item: InFlight, members: Sequence[int]) -> None:
-        item.sent_to.update(members)
+    def _send_to(self, pending: InFlight, members: Sequence[int]) -> None:
+        pending.sent_to.update(members)
         for member in members:
-            if self._now_ms >= item.repeat_at_ms.get(member, 0):
-                self._out.send.append((member, item.envelope))
-                if transfer_ms(item.size_bytes) > self.limits.retry_ms:
+            if self._now_ms >= pending.repeat_at_ms.get(member, 0):
+                self._out.send.append((member, pending.envelope))
+                if transfer_ms(pending.size_bytes) > self.limits.retry_ms:
                     # It travels twice: to the leader, and from there to the other members.
-                    item.repeat_at_ms[member] = self._now_ms + 2 * transfer_ms(item.size_bytes)
+                    pending.repeat_at_ms[member] = self._now_ms + 2 * transfer_ms(
+                        pending.size_bytes
+                    )
 
     # --- outcomes --------------------------------------------------------------------------
 
-    def _settle_if_decided(self, item: InFlight, now_ms: int) -> bool:
+    def _settle_if_decided(self, pending: InFlight, now_ms: int) -> bool:
         """Settle a request if its outcome is known. Returns True if it is."""
-        if (answer := item.collector.answer) is not None:
-            self._settle(item, now_ms)
+        if (answer := pending.collector.answer) is not None:
+            self._settle(pending, now_ms)
             results = results_of(answer.results)
             revision_before = answer.revision - sum(map(writes, results or ()))
-            self.checker.history.check_envelope(item.seen, answer.index, revision_before)
+            self.checker.history.check_envelope(pending.seen, answer.index, revision_before)
             self.checker.history.advance(answer.revision, answer.index)
-            if item.session == 0:
+            if pending.session == 0:
                 self._opened(results, now_ms)
             else:
-                self._answered(item, answer, results, now_ms)
-        elif (rejection := item.collector.rejection) is not None:
-            self._settle(item, now_ms)
-            if item.session == 0:
+                self._answered(pending, answer, results, now_ms)
+        elif (rejection := pending.collector.rejection) is not None:
+            self._settle(pending, now_ms)
+            if pending.session == 0:
                 self._open_failed(declined(rejection), now_ms)
             elif rejection.reason == "session-evicted":
-                self._evicted(item, now_ms)
+                self._evicted(pending, now_ms)
             else:
-                self._rejected(item, rejection, now_ms)
+                self._rejected(pending, rejection, now_ms)
         else:
             return False
         return True
 
-    def _settle(self, item: InFlight, now_ms: int) -> None:
+    def _settle(self, pending: InFlight, now_ms: int) -> None:
         """Complete a request: free its place, acknowledge it, and keep its collector."""
-        del self._in_flight[item.collector.request]
-        if item.large_reply is not None:
-            release = ReleaseReply(item.collector.request)
-            self._out.releases += [(member, release) for member in item.large_reply.hashes]
-            if item.collector.answer is not None:
-                item.large_reply.finish(item.collector.answer.results)
-        self._last_used_ms = now_ms
-        if item.session:
-            took_ms = now_ms - item.started_ms
-            self._waiting.window.remove(item.groups[0].ticket, now_ms)
-            # Callers that could wait do not come back at once, so nobody should wait for them.
-            callers = [group.due_ms for group in item.groups].count(0)
+        del self._in_flight[pending.collector.request]
+        if pending.large_reply is not None:
+            release = ReleaseReply(pending.collector.request)
+            self._out.releases += [(member, release) for member in pending.large_reply.hashes]
+            if pending.collector.answer is not None:
+                pending.large_reply.finish(pending.collector.answer.results)
+        if pending.session:
+            took_ms = now_ms - pending.started_ms
+            self._waiting.window.remove(pending.groups[0].ticket, now_ms)
+            # Only callers without `wait_ms` are likely to call again at once.
+            callers = [group.due_ms for group in pending.groups].count(0)
             self._pacer.answered(callers, len(self._waiting.groups), took_ms, now_ms)
             self._pacer.note_readers(self.reads.callers if self.reads else 0, now_ms)
             # A slow link is not the leader's fault. But the link is not slow if a large envelope is
             # answered as soon as the backups have it.
-            is_small = item.size_bytes <= SAMPLE_BYTES_MAX
-            is_comparable = not item.is_behind_bulk if is_small else item.retries == 1
+            is_small = pending.size_bytes <= SAMPLE_BYTES_MAX
+            is_comparable = not pending.is_behind_bulk if is_small else pending.retries == 1
             # Real overload is no reason to distrust the leader, and to send everything to all.
-            is_comparable &= len(item.was_busy) <= self.checker.refusals_max
-            if item.sent_first_to is None:
+            is_comparable &= len(pending.was_busy) <= self.checker.refusals_max
+            if pending.sent_first_to is None:
                 self._sampler.broadcast_answered(took_ms)
-            elif item.sent_first_to == self.primary and is_comparable:
+            elif pending.sent_first_to == self.primary and is_comparable:
                 self._sampler.leader_only_answered(took_ms, now_ms)
-        if item.session == self._session:
-            self._settled.add(item.sequence)
-            while self._acked + 1 in self._settled:
-                self._acked += 1
-                self._settled.remove(self._acked)
-        self._history.add(item.collector)
+        self._session.settle(pending.session, pending.sequence, now_ms)
+        self._history.add(pending.collector)
         for other in self._in_flight.values():
             if not other.broadcast and other.sent_first_to != self.primary:
                 self._resend(other, now_ms)  # its leader was replaced
-            elif other.sequence > item.sequence:
+            elif other.sequence > pending.sequence:
                 other.allow_for_transfer(now_ms)  # it had to wait for this one
 
     def _opened(self, results: tuple[Result, ...] | None, now_ms: int) -> None:
         match results:
             case (SessionOpened(session),) if session > 0:
-                self._session = session
-                self._sequence = 0
-                self._acked = 0
-                self._settled.clear()
-                self._open_attempts = 0
+                self._session.opened(session)
             case (EnvelopeFailure() as failure,):
                 message = f"no session could be opened: {failure.message}"
                 self._open_failed(Declined(failure.code, message, failure.reason), now_ms)
@@ -635,33 +644,31 @@ class SessionCore:
 
     def _open_failed(self, outcome: Declined, now_ms: int) -> None:
         """Retry a few times, because a delayed request may have had an outdated timestamp."""
-        self._open_attempts += 1
-        if self._open_attempts < OPEN_ATTEMPTS_MAX:
-            self._reopen_at_ms = now_ms + REOPEN.wait_ms(self._open_attempts - 1)
-        else:
-            self._open_attempts = 0
+        if not self._session.schedule_reopening(now_ms):
             self._fail_waiting(outcome)
 
     def _fail_waiting(self, outcome: TicketOutcome) -> None:
         self._out.outcomes.extend(ended(group, outcome) for group in self._waiting.drain())
 
     def _answered(
-        self, item: InFlight, answer: Answer, results: tuple[Result, ...] | None, now_ms: int
+        self, pending: InFlight, answer: Answer, results: tuple[Result, ...] | None, now_ms: int
     ) -> None:
-        count = sum([len(group.operations) for group in item.groups])
+        count = sum([len(group.operations) for group in pending.groups])
         match results:
             case (EnvelopeFailure() as failure,):
-                self._envelope_failed(item, failure, now_ms)
+                self._envelope_failed(pending, failure, now_ms)
             case tuple() if len(results) == count:
                 receipt = b""
                 chain = self.checker.records
-                if item.groups[0].wants_receipt:  # now, because the next record may lack a signer
-                    receipt = make_receipt(chain, item.records, item.envelope, answer.replies)
-                outcomes, deferred = share_out(item.groups, answer, results, receipt)
+                if pending.groups[
+                    0
+                ].wants_receipt:  # now, because the next record may lack a signer
+                    receipt = make_receipt(chain, pending.records, pending.envelope, answer.replies)
+                outcomes, deferred = share_out(pending.groups, answer, results, receipt)
                 self._out.outcomes += outcomes
                 if deferred:
                     self._waiting.put_back(
-                        [one for one in deferred if one.ticket not in item.withdrawn]
+                        [group for group in deferred if group.ticket not in pending.withdrawn]
                     )
             case _:
                 description = (
@@ -669,65 +676,69 @@ class SessionCore:
                     if results is None
                     else f"{len(results)} results"
                 )
-                self._finish(item, Broken(f"{count} operations were answered by {description}"))
+                self._finish(pending, Broken(f"{count} operations were answered by {description}"))
 
-    def _envelope_failed(self, item: InFlight, failure: EnvelopeFailure, now_ms: int) -> None:
+    def _envelope_failed(self, pending: InFlight, failure: EnvelopeFailure, now_ms: int) -> None:
         """The envelope was refused at this index. It may have been executed at another one."""
         code = failure.code
         message = failure.message
         if code == ANSWER_DROPPED:
-            return self._read_again(item, message)
+            return self._read_again(pending, message)
         if code == SESSION_EVICTED:
-            return self._evicted(item, now_ms)
+            return self._evicted(pending, now_ms)
         # Reporting "not executed" wrongly would make the caller repeat a write.
         known = code not in INDETERMINATE
-        self._finish(item, Declined(code, message, failure.reason) if known else Unknown(message))
-        return self._give_up_session(item, now_ms)
+        self._finish(
+            pending, Declined(code, message, failure.reason) if known else Unknown(message)
+        )
+        return self._give_up_session(pending, now_ms)
 
-    def _read_again(self, item: InFlight, message: str) -> None:
+    def _read_again(self, pending: InFlight, message: str) -> None:
         """The answer was lost, and the replicas no longer keep it: reads can be repeated."""
         reads = []
-        for group in item.groups:
+        for group in pending.groups:
             if not all(map(reads_only, group.operations)):
                 self._out.outcomes.append((group.ticket, Unknown(message)))
-            elif group.ticket not in item.withdrawn:
+            elif group.ticket not in pending.withdrawn:
                 reads.append(group)
         self._waiting.put_back(reads)
 
-    def _rejected(self, item: InFlight, rejection: Rejection, now_ms: int) -> None:
+    def _rejected(self, pending: InFlight, rejection: Rejection, now_ms: int) -> None:
         known = rejection.reason in NEVER_EXECUTED
         unknown = Unknown(f"{rejection.message:.500} ({rejection.reason})")
-        self._finish(item, declined(rejection) if known else unknown)
-        self._give_up_session(item, now_ms)
+        self._finish(pending, declined(rejection) if known else unknown)
+        self._give_up_session(pending, now_ms)
 
-    def _evicted(self, item: InFlight, now_ms: int) -> None:
+    def _evicted(self, pending: InFlight, now_ms: int) -> None:
         """An honest member knows that the envelope was not executed, and never will be."""
-        self._waiting.put_back([one for one in item.groups if one.ticket not in item.withdrawn])
-        self._give_up_session(item, now_ms)
+        self._waiting.put_back(
+            [group for group in pending.groups if group.ticket not in pending.withdrawn]
+        )
+        self._give_up_session(pending, now_ms)
 
-    def _give_up_session(self, item: InFlight, now_ms: int) -> None:
+    def _give_up_session(self, pending: InFlight, now_ms: int) -> None:
         """Continue in a new session, and resend the other envelopes to learn their outcomes.
 
         This is also needed if only one envelope was refused. Acknowledgements never pass a sequence
         number that was not executed, so the old session would fill its window.
         """
-        if item.session != self._session:
+        if pending.session != self._session.number:
             return
-        self._session = None
+        self._session.give_up()
         for other in self._in_flight.values():
             self._resend(other, now_ms)
 
-    def _finish(self, item: InFlight, outcome: TicketOutcome) -> None:
-        self._out.outcomes.extend(ended(group, outcome) for group in item.groups)
+    def _finish(self, pending: InFlight, outcome: TicketOutcome) -> None:
+        self._out.outcomes.extend(ended(group, outcome) for group in pending.groups)
 
-    def _on_refusal(self, item: InFlight, member: int, now_ms: int) -> None:
+    def _on_refusal(self, pending: InFlight, member: int, now_ms: int) -> None:
         """Wait only if d+1 members are busy. If the leader alone refuses, ask the others once."""
-        collector = item.collector
-        item.was_busy |= collector.busy
+        collector = pending.collector
+        pending.was_busy |= collector.busy
         if (busy_ms := collector.busy_ms) is not None:
-            wait_ms = max(busy_ms, self._retry.wait_ms(item.retries))
-            item.resend_at_ms = now_ms + min(wait_ms, BUSY_MS_MAX)
+            wait_ms = max(busy_ms, self._retry.wait_ms(pending.retries))
+            pending.resend_at_ms = now_ms + min(wait_ms, BUSY_MS_MAX)
             collector.forget_busy()
-        elif not item.broadcast and member in item.sent_to:
-            item.broadcast = True
-            self._send_to(item, sorted(self._connected - item.sent_to))
+        elif not pending.broadcast and member in pending.sent_to:
+            pending.broadcast = True
+            self._send_to(pending, sorted(self._connected - pending.sent_to))

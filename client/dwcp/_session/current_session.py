@@ -1,0 +1,79 @@
+"""The session that a client uses for its next envelope, and that session's sequence numbers.
+
+An envelope is a signed request. It carries the number of a session and a sequence number, by which
+replicas recognize a repeated envelope and execute it only once. It also carries `acked`, which
+tells the replicas which replies they may forget. Envelopes can settle in any order:
+
+    sent 1 to 5, outcomes of 1, 2 and 4 known   -->  acked = 2
+    the outcome of 3 arrives                    -->  acked = 4
+
+`SessionCore` (session.py) sends the envelopes. This module does no I/O and reads no clock.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from dwcp.limits import Backoff
+
+OPEN_ATTEMPTS_MAX: Final = 3
+REOPEN: Final = Backoff(100, 1000)
+"""The delay before another attempt to open a session."""
+
+
+class CurrentSession:
+    """The open session, if any. `acked` never passes an envelope whose outcome is unknown."""
+
+    def __init__(self) -> None:
+        self.number: int | None = None
+        """The number that the replicas gave the session, or None if no session is open."""
+        self.sequence = 0
+        """The sequence number of the newest envelope."""
+        self.acked = 0
+        self.last_used_ms = 0
+        self.reopen_at_ms: int | None = None
+        """After a failed attempt to open a session, the earliest time for the next attempt."""
+        self._settled_ahead: set[int] = set()
+        self._open_attempts = 0
+
+    def begin_opening(self) -> None:
+        """Note that a new session has been requested."""
+        self.number = None
+        self.reopen_at_ms = None
+
+    def opened(self, number: int) -> None:
+        """Start using the session that the replicas have opened."""
+        self.number = number
+        self.sequence = 0
+        self.acked = 0
+        self._settled_ahead.clear()
+        self._open_attempts = 0
+
+    def schedule_reopening(self, now_ms: int) -> bool:
+        """Plan another attempt after a failed opening. Returns False if no attempt is left."""
+        self._open_attempts += 1
+        if self._open_attempts >= OPEN_ATTEMPTS_MAX:
+            self._open_attempts = 0
+            return False
+        self.reopen_at_ms = now_ms + REOPEN.wait_ms(self._open_attempts - 1)
+        return True
+
+    def give_up(self) -> None:
+        """Send no new envelopes in this session."""
+        self.number = None
+
+    def next_sequence(self, now_ms: int) -> int:
+        """Take the sequence number for a new envelope."""
+        self.last_used_ms = now_ms
+        self.sequence += 1
+        return self.sequence
+
+    def settle(self, session: int, sequence: int, now_ms: int) -> None:
+        """Note that an envelope's outcome is known. The envelope may be of an earlier session."""
+        self.last_used_ms = now_ms
+        if session != self.number:
+            return
+        self._settled_ahead.add(sequence)
+        while self.acked + 1 in self._settled_ahead:
+            self.acked += 1
+            self._settled_ahead.remove(self.acked)
