@@ -1,8 +1,18 @@
-"""The shell of a client: runs the sans-IO session and watches on an event loop.
+"""Runs a client on an event loop: its connections, timers, background tasks and waiting calls.
 
-`Driver` combines `SessionCore` (what to send, and which answers to accept), one `Connection` per
-member, and the event loop's clock. `dwcp.Client` offers the part of it that applications need.
-DWCP's own programs, such as the gateway, get the rest through `driver_of`.
+`SessionCore` decides what to send and which answers to accept, but does no I/O. `Driver` does that
+I/O. A call takes this path:
+
+    submit       queues the operations in the core, which returns a ticket (a number for the call)
+    _step        asks the core for signed requests (envelopes), and sends them to the members
+    _on_message  passes each member's reply to the core
+    _step        gives the outcome to the ticket's waiter, once enough replies agree
+
+An epoch record lists the cluster's members and clients. Up to f of those members may lie. When a
+new record arrives, the driver connects to its members and checks that the client's key is valid.
+
+`dwcp.Client` offers the part of the driver that applications need. DWCP's own programs, such as the
+gateway, get the rest through `driver_of`.
 """
 
 from __future__ import annotations
@@ -22,6 +32,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 import msgspec
 
 from dwcp import errors, rights, tracing
+from dwcp._client.member_connections import MemberConnections
+from dwcp._client.step_scheduler import StepScheduler
 from dwcp._client_key import ClientKey
 from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower
@@ -51,7 +63,7 @@ from dwcp.subscription import Subscription, Subscriptions
 from dwcp.wire.codes import Code
 from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.names import DocumentDeleteRequest, DocumentNames
-from dwcp.wire.envelope import BusyReply, ClaimSession, Envelope, Rejected
+from dwcp.wire.envelope import BusyReply, Envelope, Rejected
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
 from dwcp.wire.hello import EpochNotice, GatewayNotice, client_hello
 from dwcp.wire.operations import Failure, Operation, StatusRequest, StatusResponse
@@ -108,9 +120,9 @@ class Driver:
         """Called when further members can be used."""
         self.on_notice: Callable[[bytes, GatewayNotice], None] = lambda _member, _notice: None
         self.place: place.Place = (os.getpid(), None)
-        """Where it may run. `Drivers` adds the loop."""
+        """The process and the event loop in which this driver may run. `Drivers` sets the loop."""
         self.releases: set[Callable[[], asyncio.Future[Answered]]] = set()
-        """`close` calls each, and waits for the answer to the request that it has submitted."""
+        """Functions that give up held locks. `close` calls them and waits for their answers."""
         self.status_advice = "Check `dwcp status`"
         self.genesis = genesis
         self._deadline_ms = deadline_ms
@@ -133,9 +145,8 @@ class Driver:
         self._confirmations = Confirmations(checker)
         self._probe = HistoryProbe(checker, self._history)
         self._usable = frozenset[int]()
-        self._connections = [self._connection(n) for n in range(checker.n)]
-        self._core.sources.is_sending = lambda member: self._connections[member].is_receiving
-        self._connection_tasks: dict[int, asyncio.Task[None]] = {}
+        self._connections = MemberConnections(checker, self._connection, self._start)
+        self._core.sources.is_sending = self._connections.is_receiving
         self._watches = Subscriptions(
             checker, self._core.sources, self._send_pull, self._history, self._on_lie
         )
@@ -143,18 +154,15 @@ class Driver:
         self._document_file = document_file
         self._via = None if via is None else frozenset(via)
         self._documents: Synchronizer | None = None
-        self._claimed: tuple[int, int] | None = None
-        """The session, and the source of its large replies, as the members were told."""
         self._reported_liars: set[str] = set()
         self._waiters: dict[int, Waiter] = {}
         self._deadlines = Deadlines(self._on_timeout)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._running = self._is_closed = False
+        self._running = False
+        self._is_closed = False
         self._failure: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop
-        self._is_step_scheduled = False
-        self._timer: asyncio.TimerHandle | None = None
-        self._timer_ms = math.inf
+        self._steps: StepScheduler
         self._spans = self._start_tracing() if tracing.is_enabled() else None
 
     def _start_tracing(self) -> ClientSpans | None:
@@ -165,7 +173,7 @@ class Driver:
                 "tracing is off (%s): pip install opentelemetry-exporter-otlp-proto-http", error
             )
             return None
-        return ClientSpans(self._core, self._connections)
+        return ClientSpans(self._core, self._connections.by_number)
 
     # --- lifecycle -------------------------------------------------------------------------
 
@@ -178,38 +186,27 @@ class Driver:
         if self._failure is not None:
             raise self._failed()
         if not self._running:
-            if (loop := self.place[1]) is None:
+            _, loop = self.place
+            if loop is None:
                 raise errors.ClientClosed("use an open client: in a coroutine, or a `SyncClient`")
             self._loop = loop
+            self._steps = StepScheduler(loop, self._step_or_fail)
             self._running = True
             self._start(place.until_cancelled(self._stop), "dwcp-loop")
             self._start(self._follower.run(), "dwcp-epochs")
             self._start(self._probe.run(), "dwcp-history")
             self._follow_key()
-            self._connect()
-
-    def _connect(self) -> None:
-        """Connect to exactly the members of the newest record."""
-        current = self._core.checker.members
-        for number in sorted(current):
-            self._connections[number].url = self._core.checker.peers[number].client
-            if number not in self._connection_tasks:
-                task = self._start(self._connections[number].run(), f"dwcp-member-{number}")
-                self._connection_tasks[number] = task
-        for number in self._connection_tasks.keys() - current:
-            self._disconnect(number, "no longer a member")
-
-    def _disconnect(self, number: int, why: str) -> None:
-        self._connection_tasks.pop(number).cancel()
-        self._connections[number].mark_closed(why)
+            self._connections.follow_members()
 
     async def close(self) -> None:
         """Close the session and all connections. See Client.close."""
         try:
             if self._running and self._documents is not None:
                 await self._documents.flush()
-            if self._running and (answers := [release() for release in self.releases]):
-                self._is_closed = True  # or a waiter would join its queue again
+            if self._running and self.releases:
+                answers = [release() for release in self.releases]
+                # Refuse new calls. Otherwise a task that waits for a lock would queue up again.
+                self._is_closed = True
                 await asyncio.wait(answers)
         finally:
             self._stop()
@@ -222,7 +219,9 @@ class Driver:
 
     def _stop(self) -> None:
         self._is_closed = True
-        if not self._running or self.place[0] != os.getpid():
+        # After a fork, the session and the sockets still belong to the parent process.
+        owner_pid, _ = self.place
+        if not self._running or owner_pid != os.getpid():
             return
         for ticket in list(self._waiters):
             self._fail(
@@ -238,8 +237,7 @@ class Driver:
         finally:
             self._running = False
             self._deadlines.close()
-            if self._timer is not None:
-                self._timer.cancel()
+            self._steps.cancel_timer()
             for task in self._tasks:
                 task.cancel()
             self.close_documents()
@@ -261,8 +259,8 @@ class Driver:
     def close_documents(self) -> None:
         """Drop all documents from memory. `doc` then starts again, as after a restart.
 
-        One cannot be closed alone: a new copy needs a new session, or its edits could repeat the
-        counters of the old one.
+        A single document cannot be closed. Reopening it needs a new editing session, because its
+        edits could otherwise reuse the counters of earlier edits.
         """
         documents, self._documents = self._documents, None
         if documents is not None:
@@ -276,7 +274,7 @@ class Driver:
         return bool(deleted.names)
 
     def _hooks(self) -> Hooks:
-        """What documents need of this client."""
+        """Collect the parts of this client that the document synchronizer uses."""
         from dwcp.documents._sync.hooks import Hooks
 
         return Hooks(
@@ -351,7 +349,7 @@ class Driver:
         *,
         receipt: bool = False,
     ) -> Answered:
-        """Send operations in one envelope, and get the answer. They wait `wait_ms` for others."""
+        """Execute operations in one envelope. They may wait `wait_ms` for others to share it."""
         future: asyncio.Future[Answered] = asyncio.Future()
         ticket = self.submit(operations, future, timeout_ms, owner, wait_ms, receipt=receipt)
         if self._spans is not None:
@@ -395,7 +393,7 @@ class Driver:
             raise
         self._waiters[ticket] = waiter
         self._deadlines.add(self._loop, ticket, deadline_ms)
-        self._wake()
+        self._steps.wake()
         return ticket
 
     def check_room(self, owner: Owner | None) -> None:
@@ -417,10 +415,10 @@ class Driver:
     @property
     def liars(self) -> Mapping[str, str]:
         """The members proven to have lied to this client, and how, by name."""
-        names = self._core.checker.peers
-        lies = {m: f"{what} (a watch)" for m, what in self._watches.core.lies.items()}
-        lies |= {m: lie.describe() for m, lie in self._core.lies.items()}
-        return {names[m].name: lie for m, lie in sorted(lies.items())}
+        peers = self._core.checker.peers
+        lies = {member: f"{lie} (a watch)" for member, lie in self._watches.core.lies.items()}
+        lies |= {member: lie.describe() for member, lie in self._core.lies.items()}
+        return {peers[member].name: lie for member, lie in sorted(lies.items())}
 
     @property
     def public_key(self) -> bytes:
@@ -441,7 +439,7 @@ class Driver:
 
     @property
     def view(self) -> int:
-        """The view or term in `record`'s epoch that f+1 members have reached, by their replies."""
+        """The PBFT view or Raft term that f+1 members have reported in the current epoch."""
         return self._core.view
 
     @property
@@ -451,7 +449,7 @@ class Driver:
 
     @property
     def history_guard(self) -> HistoryGuard:
-        """What this client has seen. Drivers of one cluster can share it."""
+        """The guard that notices lost history. Drivers of one cluster can share a guard."""
         return self._core.checker.history
 
     @history_guard.setter
@@ -486,9 +484,9 @@ class Driver:
     @property
     def connected(self) -> Mapping[str, bool]:
         """Which members this client is connected to, by name."""
-        names = self._core.checker.peers
+        peers = self._core.checker.peers
         numbers = self._core.checker.current
-        return {names[n].name: self._connections[n].up for n in numbers}
+        return {peers[number].name: self._connections.by_number[number].up for number in numbers}
 
     @property
     def refused(self) -> Mapping[str, int]:
@@ -502,7 +500,7 @@ class Driver:
 
     def _on_timeout(self, ticket: int, deadline_ms: int) -> None:
         """Fail a call with an error that says what is missing and what to check."""
-        connections = [c for c in self._connections if c.member in self._connection_tasks]
+        connections = self._connections.running()
         call = self._core.progress(ticket)
         progress = _describe_timeout(self._core.checker.peers, call, connections, deadline_ms)
         if self.key.is_rotated:  # the members are not the problem
@@ -549,10 +547,10 @@ class Driver:
     def _fail_revoked(self, refusal: errors.Refused) -> None:
         """Fail all waiting calls, because this client was revoked."""
         for ticket in list(self._waiters):
-            sent = not self._core.cancel(ticket)
-            self._fail(
-                ticket, errors.Indeterminate(f"{refusal}; this was sent") if sent else refusal
-            )
+            if self._core.cancel(ticket):
+                self._fail(ticket, refusal)
+            else:
+                self._fail(ticket, errors.Indeterminate(f"{refusal}; this was sent"))
         self._watches.fail(refusal)
 
     def _failed(self) -> errors.DWCPError:
@@ -573,18 +571,7 @@ class Driver:
     def _now_ms(self) -> int:
         return int(self._loop.time() * 1000)
 
-    def _wake(self) -> None:
-        """Step the session after everything else that happens in this turn of the loop."""
-        if not self._is_step_scheduled:
-            self._is_step_scheduled = True
-            self._loop.call_soon(self._step_or_fail)
-
-    def _on_timer(self) -> None:
-        self._timer, self._timer_ms = None, math.inf
-        self._wake()
-
     def _step_or_fail(self) -> None:
-        self._is_step_scheduled = False
         if self._running and self._failure is None:
             try:
                 self._step()
@@ -600,12 +587,8 @@ class Driver:
         self._carry_out(self._core.poll(now_ms))
         self._fail_if_history_went_back()
         deadline_ms = self._core.deadline_ms()
-        # a timer that rings too early costs less than moving it at every step
-        if deadline_ms is not None and deadline_ms < self._timer_ms:
-            if self._timer is not None:
-                self._timer.cancel()
-            self._timer = self._loop.call_at(deadline_ms / 1000, self._on_timer)
-            self._timer_ms = deadline_ms
+        if deadline_ms is not None:
+            self._steps.wake_by(deadline_ms)
 
     def _claim_session(self) -> None:
         """Tell the members which session this connection uses, so that it gets the replies."""
@@ -613,28 +596,26 @@ class Driver:
         if session is None or not self._usable:
             return
         source = self._core.sources.choose(self._usable)
-        if (session, source) != self._claimed:
-            self._claimed = (session, source)
-            for connection in self._connections:
-                claim = ClaimSession(session, shared=True, hash_only=connection.member != source)
-                connection.send(msgspec.msgpack.encode(claim))
+        self._connections.claim(session, source)
 
     def tell_members(self, message: msgspec.Struct, only: bytes | None = None) -> None:
-        """Send a message that is not signed to each connected member, or to the one with a key."""
+        """Send an unsigned message to all connected members, or `only` to this public key."""
         for connection in self._connections:
             if only in (None, self._core.checker.peers[connection.member].identity):
                 connection.send(msgspec.msgpack.encode(message))
 
     def _carry_out(self, out: Output) -> None:
-        encoded: tuple[Envelope | Query, bytes] | None = None
+        previous: Envelope | Query | None = None
+        encoded = b""
         for member, request in out.send:
-            if encoded is None or encoded[0] is not request:
-                encoded = (request, msgspec.msgpack.encode(request))
+            if request is not previous:  # a broadcast is encoded only once
+                previous = request
+                encoded = msgspec.msgpack.encode(request)
                 if self._spans is not None:
                     self._spans.announce(request.digest())
-            self._connections[member].send(encoded[1])
+            self._connections.by_number[member].send(encoded)
         for member, release in out.releases:
-            self._connections[member].send(msgspec.msgpack.encode(release))
+            self._connections.by_number[member].send(msgspec.msgpack.encode(release))
         for ticket, outcome in out.outcomes:
             self._finish(ticket, outcome)
         for lie in out.lies:
@@ -649,7 +630,7 @@ class Driver:
 
     def _send_pull(self, member: int, pull: Pull) -> None:
         self._probe.check_after_outage()
-        self._connections[member].send(msgspec.msgpack.encode(pull))
+        self._connections.by_number[member].send(msgspec.msgpack.encode(pull))
 
     async def _history(self) -> tuple[int, int]:
         """The store's current revision and compaction revision."""
@@ -706,9 +687,7 @@ class Driver:
         fault = self._core.learn(records, self._now_ms())
         if fault is not None:
             _log.warning("epoch records were refused: %s", fault)
-        for number in range(len(self._connections), self._core.checker.n):
-            self._connections.append(self._connection(number))
-        self._connect()
+        self._connections.follow_members()
         if self._core.checker.epoch > before:
             self._watches.epoch_changed()
         self._follow_key()
@@ -734,9 +713,7 @@ class Driver:
         # A member that lags may still be connected under the old key. None of these connections
         # may become usable while the others are closed.
         self._confirmations = Confirmations(self._core.checker)
-        for number in list(self._connection_tasks):
-            self._disconnect(number, "connecting with the new key")
-        self._connect()
+        self._connections.reconnect("connecting with the new key")
         if self._documents is not None:
             self._documents.reconnect()
         self._stop_key_task()  # a task that simply ends counts as a failure
@@ -748,7 +725,7 @@ class Driver:
 
     def _on_change(self, member: int, up: bool) -> None:
         if up:
-            connection = self._connections[member]
+            connection = self._connections.by_number[member]
             self._core.sources.connected(member, connection.round_trip_ms)
             self._probe.connected(member)
             self._on_epoch(member, connection.epoch, connection.stamp_ms)
@@ -774,20 +751,20 @@ class Driver:
         for member in sorted(before - self._usable):
             self._watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())
-        # The nearest comes first, or waiting watches would ask several members for their events.
+        # Add the nearest member first. Otherwise watches would ask several members for full events.
         for member in sorted(self._usable - before, key=self._core.sources.round_trip_ms):
             self._watches.changed(member, up=True)
-            self._claimed = None
+            self._connections.forget_claim()
             self._core.connected(member)
             self.on_members()
-        self._wake()
+        self._steps.wake()
 
     def _on_message(self, member: int, message: Incoming) -> None:
         if isinstance(message, EpochNotice):
             if message.certified is not None:
                 self._follower.received(message.certified, member)
             # The record may have removed its sender, who would then count as connected forever.
-            if self._connections[member].up:
+            if self._connections.by_number[member].up:
                 self._on_epoch(member, message.epoch, message.stamp_ms)
         # Until a quorum has confirmed our record, it may be outdated, and more than f of its
         # members may be liars. See Confirmations.
@@ -803,7 +780,7 @@ class Driver:
         ):
             self._watches.received(member, message)
         elif self._core.received(member, message, self._now_ms()):
-            self._wake()
+            self._steps.wake()
         self._follower.fetch_if_behind()
 
 
@@ -813,7 +790,7 @@ def driver_of(client: _HasDriver) -> Driver:
 
 
 def _describe_timeout(
-    names: Sequence[Member],
+    peers: Sequence[Member],
     progress: TicketProgress,
     connections: Iterable[Connection[Incoming]],
     deadline_ms: int,
@@ -828,8 +805,12 @@ def _describe_timeout(
         ("rejected by", progress.rejected),
     ):
         if members:
-            parts.append(f"{word}: {', '.join(names[m].name for m in sorted(members))}")
-    down = [f"{names[c.member].name} ({c.problem})" for c in connections if not c.up]
+            parts.append(f"{word}: {', '.join(peers[member].name for member in sorted(members))}")
+    down = [
+        f"{peers[connection.member].name} ({connection.problem})"
+        for connection in connections
+        if not connection.up
+    ]
     if down:
         parts.append(f"not connected: {', '.join(down)}")
     return "; ".join(parts)
