@@ -1,4 +1,8 @@
-"""The deadlines of all waiting calls. They share one timer, because a timer per call is slow."""
+"""The timeouts of a client's waiting calls.
+
+`Driver` registers each call under its ticket, the number that identifies the call. All calls share
+one timer, because a timer for each call is slow.
+"""
 
 from __future__ import annotations
 
@@ -15,14 +19,19 @@ APART_S_MIN: Final = 0.01
 
 
 def countdown(timeout_ms: int | None) -> Callable[[], int | None]:
-    """What is left of a call's timeout for its next request. Raises TimedOut if nothing is."""
+    """Spread one timeout over several requests.
+
+    The returned function gives the remaining time, and raises TimedOut once the time is used up.
+    """
     began_s = time.monotonic()
 
     def left_ms() -> int | None:
+        if timeout_ms is None:
+            return None
         used_ms = int((time.monotonic() - began_s) * 1000)
-        if timeout_ms is not None and used_ms >= timeout_ms:
+        if used_ms >= timeout_ms:
             raise errors.TimedOut(f"not done within {timeout_ms} ms: allow more time")
-        return timeout_ms and timeout_ms - used_ms
+        return timeout_ms - used_ms
 
     return left_ms
 
@@ -65,4 +74,5 @@ class Deadlines:
                 del self._calls[ticket]
                 self._on_timeout(ticket, timeout_ms)
         if self._calls:
-            self._check_at(loop, max(min(self._calls.values())[0], now_s + APART_S_MIN))
+            earliest_s, _ = min(self._calls.values())
+            self._check_at(loop, max(earliest_s, now_s + APART_S_MIN))

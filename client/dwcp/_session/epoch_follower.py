@@ -1,11 +1,14 @@
 """Keeps a client's epoch records up to date by asking the members for new ones.
 
+An epoch record lists the cluster's members and clients. Each change to them starts a new epoch. A
+client needs the newest record to know whose signatures count.
+
 All members are asked at once, and the first record that verifies is taken. A member that accepts
 connections and never answers delays nothing: the others are asked again in the meantime.
 
-A liar can name an epoch that does not exist. So only the members that have named one are asked in
-every round, and the others in rounds 1, 2, 4, 8 and so on. The count starts again when another
-member names an epoch, which each can do once per record.
+A liar can name an epoch that does not exist, and must not make the client flood the other members.
+So only *claimants*, the members that have named an unknown epoch, are asked in every round. The
+others are asked in rounds 1, 2, 4, 8 and so on. The count restarts when a new claimant appears.
 """
 
 from __future__ import annotations
@@ -48,10 +51,10 @@ class RecordRequests:
 class Confirmations:
     """Decides whether the client's newest record is the cluster's. No I/O.
 
-    An old record may have more liars among its members than it tolerates: two of the first four,
-    after the cluster has grown to seven. The client therefore uses no member until a quorum of the
-    record's members have greeted it without naming a later epoch. A confirmation stays valid when
-    its connection ends, so that serializable reads survive the loss of a quorum.
+    More members of an old record may lie than that record tolerates. For example, a cluster that
+    has grown from four to seven may have two liars among the first four. The client therefore uses
+    no member until a quorum of the record's members have greeted it without naming a later epoch.
+    A confirmation outlasts its connection, so that serializable reads survive the loss of a quorum.
     """
 
     def __init__(self, checker: ReplyChecker) -> None:
@@ -136,7 +139,8 @@ class EpochFollower:
         """Fetch records if a replica has answered in an unknown epoch."""
         if self._checker.wants_records:
             self._wake.set()
-            if (claims := (self._checker.epoch, self._checker.claimants)) != self._claims:
+            claims = (self._checker.epoch, self._checker.claimants)
+            if claims != self._claims:
                 self._claims = claims
                 self._new_claim.set()
 
@@ -167,11 +171,13 @@ class EpochFollower:
                     continue
                 rounds = 1 if self._new_claim.is_set() else rounds + 1
                 self._new_claim.clear()
-                asks_all = must_check or rounds.bit_count() == 1
+                is_power_of_two = rounds.bit_count() == 1
+                asks_all = must_check or is_power_of_two
                 for member in self._requests.pick(only_claimants=not asks_all):
                     tasks.create_task(self._ask_one(member))
                 misses = misses + 1 if checker.epoch == epoch else 0
                 epoch = checker.epoch
+                # A new claim cuts the backoff short, but never below the shortest delay.
                 await asyncio.sleep(AGAIN.wait_s(0))
                 with suppress(TimeoutError):
                     async with asyncio.timeout(AGAIN.wait_s(misses) - AGAIN.wait_s(0)):

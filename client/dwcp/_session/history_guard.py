@@ -1,11 +1,11 @@
 """Notices that the cluster's history went back, as it does if volumes are restored from snapshots.
 
-Such members agree with each other, and their signatures are valid. Only somebody who has seen the
-lost history can tell. So a client keeps the highest position that it has verified, and notes it
-with each request *when it signs the request*. All entries up to there were final before the request
-existed. Therefore:
+Restored members agree with each other, and their signatures are valid. Only a client that has seen
+the lost history can tell. So a client keeps the highest *position* that it has verified: the epoch
+(the version of the membership), the log index and the store's revision. It notes that position when
+it signs a request. All entries up to there were final before the request existed. Therefore:
 
-- An envelope is executed after that index and that revision. The epoch of its replies proves
+- A write is executed after that index and that revision. The epoch of its replies proves
   nothing: a member that is catching up may still sign under an old record.
 - A linearizable read shows that revision or a later one (reads.py). Its index proves nothing: the
   members need not agree on it, so a liar can lower it.
@@ -17,8 +17,9 @@ position of its own request. Serializable reads and watches may lag, so they onl
 position. Every verified answer has an honest signer, so f liars can neither raise the position too
 far nor break a rule.
 
-A proof is never forgotten. The new history will pass the position, but with other writes. If it has
-done so in the same epoch before the client asks, the client cannot notice.
+Once an answer has broken a rule, the guard never forgets it. The new history will eventually pass
+the client's position, but with different writes. If that happens within the same epoch before the
+client's next request, the client cannot notice the loss.
 
 Sans-IO. Several sessions may share a guard, also across threads: a race can only lose an update,
 which leaves a position that is lower, and still true.
@@ -32,7 +33,7 @@ from dwcp.wire.records import EpochRecord
 
 
 class Position(Struct, frozen=True, gc=False):
-    """How far the cluster's history has come, at least."""
+    """A point that the cluster's history is known to have reached."""
 
     epoch: int
     index: int
@@ -50,7 +51,7 @@ class HistoryGuard:
         self._index = 0
         self._revision = 0
         self.proof = ""
-        """What shows that the history went back. Empty if nothing does."""
+        """A description of the answer that broke a rule, or "" if there was none."""
 
     def position(self, record: EpochRecord) -> Position:
         """The position for a request that is signed now, under this verified record."""

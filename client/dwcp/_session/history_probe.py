@@ -1,7 +1,9 @@
-"""Sends a linearizable read when nothing else would show that the cluster's history went back.
+"""Sends an extra read to find out whether the cluster has lost a part of its history.
 
-To a watch, such members only seem to lag: it would wait, and then skip events. And the answer to a
-write does not show that the members have lost an epoch. history_guard.py judges the read.
+History is lost if the members' volumes are restored from old snapshots. A linearizable read reveals
+that (history_guard.py), but some clients never read. A client that only watches would think that
+the members lag, and would later skip events. A client that only writes would not notice a lost
+change of membership. So `Driver` asks this probe to read when such a restore may have happened.
 """
 
 from __future__ import annotations
@@ -33,12 +35,12 @@ class HistoryProbe:
         self._known.add(member)
 
     def check_after_outage(self) -> None:
-        """Check if more members have returned since the last check than may be faulty."""
+        """Schedule a read if more members have reconnected than may be faulty at one time."""
         if len(self._returned) > self._checker.faulty_max:
             self.check_now()
 
     def check_now(self) -> None:
-        """Check in any case."""
+        """Schedule a read."""
         self._returned.clear()
         self._is_due.set()
 

@@ -1,4 +1,9 @@
-"""A session's requests in flight, and the outputs for its shell."""
+"""The state of a request that was sent, and how its answer is divided among the callers.
+
+A signed request is called an envelope. It carries the operations of several calls. Each call's
+operations form a group, which is identified by a ticket. `SessionCore` (session.py) keeps an
+`InFlight` for each envelope until the outcome is known, and then reports one outcome per ticket.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +44,7 @@ gone, the client was revoked, the sequence number is used or too far ahead."""
 
 
 class Output(Struct):
-    """What the shell must do, in field order."""
+    """The messages to send, by member, and the outcomes to deliver, by ticket. Order matters."""
 
     send: list[tuple[int, Envelope | Query]] = field(default_factory=list)
     releases: list[tuple[int, ReleaseReply]] = field(default_factory=list)
@@ -89,7 +94,7 @@ class InFlight(Struct):
 
     @property
     def due_ms(self) -> int:
-        """The time at which something has to be done."""
+        """The time of the next retry, either of the envelope or of the download of its results."""
         if self.large_reply is None or self.large_reply.download is None:
             return self.resend_at_ms
         return min(self.resend_at_ms, self.large_reply.download.due_ms)
@@ -97,8 +102,8 @@ class InFlight(Struct):
     def allow_for_transfer(self, now_ms: int) -> None:
         """Give a slow link its time before the envelope goes to all members.
 
-        A leader that ignores the envelope looks the same. So half of the callers' time is kept for
-        the other members.
+        The client cannot tell a slow link from a leader that ignores the envelope. So it keeps half
+        of the callers' timeout for the other members.
         """
         if not self.broadcast and now_ms + transfer_ms(self.size_bytes) > self.resend_at_ms:
             allowed_ms = int(min(transfer_ms(self.size_bytes), self.timeout_ms / 2))
@@ -138,6 +143,7 @@ def share_out(
     outcomes: list[tuple[int, TicketOutcome]] = []
     deferred: list[Group] = []
     has_dropped = Dropped in map(type, results)
+    # The answer names only the last revision. So go backwards, and subtract each group's writes.
     for group in reversed(groups):
         start = end - len(group.operations)
         own = results[start:end]
@@ -158,7 +164,7 @@ def share_out(
 
 
 def ended(group: Group, outcome: TicketOutcome) -> tuple[int, TicketOutcome]:
-    """The outcome of a group without an answer. It is not "never executed" if a part was."""
+    """Pair a group's ticket with its failure. Declined becomes Unknown if some operations ran."""
     if group.done and isinstance(outcome, Declined):
         outcome = Unknown(f"only {len(group.done)} of the operations ran: {outcome.message}")
     return group.ticket, outcome

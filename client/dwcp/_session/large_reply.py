@@ -1,7 +1,9 @@
-"""Joins the large results of an envelope, which one member sends, with the hashes of the others.
+"""Rebuilds the members' replies to a request whose results are large.
 
-A member signs the hash of the results. So its `ReplyHash` and anybody's copy of the results make an
-ordinary signed reply, which is then checked and counted like any other. Nothing is trusted here.
+To save traffic, only one member, the *source*, sends large results. The others send a signed
+`ReplyHash`. A signature always covers the hash of the results, so a `ReplyHash` and any copy of the
+results together make an ordinary signed reply. This module verifies no signatures: `SessionCore`
+checks and counts the rebuilt replies like any others.
 """
 
 from __future__ import annotations
@@ -21,9 +23,10 @@ class LargeReply:
         self._sources = sources
         self._source = source
         self._senders = {source}
+        """The members from which the results are still expected."""
         self._timeout_ms = timeout_ms
         self._copies: dict[int, tuple[bytes, bytes]] = {}
-        """Results, each after its hash."""
+        """The (hash, results) that each member has sent."""
 
     def add(self, member: int, message: Reply | ReplyHash) -> list[tuple[int, Reply]]:
         """Return the replies that this message completes, with their members."""
@@ -48,9 +51,12 @@ class LargeReply:
         return self.download is not None and member in self.download.asked
 
     def next_source(self, f: int, faulty_max: int, connected: set[int]) -> int | None:
-        """The member to ask for the results now, if any. It takes f+1 equal hashes."""
+        """The member to ask for the results now, if any.
+
+        Up to `f` members may lie, so nobody is asked until f+1 have sent the same hash.
+        """
         counts = Counter(signed.hash for signed in self.hashes.values())
-        holders = {m for m, signed in self.hashes.items() if counts[signed.hash] > f}
+        holders = {member for member, signed in self.hashes.items() if counts[signed.hash] > f}
         if self.download is None:
             if not holders:
                 return None
@@ -62,7 +68,7 @@ class LargeReply:
         return source
 
     def finish(self, accepted: bytes) -> None:
-        """Judge the sources, now that these results are accepted."""
+        """Record which member delivered the accepted results, for the next choice of a source."""
         senders = [member for member, (_, results) in self._copies.items() if results == accepted]
         if senders and self.download is not None:
             self.download.finish(senders[0], len(accepted))

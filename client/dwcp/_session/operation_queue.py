@@ -1,4 +1,8 @@
-"""The calls that wait for a place in a request. Their owners take turns.
+"""Queues a client's calls until they are sent, and combines them into requests.
+
+The operations of one call form a `Group`. `fold` takes the groups for the next signed request (an
+envelope). In a gateway each call has an *owner*, the user who made it, and owners take turns.
+*Vital* calls, such as lease renewals, wait in separate lines, so that a backlog cannot end a lease.
 
 A burst may wait for as long as its callers do. But if calls keep coming faster than the members
 execute them, each would be sent just before its deadline, and answered too late. So an owner counts
@@ -57,13 +61,13 @@ WAIT_MS_MAX: Final = 500
 OVERLOAD_MS: Final = 2000
 """An owner's overload ends when none of its calls was refused for this long."""
 SCAN_BYTES: Final = 1024
-"""A range of keys is short to ask for, and costs the members at least as much as this in puts."""
+"""The extra weight of a range read. Its request is short, but it is expensive to execute."""
 OVERLOADED: Final = "the cluster is overloaded, and this call was not executed: try again later"
 _PLAIN: Final = (PutRequest, RangeRequest, TxnRequest, LeaseKeepAliveRequest)
 _CHEAP: Final = (LeaseGrantRequest, LeaseKeepAliveRequest, AccountsGetRequest, StatusRequest)
 _RENEWING: Final = {LeaseKeepAliveRequest, LeaseTimeToLiveRequest}
 _VITAL: Final = {*_RENEWING, AccountsGetRequest, StatusRequest}
-"""Renewals, what a gateway must read before it permits one, and health checks."""
+"""Lease renewals, the reads with which a gateway authorizes them, and health checks."""
 _KINDS: Final = frozenset(get_args(Operation))
 _T = TypeVar("_T")
 _decode_operations: Callable[[bytes], tuple[Operation, ...]] = decoder_of(tuple[Operation, ...])
@@ -117,7 +121,7 @@ class Limits(Struct, frozen=True):
         }
         for name in self.__struct_fields__:
             value = getattr(self, name)
-            (least, most) = ranges.get(name, (0, None))
+            least, most = ranges.get(name, (0, None))
             if value < least or (most is not None and value > most):
                 allowed = f"at least {least}" if most is None else f"from {least} to {most}"
                 raise ValueError(f"Limits(): {name} must be {allowed}, not {value}")
@@ -145,11 +149,16 @@ class Group(Struct):
     line: tuple[Owner | None, bool] = (None, False)
     """Its owner, and whether it is vital. Vital calls have a turn of their own."""
     weight_bytes: int = 0
-    """What it counts for in the window."""
+    """How much of the send window the group takes."""
     due_ms: int = 0
-    """Until this time it leaves only together with others. 0 if it cannot wait."""
+    """Until this time the group is sent only along with others. 0 if it cannot wait."""
     wants_receipt: bool = False
     """A receipt shows the whole envelope, so such a group shares its envelope with no other."""
+
+    @property
+    def is_vital(self) -> bool:
+        """True if the group was queued as a vital call."""
+        return self.line[1]
 
     def deferred(self, results: Sequence[Result]) -> Group | None:
         """The operations that must be sent again after these results, or None."""
@@ -176,9 +185,14 @@ class OperationQueue:
         """The waiting groups by ticket. Only this class changes them."""
         self._turns: FairQueue[tuple[Owner | None, bool], int] = FairQueue()
         self._overloaded: Allowance[Owner | None] = Allowance(1, 0, wait_ms_max=OVERLOAD_MS)
-        self._operations = self._bytes = self._weight_bytes = self._now_ms = self._overtaking = 0
+        self._operations = 0
+        self._bytes = 0
+        self._weight_bytes = 0
+        self._now_ms = 0
+        self._overtaking = 0
+        """The first ticket of the last request that was sent despite a full window."""
         self._has_backlog = False
-        """True from a deferred group, or one that wants a receipt, until the queue is empty."""
+        """Set when a group is put back or wants a receipt. Cleared once the queue is empty."""
         self.due_ms = 0
         """The earliest `due_ms` of any group since the queue was last empty."""
 
@@ -208,7 +222,8 @@ class OperationQueue:
         self._now_ms = max(self._now_ms, now_ms)
         if (own := self._turns.lines.get((owner, False))) is None:
             return
-        waited_ms = self._waited_ms(oldest := self.groups[own[0]])
+        oldest = self.groups[own[0]]
+        waited_ms = self._waited_ms(oldest)
         if self._overloaded.wait_ms(owner, self._now_ms):
             # The waiting time alone reacts too late: a flood would fill the queue in the meantime.
             share_bytes = self.window.size_bytes / len(self._turns.lines)
@@ -226,12 +241,13 @@ class OperationQueue:
         is_vital = len(group.operations) == 1 and type(group.operations[0]) in _VITAL
         is_scan = bool(getattr(group.operations[0], "range_end", b""))
         group.line = group.owner, is_vital
-        group.weight_bytes = group.size_bytes + is_scan * SCAN_BYTES
+        group.weight_bytes = group.size_bytes + (SCAN_BYTES if is_scan else 0)
         own = lines.get(group.line, ())
         if not is_vital:
             self.check_room(group.owner, group.began_ms)
         # Whoever has filled the queue must not lock out those who have less than their share.
-        factor = 2 if len(own) * (len(lines) + 1) < len(self.groups) else 1
+        is_below_share = len(own) * (len(lines) + 1) < len(self.groups)
+        factor = 2 if is_below_share else 1
         if (
             self._operations + len(group.encoded) > factor * limits.waiting_operations_max
             or self._bytes + group.size_bytes > factor * limits.waiting_bytes_max
@@ -241,15 +257,17 @@ class OperationQueue:
                 "wait for some of them, or send from fewer tasks"
             )
         group.queued_ms = self.window.served_ms
-        self._has_backlog |= group.wants_receipt  # or `fold` might take all groups together
+        self._has_backlog |= group.wants_receipt  # keeps `fold` from taking all groups together
         self._put(group)
 
     def put_back(self, groups: Sequence[Group]) -> None:
         """Return groups to the front, even if the queue is full: they were accepted before."""
         self._has_backlog = True
-        # An owner that has nothing else waiting keeps its rank, so the first deferred one is next.
-        ranks = {line: at for at, line in enumerate(dict.fromkeys(one.line for one in groups))}
-        for group in sorted(groups, key=lambda one: (ranks[one.line], -one.ticket)):
+        # Restore the lines in their given order. Each group goes to the front of its line, so the
+        # newest group of a line must go first.
+        lines = dict.fromkeys(group.line for group in groups)
+        ranks = {line: rank for rank, line in enumerate(lines)}
+        for group in sorted(groups, key=lambda group: (ranks[group.line], -group.ticket)):
             self._put(group, is_urgent=True)
 
     def withdraw(self, ticket: int) -> bool:
@@ -257,7 +275,7 @@ class OperationQueue:
         if (group := self.groups.get(ticket)) is None:
             return False
         self._remove(group)
-        # Callers that cancel have deadlines too, which this queue is not told.
+        # A caller that cancels after a long wait has probably hit a deadline of its own.
         if self._waited_ms(group) > WAIT_MS_MAX:
             self._overloaded.charge(group.owner, inf, self._now_ms)
         return not group.done
@@ -272,7 +290,9 @@ class OperationQueue:
         Replicas defer whatever follows a few expensive operations. So while there is a backlog,
         cheap calls go first in their envelope. Otherwise a lease could end while its renewal waits.
         """
-        self._now_ms, limits, room_bytes = now_ms, self._limits, self._room_bytes()
+        self._now_ms = now_ms
+        limits = self._limits
+        room_bytes = self._room_bytes()
         count_max = count_max or limits.envelope_operations_max
         weight_bytes = self._weight_bytes
         is_plain = len(self._turns.lines) == 1 and not self._has_backlog
@@ -286,7 +306,8 @@ class OperationQueue:
             taken.sort(key=_may_be_expensive)
         if taken:
             self.window.add(taken[0].ticket, weight_bytes, now_ms)
-            self._overtaking = self._overtaking if room_bytes else taken[0].ticket
+            if not room_bytes:
+                self._overtaking = taken[0].ticket
         return tuple(taken)
 
     def drain(self) -> list[Group]:
@@ -318,11 +339,14 @@ class OperationQueue:
             count_left -= len(group.encoded)
             bytes_left -= group.size_bytes
             weight_bytes += group.weight_bytes
-        renewals = [one for one in taken if one.line[1] and type(one.operations[0]) in _RENEWING]
-        # A request has one reply, so they would wait for a large result. They take the next one.
-        if renewals and any(_may_be_expensive(one) for one in taken if not one.line[1]):
+        renewals = [
+            group for group in taken if type(group.operations[0]) in _RENEWING and group.is_vital
+        ]
+        # A request has a single reply, so a large result would delay the renewals. Send them in the
+        # next request instead.
+        if renewals and any(_may_be_expensive(group) for group in taken if not group.is_vital):
             self.put_back(renewals)
-            taken = [one for one in taken if one.ticket not in self.groups]
+            taken = [group for group in taken if group.ticket not in self.groups]
         return taken, weight_bytes
 
     def _room_bytes(self) -> float:
@@ -332,7 +356,10 @@ class OperationQueue:
         if only_vital:
             heads = (own[0] for (_, is_vital), own in self._turns.lines.items() if is_vital)
             return self.groups.get(min(heads, default=0))
-        return self.groups[self._turns.peek()[1]] if self.groups else None
+        if not self.groups:
+            return None
+        _, ticket = self._turns.peek()
+        return self.groups[ticket]
 
     def _put(self, group: Group, *, is_urgent: bool = False) -> None:
         if group.due_ms < self.due_ms or not self.groups:
@@ -356,7 +383,7 @@ class OperationQueue:
     def _is_too_late(self, group: Group) -> bool:
         """True if its answer would probably be late, and younger calls need its place."""
         left_ms = group.began_ms + (group.timeout_ms or inf) - self._now_ms
-        if left_ms > 2 * self.window.usual_ms or group.done or group.line[1]:
+        if left_ms > 2 * self.window.usual_ms or group.done or group.is_vital:
             return False
         is_overloaded = self._overloaded.wait_ms(group.owner, self._now_ms) > 0
         return is_overloaded and left_ms < self._waited_ms(group)
@@ -369,7 +396,9 @@ def users_of(groups: Sequence[Group]) -> list[bytes]:
         for owner in {group.owner for group in groups}
         if owner and owner.kind == "user"
     }
-    return [names.get(one.owner, b"") for one in groups for _ in one.encoded] if names else []
+    if not names:
+        return []
+    return [names.get(group.owner, b"") for group in groups for _ in group.encoded]
 
 
 def shed(group: Group, message: str) -> Shed:
@@ -379,8 +408,8 @@ def shed(group: Group, message: str) -> Shed:
 
 def _may_be_expensive(group: Group) -> bool:
     return not all(
-        not one.prev_kv if type(one) is PutRequest else type(one) in _CHEAP
-        for one in group.operations
+        not operation.prev_kv if type(operation) is PutRequest else type(operation) in _CHEAP
+        for operation in group.operations
     )
 
 
@@ -423,7 +452,8 @@ def _field_at(value: object, path: str) -> str:
             if isinstance(value, msgspec.Struct):
                 tag = ("type",) if value.__struct_config__.tag is not None else ()
                 field = (*tag, *value.__struct_fields__)[index]
-                name, value = f"{type(value).__name__}.{field}", getattr(value, field, None)
+                name = f"{type(value).__name__}.{field}"
+                value = getattr(value, field, None)
             elif isinstance(value, list | tuple):
                 value = value[index]
     return name

@@ -1,4 +1,9 @@
-"""The possible outcomes of the operations that were submitted under one ticket."""
+"""The ways in which a client's call can end.
+
+`SessionCore` gives each call a ticket, a number under which it later reports one of these outcomes.
+`Driver` turns the outcome into a result or an exception. The outcomes differ in whether the
+operations were executed, because that decides whether the caller may safely repeat them.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ class Declined(Struct, frozen=True):
 
 
 class Shed(Declined, frozen=True):
-    """The operations were never sent, because too many of their owner's wait in this client."""
+    """The operations were never sent, because their owner has too many calls in the queue."""
 
     owner: Owner | None
 
@@ -31,7 +36,7 @@ class Unknown(Struct, frozen=True):
 
 
 class Broken(Struct, frozen=True):
-    """f+1 replicas signed an answer that does not fit the operations."""
+    """Enough replicas signed the same answer, but the answer does not fit the operations."""
 
     message: str
 

@@ -1,7 +1,8 @@
-"""Chooses the size of the pages that are read at a fixed revision.
+"""Chooses the page size for a client that reads a large range of keys page by page.
 
-Large pages cost less for each byte, but large replies wait behind them. So their size follows the
-network: it starts small, and aims at a transfer time of half of `Limits.read_ms`.
+Large pages cost less per byte, but they delay other large replies on the same connection. So the
+size adapts to the network. It starts small, and aims at a transfer time of half of
+`Limits.read_ms`. reads.py applies it to pages that are read at a fixed revision.
 """
 
 from __future__ import annotations
@@ -16,11 +17,11 @@ from dwcp.wire.operations import Operation, PageRequest
 
 PAGE_BYTES_MIN: Final = 64 * 1024
 GROWTH_MAX: Final = 4
-"""A network may let a short burst pass much faster than a long one."""
+"""Limits each step of growth, because a network may pass a short burst faster than a long one."""
 
 
 def fixed_page(operations: Sequence[Operation]) -> PageRequest | None:
-    """The only operation, if it asks for a page at a fixed revision."""
+    """Return the request if `operations` is a single request for a page at a fixed revision."""
     only = operations[0]
     if len(operations) == 1 and type(only) is PageRequest and only.revision > 0:
         return only
@@ -35,7 +36,7 @@ class PageSize:
         self._size_bytes = PAGE_BYTES_MIN
 
     def apply(self, request: PageRequest, in_flight: int) -> PageRequest:
-        """Set the size of a request, which is one of `in_flight`."""
+        """Set the size of a request. `in_flight` counts the pending pages, including this one."""
         # Pages in flight share the network, and a member's limit for unsent replies.
         return replace(request, size_bytes=max(self._size_bytes // in_flight, PAGE_BYTES_MIN))
 

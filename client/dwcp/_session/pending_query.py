@@ -1,4 +1,10 @@
-"""A query in flight, and the replies that it has collected. reads.py has the rules."""
+"""A query in flight, and the replies that it has collected.
+
+A query is a signed request with reads that bypass the log. One member, the *source*, is asked for
+the results. The others may send only a signed hash. Each valid reply is a *vote*, and reads.py
+decides when enough votes agree. A query is of one of three kinds: "fast" (linearizable),
+"serializable" (possibly stale), or "page" (a part of a range at a fixed revision).
+"""
 
 from __future__ import annotations
 
@@ -47,7 +53,7 @@ class PendingQuery(Struct, kw_only=True):
     """
 
     query: Query
-    """In the form for all members but the `source`."""
+    """The query as it is sent to members other than the `source`."""
     request: bytes
     kind: ReadKind
     page: PageRequest | None
@@ -66,7 +72,7 @@ class PendingQuery(Struct, kw_only=True):
     """What the client had verified when it signed the query."""
     votes: dict[int, list[QueryReply]] = field(default_factory=dict)
     copies: dict[bytes, Copy] = field(default_factory=dict)
-    """By their hashes, which this client has computed."""
+    """The results received so far, by the hash that this client has computed for them."""
     busy: set[int] = field(default_factory=set)
     withdrawn: set[int] = field(default_factory=set)
     outdated: dict[int, int] = field(default_factory=dict)
@@ -81,7 +87,7 @@ class PendingQuery(Struct, kw_only=True):
 
     @property
     def due_ms(self) -> int:
-        """The time at which something has to be done."""
+        """The time at which to ask more members, or to give up."""
         if self.download is not None:
             return self.download.due_ms
         return self.widen_ms if self.others else self.deadline_ms
@@ -91,8 +97,9 @@ class PendingQuery(Struct, kw_only=True):
         """The revision of the accepted answer."""
         if self.page is None:
             return self.accepted[0].revision
-        # An honest member has reached the lowest, and has read the requested revision.
-        return max(min(reply.revision for reply in self.accepted), self.page.revision)
+        # An honest member has reached both the lowest reported revision and the requested one.
+        lowest = min(reply.revision for reply in self.accepted)
+        return max(lowest, self.page.revision)
 
     def with_hash(self, reply: QueryReply) -> QueryReply:
         """The reply with the real hash of its results, if it has any."""
@@ -120,7 +127,7 @@ class PendingQuery(Struct, kw_only=True):
         return self.copies.get(self.accepted[0].hash)
 
     def content(self, reply: QueryReply) -> Content:
-        """What equal replies share. A page is the same however far its member has come."""
+        """The part of a reply that must match. A page does not depend on the member's revision."""
         return (reply.revision if self.page is None else self.page.revision, reply.hash)
 
     def equal_replies(self) -> Iterable[tuple[QueryReply, ...]]:
@@ -132,7 +139,7 @@ class PendingQuery(Struct, kw_only=True):
         return map(tuple, by_content.values())
 
     def supporters(self, reply: QueryReply, index: int) -> set[int]:
-        """The members that agree with a reply, which an honest one gave at `index` or later.
+        """The members that agree with `reply`. An honest member gave it at `index` or later.
 
         In a fast read, a member with an older state agrees that the reply is new enough. An equal
         revision alone does not show that: leases and rights change without a new one.
@@ -149,7 +156,9 @@ class PendingQuery(Struct, kw_only=True):
     def holders(self) -> set[int]:
         """The members that have signed the accepted hash."""
         accepted = self.accepted[0].hash
-        return {m for m, own in self.votes.items() for vote in own if vote.hash == accepted}
+        return {
+            member for member, own in self.votes.items() for vote in own if vote.hash == accepted
+        }
 
     def contradict(self, first: QueryReply, second: QueryReply) -> bool:
         """True if one of two replies must be a lie: same state, different contents.
@@ -163,8 +172,11 @@ class PendingQuery(Struct, kw_only=True):
         first = self.with_results(first)
         second = self.with_results(second)
         results = (*(results_of(first.results) or ()), *(results_of(second.results) or ()))
-        # A hash may hide a failure among several results. A failure alone is too short for a hash.
-        if (first.is_hash_only or second.is_hash_only) and (max(self.order) or not results):
+        # If the query has several reads, a hash may hide the failure of one of them. The failure of
+        # a single read is so short that it is never sent as a hash.
+        lacks_results = first.is_hash_only or second.is_hash_only
+        has_several_reads = max(self.order) > 0
+        if lacks_results and (has_several_reads or not results):
             return False
         return set(map(type, results)) <= {RangeResponse, TxnResponse, PageResponse}
 

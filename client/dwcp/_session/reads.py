@@ -1,5 +1,8 @@
 """Reads that bypass the log. They succeed if enough members agree.
 
+The reads of concurrent calls are *folded* into one signed request, a *query*. Up to f members may
+lie, so the client compares the replies of several.
+
     add ──> waiting ──fold──> asked ──enough equal replies──> Answered
                                  └──too few can be equal, or too late──> through the log
 
@@ -8,8 +11,8 @@ quorum whose replies show that state or an older one. A member replies only afte
 it had voted to commit. Whatever anybody saw before the read began was committed by a quorum, and
 two quorums share an honest member. So the result includes it.
 
-Under Crash trust one reply does: only the leader answers a linearizable read, after a quorum has
-confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Others say Busy.
+Under Crash trust nobody lies, so one reply is enough. The leader answers after a quorum has
+confirmed that it still leads (the read index; Ongaro 2014, section 6.4). Other members say Busy.
 
 *A serializable read* takes f+1 replies: one honest replica held this state. It may be old.
 
@@ -29,7 +32,7 @@ earlier replies still count. As a last resort, the read goes through the log.
 A member counts as silent only once all but f have replied. Until then, the delay comes from our own
 link or from the size of the replies, and the log would send the same bytes again.
 
-Sans-IO, like session.py, which owns a `Reads`.
+This module does no I/O. Its owner, `SessionCore`, supplies the time and passes on the queries.
 """
 
 from __future__ import annotations
@@ -92,7 +95,7 @@ SETTLED_MAX: Final = 64
 SETTLED_BYTES_MAX: Final = 64 * 1024
 """Larger answers are not kept, so late lies about them go unreported."""
 COPIES_BYTES_MAX: Final = 8 * 1024 * 1024
-"""The limit for the results that repeat others in one query. A gateway encodes them all at once."""
+"""Equal reads share one result. This limits the copies, which a gateway must encode all at once."""
 
 _KINDS: Final[tuple[ReadKind, ...]] = ("page", "serializable", "fast")
 
@@ -125,8 +128,10 @@ class Reads:
         self._sources = sources
         limits = sources.limits
         self._members: Sequence[int] = ()
-        """Those that were connected at the last poll."""
-        self._read_ms = limits.read_ms + self._is_crash_trust * transfer_ms(TLS_RECORD_BYTES)
+        """The members that were connected at the last poll."""
+        self._read_ms = limits.read_ms
+        if self._is_crash_trust:
+            self._read_ms += transfer_ms(TLS_RECORD_BYTES)
         self._signer = signer
         self._checker = checker
         self._limits = limits
@@ -321,8 +326,8 @@ class Reads:
     # --- inside --------------------------------------------------------------------------------
 
     def _may_send(self, queue: OperationQueue) -> bool:
-        # Each kind always has one place: fast reads keep theirs for long if a quorum is silent.
-        # Pages have places of their own.
+        # Each kind may always have one query in flight. Otherwise fast reads that wait for a silent
+        # quorum would block serializable reads. Pages are counted separately.
         pages = self._waiting["page"]
         in_flight = sum([asked.page is None for asked in self._asked.values()])
         has_room = queue is pages or in_flight < self._limits.in_flight_max or not queue.window.sent
@@ -340,7 +345,8 @@ class Reads:
         Any epoch's reply shows a true state. But only a member that has entered the newest epoch
         is sure to have executed all earlier ones, as a fast read requires.
         """
-        asked.votes, epoch = self._checker.counted(asked.votes), self._checker.epoch
+        asked.votes = self._checker.counted(asked.votes)
+        epoch = self._checker.epoch
         asked.waits_for &= self._checker.members
         if asked.kind == "fast" and any(own[0].epoch != epoch for own in asked.votes.values()):
             asked.votes = {m: own for m, own in asked.votes.items() if own[0].epoch == epoch}
@@ -368,7 +374,7 @@ class Reads:
     ) -> None:
         positions: dict[bytes, int] = {}
         order = [
-            positions.setdefault(one, len(positions)) for group in groups for one in group.encoded
+            positions.setdefault(read, len(positions)) for group in groups for read in group.encoded
         ]
         queue = self._waiting[kind]
         page = fixed_page(groups[0].operations) if kind == "page" else None
@@ -382,16 +388,17 @@ class Reads:
         is_for_leader = kind == "fast" and self._is_crash_trust
         candidates = targets if is_for_leader and targets else members
         source = self._sources.choose(candidates, preferred=targets)
-        if len(targets) < self._replies_needed(kind=kind) or not self._sent[kind] % ASK_ALL_EVERY:
+        is_time_to_ask_all = self._sent[kind] % ASK_ALL_EVERY == 0
+        if len(targets) < self._replies_needed(kind=kind) or is_time_to_ask_all:
             targets = set(members)
         targets.add(source)
         for_others = replace(query, hash_only=not is_for_leader)
         read_ms = self._limits.read_ms
         timeout_ms = max(read_ms, *[group.timeout_ms for group in groups])
         # With a backlog, all members are slow, and asking more of them would double the work.
-        slow_ms = (
-            round(min(2 * queue.window.usual_ms, self._limits.retry_ms)) if queue.groups else 0
-        )
+        slow_ms = 0
+        if queue.groups:
+            slow_ms = round(min(2 * queue.window.usual_ms, self._limits.retry_ms))
         request = query.digest()
         self._asked[request] = PendingQuery(
             query=for_others,
@@ -527,7 +534,8 @@ class Reads:
             self._fall_back(asked, "too-large")
             return
         self._remove(asked)
-        if age_s := agreed_highest((reply.age_s for reply in asked.accepted), self._checker.f, 0):
+        age_s = agreed_highest((reply.age_s for reply in asked.accepted), self._checker.f, 0)
+        if age_s:
             results = tuple(_aged(result, age_s) for result in results)
         self._share_out(asked, results)
         self._answered.append(asked)
@@ -556,7 +564,8 @@ class Reads:
         revision = asked.revision
         deferred: list[Group] = []
         for group in asked.groups:
-            start, end = end, end + len(group.operations)
+            start = end
+            end += len(group.operations)
             own = results[start:end]
             if group.ticket in asked.withdrawn:
                 continue
@@ -589,20 +598,24 @@ class Reads:
         self._order((group for group in asked.groups if group.ticket not in asked.withdrawn), why)
 
     def _order(self, groups: Iterable[Group], why: str) -> None:
+        """Hand reads back to the session, which sends them through the log."""
         for group in groups:
             self._out.ordered.append(group)
             self.counts[why] += 1
 
 
 def _may_be_page(reply: QueryReply) -> bool:
-    """False for a failure. Honest members always send one whole, because it is small."""
+    """False if the reply is a failure. Failures are small, so honest members never hash them."""
     if reply.is_hash_only or len(reply.results) > SMALL_RESULTS_BYTES:
         return True
     return [type(result) for result in results_of(reply.results) or ()] == [PageResponse]
 
 
 def _aged(result: Result, age_s: int) -> Result:
-    """Members must agree on a lease's remaining time, so they name it as of their last entry."""
+    """Subtract the age of the last log entry from a lease's remaining time.
+
+    Members report that time as of their last entry, because their replies must be equal.
+    """
     if type(result) is LeaseTimeToLiveResponse and result.ttl > 0:
         return replace(result, ttl=max(1, result.ttl - age_s))
     return result

@@ -1,9 +1,11 @@
 """Checks replies, and accepts an answer once f+1 replicas have signed the same one.
 
 At most f of the replicas lie, so among f+1 that agree at least one is honest, and an
-honest replica answers only what was executed at `final`. A reply from the primary alone is not
-enough, and neither is a majority of the replies so far. Replies with invalid signatures are
-ignored.
+honest replica answers only after the request's log entry is final. A reply from the primary alone
+is not enough, and neither is a majority of the replies so far. Replies with invalid signatures are
+ignored. Up to d members (`refusals_max`) may refuse a request that the others execute.
+
+Each version of the cluster's membership is an *epoch*, and is described by a signed *record*.
 
 The newest verified record alone decides whose signatures count and how many are needed. The epoch
 that a message names only says how to check its signature. Otherwise a sender could choose an old
@@ -158,7 +160,7 @@ class ReplyChecker:
         self.f = liars(members, record.trust)
         self.faulty_max = faulty_max(members, record.trust)
         self.refusals_max = self.faulty_max if self.f else 0
-        """So many may refuse what the others execute: liars, or a zone that is cut off."""
+        """How many members may refuse a request that others execute: liars, or an isolated zone."""
         self.quorum = quorum(members, record.trust)
         self.wants_proof = record.trust == "Crash"
         self.needed = self.f + 1
@@ -191,7 +193,7 @@ class ReplyChecker:
 
     @property
     def position(self) -> Position:
-        """How far the cluster has come, by everything that was verified so far."""
+        """The furthest point in the cluster's history that this client has verified."""
         return self.history.position(self.records.current)
 
     @property
@@ -298,24 +300,27 @@ def results_of(results: bytes) -> tuple[Result, ...] | None:
         return None
 
 
-def contradict(one: Reply, other: Reply) -> bool:
+def contradict(first: Reply, second: Reply) -> bool:
     """True if one of two answers to the same request must be a lie.
 
-    An envelope is executed once. An EnvelopeFailure may say that the envelope was refused as a
-    whole, which can happen at an index besides the one where it was executed; or that its results
-    are dropped, which names the first index. Single results may be dropped too. Honest members
-    give different answers to a command if the user's machine is not deterministic. The same holds
-    for the words of its refusal, so only the code of a failure is compared.
+    An envelope is executed only once, but honest answers can still differ:
+
+    - A copy of the envelope can be refused at another index than the one where it was executed.
+    - A member may no longer keep some or all of the results.
+    - A user's state machine may not be deterministic. Its results may then differ, and so may its
+      error messages. For that reason only the code of a failure is compared.
     """
-    if content_of(one) == content_of(other) or _without_messages(one) == _without_messages(other):
+    if content_of(first) == content_of(second) or _without_messages(first) == _without_messages(
+        second
+    ):
         return False
-    kinds = [set(map(type, results_of(reply.results) or ())) for reply in (one, other)]
+    kinds = [set(map(type, results_of(reply.results) or ())) for reply in (first, second)]
     if Dropped in kinds[0] | kinds[1] or CommandResult in kinds[0] & kinds[1]:
         return False
-    failures = [_envelope_failure(reply) for reply in (one, other)]
+    failures = [_envelope_failure(reply) for reply in (first, second)]
     if any(failure is not None and failure.code == ANSWER_DROPPED for failure in failures):
         return False
-    return one.index == other.index or failures == [None, None]
+    return first.index == second.index or failures == [None, None]
 
 
 def _without_messages(reply: Reply) -> tuple[int, int, object]:
@@ -389,12 +394,14 @@ class Collector:
         if self.answer is not None or not self._rejected:
             return None
         self._rejected = self._checker.counted(self._rejected)
-        for reason, count in Counter(r.reason for r in self._rejected.values()).items():
+        for reason, count in Counter(
+            rejected.reason for rejected in self._rejected.values()
+        ).items():
             # Faulty members alone must not be able to end a request.
             if count > self._checker.refusals_max:
                 return Rejection(reason, message_for(reason, self._rejected.values()))
         if len(self._rejected) >= self._checker.quorum:
-            reasons = sorted({r.reason for r in self._rejected.values()})
+            reasons = sorted({rejected.reason for rejected in self._rejected.values()})
             return Rejection(MIXED, f"the members rejected it for different reasons: {reasons}")
         return None
 
@@ -526,4 +533,5 @@ class SettledRequests:
         self._collectors[collector.request] = (collector, size_bytes)
         self._bytes += size_bytes
         while len(self._collectors) > self._requests_max or self._bytes > self._bytes_max:
-            self._bytes -= self._collectors.popitem(last=False)[1][1]
+            _, (_, oldest_bytes) = self._collectors.popitem(last=False)
+            self._bytes -= oldest_bytes

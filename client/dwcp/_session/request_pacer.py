@@ -20,7 +20,7 @@ that is due, or with a full request.
 Very many callers are split over a few requests. The client then prepares one request while the
 replicas work on another, instead of both waiting for each other.
 
-Sans-IO, like session.py.
+This module does no I/O and reads no clock. session.py and reads.py supply the time.
 """
 
 from __future__ import annotations
@@ -41,10 +41,12 @@ FAR_MS: Final = 50
 """A leader counts as far away if its fastest answer took longer than this. Load also delays
 answers, but rarely the fastest one."""
 LATE: Final = 3
+"""A request that takes this many times as long as usual no longer blocks the next one."""
 FULL_ENVELOPE: Final = 320
 FULL_QUERY: Final = 96
 """With this many callers, a request's overhead is small beside the cost of its operations."""
 OVERLAP_MAX: Final = 3
+"""A full request is sent at once while fewer than this many requests are in flight."""
 
 
 class RequestPacer:
@@ -59,8 +61,11 @@ class RequestPacer:
         self._full = full
         self._usual_ms = 0.0
         self._quickest_ms = math.inf
-        self._expected = self._seen = 0
+        self._expected = 0
+        """How many callers the next request waits for."""
+        self._seen = 0
         self._until_ms = 0
+        """When to stop waiting for the expected callers."""
         self._sent_ms = 0
 
     def leader_changed(self) -> None:
@@ -94,7 +99,8 @@ class RequestPacer:
         """When to send `waiting` operations while `out` requests are in flight."""
         if not self._apart_ms or (waiting >= self._full and out < OVERLAP_MAX):
             return 0
-        due_ms = max(earliest_ms, 0 if waiting >= self._expected else self._until_ms)
+        gathered_ms = 0 if waiting >= self._expected else self._until_ms
+        due_ms = max(earliest_ms, gathered_ms)
         if out:
             due_ms = max(due_ms, self._sent_ms + self._gap_ms())
         return due_ms

@@ -17,6 +17,7 @@ SAMPLE_BYTES_MAX: Final = 64 * 1024
 """Larger requests are too expensive as a sample, and their times are not comparable."""
 FACTOR: Final = 1.5
 SLACK_MS: Final = 2
+"""A request may take FACTOR times as long as the sample, plus SLACK_MS. Any more is lost time."""
 LOST_MS_MAX: Final = 750
 """How much time a client loses, compared with the sample, before it sends everything to all."""
 DISTRUST_MS: Final = 10_000
@@ -51,8 +52,10 @@ class RequestSampler:
         span_ms = min(took_ms, now_ms - self._answered_ms)  # requests overlap
         self._answered_ms = now_ms
         self._waited_ms += span_ms
-        lost = 1 - (FACTOR * self._sample_ms + SLACK_MS) / max(took_ms, 1)
-        self._lost_ms = max(0.0, self._lost_ms + span_ms * max(-1.0, lost))
+        allowed_ms = FACTOR * self._sample_ms + SLACK_MS
+        # The share is negative for a quick answer, which makes up for earlier slow answers.
+        lost_share = max(-1.0, 1 - allowed_ms / max(took_ms, 1))
+        self._lost_ms = max(0.0, self._lost_ms + span_ms * lost_share)
         if self._lost_ms > LOST_MS_MAX:
             self._lost_ms = 0.0
             self._distrust_until_ms = now_ms + DISTRUST_MS

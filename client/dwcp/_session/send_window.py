@@ -7,7 +7,7 @@ The rule is that of FAST TCP (Wei, Jin, Low and Hegde 2006): scale what was in f
 of the allowed time to the measured one, and add a constant. The constant makes clients that
 compete end up with equal windows.
 
-Sans-IO, like session.py.
+This module does no I/O and reads no clock. Each `OperationQueue` has one window.
 """
 
 from __future__ import annotations
@@ -20,13 +20,15 @@ INITIAL_BYTES: Final = 64 * 1024
 QUEUED_MS: Final = 250
 """An answer may take this much longer than twice the quickest one."""
 QUICKEST_MS_MAX: Final = 500
-"""A client that starts during an overload never sees a quick answer."""
+"""Caps the quickest time, because a client that starts during an overload sees no quick answer."""
 NEWEST_SHARE: Final = 4
+"""The newest answer has a weight of 1/4 in the moving average `usual_ms`."""
 LARGE_BYTES: Final = 256 * 1024
 LARGE_IN_FLIGHT: Final = 4
-"""A large value can fill the window alone. Links would then idle while the members vote on it.
+"""This many requests may be in flight even if large values have filled the window.
 
-An answer takes three exchanges among the members, so a fourth value must be on its way.
+Otherwise the links would be idle while the members vote. An answer takes three exchanges among the
+members, so a fourth value must be on its way.
 """
 
 
@@ -39,17 +41,21 @@ class SendWindow:
         self.served_ms = 0.0
         """A clock that runs only while the members answer, and so stops for a leader change."""
         self.sent: dict[int, tuple[int, int, int]] = {}
-        """Each request's bytes, all bytes in flight when it left, and that time."""
-        self._used_bytes = self._answered_ms = 0
+        """For each request: its size, the bytes in flight including it, and when it was sent."""
+        self._used_bytes = 0
+        self._answered_ms = 0
         self._quickest_ms = QUICKEST_MS_MAX
 
     @property
     def room_bytes(self) -> float:
-        """How large the next request may be, or 0. Two requests overlap, so nobody is idle."""
+        """How large the next request may be, or 0 if the window is full."""
         left = self.size_bytes - self._used_bytes
         if len(self.sent) < LARGE_IN_FLIGHT and self._used_bytes >= LARGE_BYTES:
             left = max(left, BYTES_MIN)  # enough for one more call, and not for a batch
-        return 0 if left < BYTES_MIN else min(left, max(self.size_bytes / 2, BYTES_MIN))
+        if left < BYTES_MIN:
+            return 0
+        # A request gets half of the window, so that the client and the members work in parallel.
+        return min(left, max(self.size_bytes / 2, BYTES_MIN))
 
     def add(self, ticket: int, size_bytes: int, now_ms: int) -> None:
         """A request has left."""
@@ -57,7 +63,7 @@ class SendWindow:
         self.sent[ticket] = size_bytes, self._used_bytes, now_ms
 
     def remove(self, ticket: int, answered_ms: int | None = None) -> None:
-        """A request was answered at this time, or else given up."""
+        """Remove a request and adapt the window. `answered_ms` is None if it got no answer."""
         size_bytes, used_bytes, sent_ms = self.sent.pop(ticket)
         self._used_bytes -= size_bytes
         if answered_ms is None:
@@ -67,7 +73,9 @@ class SendWindow:
         self.usual_ms += (took_ms - self.usual_ms) / NEWEST_SHARE
         self._answered_ms = answered_ms
         # If even a small window is slow, a disk or a link may have become slower for good.
-        forgotten_ms = self.size_bytes < 4 * BYTES_MIN
+        forgotten_ms = 1 if self.size_bytes < 4 * BYTES_MIN else 0
         self._quickest_ms = min(self._quickest_ms + forgotten_ms, took_ms, QUICKEST_MS_MAX)
         ratio = (2 * self._quickest_ms + QUEUED_MS) / took_ms
-        self.size_bytes = max(used_bytes * ratio + BYTES_MIN, self.size_bytes if ratio > 1 else 0)
+        # A quick answer never shrinks the window, even if little was in flight.
+        floor_bytes = self.size_bytes if ratio > 1 else 0
+        self.size_bytes = max(used_bytes * ratio + BYTES_MIN, floor_bytes)

@@ -1,9 +1,9 @@
 """Chooses the member that sends large data. The others send only its signed hash.
 
-A client needs the word of f+1 members, but the bytes only once (Castro and Liskov 1999, section
-5.1). Reads, replies from the log and watches all ask the nearest member for the data, and the
-others for the hash at the same time. Data counts only if it has the hash that f+1 members signed.
-So nothing here affects safety: a bad choice costs only time and traffic.
+Up to f members may lie, so f+1 must vouch for an answer. But the client needs the bytes only once
+(Castro and Liskov 1999, section 5.1). It asks the nearest member, the *source*, for the data, and
+the others for the hash. Data counts only if it has the hash that f+1 members signed. So nothing
+here affects safety: a bad choice costs only time and traffic.
 
 Usually the data arrives before the hashes. Otherwise a `Download` begins:
 
@@ -15,7 +15,7 @@ Earlier sources may still finish, because the slow link may be the client's own.
 failed is avoided for a while, so it cannot delay every answer. One that was slow counts as farther
 away: a busy neighbour may still be quicker than another region.
 
-Sans-IO, like session.py.
+Reads, replies from the log and watches all use this module. It does no I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from dwcp._session.operation_queue import Limits
 
 AVOIDED_MS: Final = 10_000
 SLOW_MEMORY_FACTOR: Final = 20
-"""A source counts as slow this many times as long as the client has waited for it."""
+"""After a slow delivery, the source counts as slow for the waiting time multiplied by this."""
 SLOW_MS_MIN: Final = 20
 SLOW_BYTES_PER_MS: Final = 20_000
 """A source is slow if it needs SLOW_MS_MIN more than this rate allows."""
@@ -116,7 +116,10 @@ class Download:
         self._last_asked_ms = sources.now_ms
         usual_ms = max(sources.limits.retry_ms, 2 * sources.last_download_ms)
         # A liar that trickles looks like a slow link, so most of the time is kept for the others.
-        self._sending_ms = min(usual_ms, timeout_ms // 3 or sources.limits.retry_ms_max)
+        sending_ms_max = timeout_ms // 3
+        if not sending_ms_max:
+            sending_ms_max = sources.limits.retry_ms_max
+        self._sending_ms = min(usual_ms, sending_ms_max)
 
     def next_source(self, awaited: set[int], candidates: set[int], faulty_max: int) -> int | None:
         """The candidate to ask for the data now, if any. `awaited` members may still send it."""

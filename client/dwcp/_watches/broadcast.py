@@ -9,10 +9,11 @@ The client opens few streams, however many watches it has. Each event is verifie
 A watch that starts in the past, or whose consumer was slow, catches up on its own stream. That
 stream is merged into a wider one as soon as the wider one has all the following events. Above
 STREAMS_MAX, one stream that covers all watched keys replaces the others. If this client may not
-read all of those keys, each watch goes back to its own stream. So does it for a revision
-that is too large for the shared stream, which therefore ends only the watches that need it all.
+read all of those keys, each watch goes back to its own stream. The same happens if a revision is
+too large for the shared stream. Such a revision then ends only the watches that need all of it.
 
-`position` is always a revision up to which everything is delivered. Sans-IO, like session.py.
+A `position` is a revision up to which all events are delivered. This module does no I/O:
+subscription.py, the *shell*, connects it to the network.
 """
 
 from __future__ import annotations
@@ -55,11 +56,18 @@ class Interest(Struct, frozen=True):
     @property
     def end(self) -> bytes | None:
         """The first key after the interval; None when it has no end."""
-        return None if self.range_end == ALL else self.range_end or self.key + b"\0"
+        if self.range_end == ALL:
+            return None
+        if not self.range_end:
+            return self.key + b"\0"
+        return self.range_end
 
     def contains(self, key: bytes) -> bool:
         """True when the key is in the interval."""
-        return key >= self.key and ((end := self.end) is None or key < end)
+        if key < self.key:
+            return False
+        end = self.end
+        return end is None or key < end
 
     def covers(self, other: Interest) -> bool:
         """True if a watch with this interest gets every event that the other one would."""
@@ -153,10 +161,10 @@ def _common_prefix(interest: Interest) -> bytes:
     """A prefix that all keys in the interval share."""
     first = interest.key[:PREFIX_BYTES_MAX]
     end = interest.end or b""
-    pairs = enumerate(zip(first, end, strict=False))
-    return first[
-        : next((at for at, (one, other) in pairs if one != other), min(len(first), len(end)))
-    ]
+    for index, (first_byte, end_byte) in enumerate(zip(first, end, strict=False)):
+        if first_byte != end_byte:
+            return first[:index]
+    return first[: len(end)]
 
 
 def _filtered(
@@ -217,13 +225,13 @@ class EventStream:
         if response.events:
             self._keep(response)
         wanted = self.progress_wanted.items()
-        due = {one: None for one, revision in wanted if revision <= response.revision}
+        due = {waiting: None for waiting, revision in wanted if revision <= response.revision}
         for subscriber in due:
             del self.progress_wanted[subscriber]
         if now_s - self._progress_sent_s >= PROGRESS_S:
             self._progress_sent_s = now_s
             busy = set(notified)
-            due |= {one: None for one in self.subscribers if one not in busy}
+            due |= {idle: None for idle in self.subscribers if idle not in busy}
         for subscriber in due:
             # a watch that starts in the future needs no earlier events
             subscriber.take(WatchResponse(max(response.revision, subscriber.position), ()))
@@ -253,13 +261,13 @@ class Streams:
         self._progress_wanted: dict[Subscriber, int] = {}
         """The open progress requests of subscribers that are on no stream at the moment."""
         self._common_from: float = 0
-        """A stream for all watches would fail below this position. Infinite if it lacks rights."""
+        """A stream for all watches would fail below this position. Infinite if access is denied."""
 
     def __len__(self) -> int:
         return len(self._streams)
 
     def add(self, subscriber: Subscriber, *, resumes: bool = True) -> None:
-        """Subscribe to all events after the subscriber's position. `resumes` as in Pull."""
+        """Subscribe to all events after the subscriber's position. See `Pull.resumes`."""
         if (stream := self._find(subscriber)) is not None:
             return self._join(stream, subscriber)
         wanted = subscriber.interest
@@ -405,7 +413,7 @@ class Streams:
             self._core.remove(stream.number)
 
     def _denied(self, stream: EventStream, denied: WatchEnded) -> None:
-        """Fail the watches that need all that was denied. The others may still get their part."""
+        """Fail the watches that need the whole refused stream. Retry the narrower watches."""
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
         if denied.code == Code.PERMISSION_DENIED:
@@ -428,9 +436,9 @@ class Streams:
 def _common_interest(interests: Iterable[Interest]) -> Interest:
     """All keys with the common prefix of these interests, so later watches can join, too."""
     all_interests = list(interests)
-    ends = [one.end for one in all_interests]
-    end = ALL if None in ends else max(one for one in ends if one is not None)
-    first = min(one.key for one in all_interests)
+    ends = [interest.end for interest in all_interests]
+    end = ALL if None in ends else max(bound for bound in ends if bound is not None)
+    first = min(interest.key for interest in all_interests)
     prefix = _common_prefix(Interest(first, end))
-    prev_kv = any(one.prev_kv for one in all_interests)
+    prev_kv = any(interest.prev_kv for interest in all_interests)
     return Interest(prefix or ALL, prefix_end(prefix), prev_kv=prev_kv)

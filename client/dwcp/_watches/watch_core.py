@@ -1,7 +1,8 @@
-"""The core of a watch: an event is delivered, in order, once f+1 replicas report the same.
+"""Verifies the events of watches. An event is delivered, in order, once f+1 members report it.
 
-The client pulls from each replica separately (wire/watch.py). Each replica's claims are a prefix of
-the same history, so claims of different length can be compared revision by revision:
+Up to f members may lie. The client therefore asks each member separately: it sends a *pull*, and
+gets a signed *page* of events (wire/watch.py). A member's reports are only *claims* until others
+confirm them. All claims describe the same history, so they can be compared revision by revision:
 
     quiet    f+1 members claim that nothing happened up to a revision
     events   f+1 members report exactly the same events for the next revision that has any
@@ -36,13 +37,13 @@ sent too many is not pulled until the shell calls `tick`.
 A revision is delivered whole, so its events must fit into memory. Honest members can send more: a
 delete has no limit. If f+1 members do, that watch ends with an error, and nobody has lied.
 
-No answers leave a watch silent for good. If all but f members have answered and decide nothing,
-they answered at different times, and are asked again. If more than f have lied, all watches end.
+A watch never hangs because of the answers that it got. If all but f members have answered without
+agreeing, they are asked again. If more than f have lied, all watches end with an error.
 
 A progress request names a revision, and stays open until f+1 members have answered at or after it.
 A member has at most one such pull to answer, so requests that arrive meanwhile cost it nothing.
 
-Sans-IO, like session.py.
+This module does no I/O. Its caller, the *shell* (subscription.py), sends the pulls and keeps time.
 """
 
 from __future__ import annotations
@@ -137,7 +138,9 @@ class _Claims(Struct):
 
     after: Place
     asked: bytes | None = None
+    """The digest of the pull that the member has yet to answer."""
     prompt_at: int = 0
+    """The revision at which that pull wants an answer even without events, or 0."""
     revisions: deque[RevisionEvents] = field(default_factory=deque)
     whole: dict[int, bytes] = field(default_factory=dict)
     """The encoded events of those `revisions` that the member has sent without hashes."""
@@ -163,7 +166,10 @@ class _Claims(Struct):
     @property
     def quiet(self) -> int:
         """The last revision up to which the member claims that nothing happened."""
-        return self.revisions[0][0] - 1 if self.revisions else self.last_complete
+        if not self.revisions:
+            return self.last_complete
+        next_with_events, _ = self.revisions[0]
+        return next_with_events - 1
 
     @property
     def last_complete(self) -> int:
@@ -185,7 +191,7 @@ class _Watch(Struct):
     resumes: bool
     paused: bool = False
     compaction_ticks: int = 0
-    """0, or one more than the calls of `tick` since f+1 members reported a compaction."""
+    """Counts ticks, from 1, once f+1 members have reported a compaction. 0 until then."""
     heard: set[int] | None = None
     """The members that answered since the progress request, or None if none is open."""
     progress_revision: int = 1
@@ -378,8 +384,8 @@ class WatchCore:
         self._decide(watch)
         if len(self._ignored) >= self._needed:
             self._ignored.clear()
-            for one in list(self._watches.values()):
-                self._end(one, Code.INTERNAL, TOO_MANY_LIARS)
+            for affected in list(self._watches.values()):
+                self._end(affected, Code.INTERNAL, TOO_MANY_LIARS)
         if watch.number in self._watches:
             self._pull_all(watch)
             self._fetch(watch)
@@ -391,7 +397,8 @@ class WatchCore:
         usable = {m for m in self._connected - self._ignored if not watch.claims[m].has_stopped}
         behind = {m for m in usable if watch.claims[m].last_complete <= watch.delivered}
         awaited = {member for member in behind if not watch.claims[member].hash_only}
-        if (source := download.next_source(awaited, usable, self._checker.faulty_max)) is not None:
+        source = download.next_source(awaited, usable, self._checker.faulty_max)
+        if source is not None:
             self._forget(source, watch.claims[source])
             watch.claims[source] = _Claims((watch.delivered, LAST))
             self._pull(watch, source)
@@ -613,7 +620,7 @@ class WatchCore:
             self._downloads.pop(watch.number).finish(member, arrived_bytes)
 
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
-        """Check all claims up to `revision` against the result: `data` there, nothing before."""
+        """Check claims against the agreed history: no events before `revision`, then `data`."""
         self._checker.history.advance(revision)
         watch.resumes = True
         if revision >= watch.due_revision:
@@ -621,18 +628,17 @@ class WatchCore:
         for member, claims in watch.claims.items():
             if member in self._ignored:
                 continue
-            reported = (
-                claims.revisions[0]
-                if claims.revisions and claims.revisions[0][0] <= revision
-                else None
-            )
-            if reported is not None:
-                claims.revisions.popleft()
-                claims.ahead_bytes -= len(claims.whole.pop(reported[0], reported[1]))
+            reported = None
+            if claims.revisions:
+                next_revision, hashed = claims.revisions[0]
+                if next_revision <= revision:
+                    reported = claims.revisions.popleft()
+                    claims.ahead_bytes -= len(claims.whole.pop(next_revision, hashed))
             truth = None if data is None else (revision, data)
-            if not _agree(reported, truth) and (
-                reported is not None or claims.last_complete >= revision
-            ):
+            if _agree(reported, truth):
+                continue
+            # A member that has not reached this revision yet is only behind.
+            if reported is not None or claims.last_complete >= revision:
                 what = f"reported different events than f+1 others, up to revision {revision}"
                 self._convict(member, what)
 
@@ -673,7 +679,8 @@ def _page_problem(
     """Why an honest member cannot have signed these events as an answer to its pull."""
     if page.upto < claims.after:
         return "sent less than was requested"
-    before = claims.after[0] + (claims.after[1] == LAST)
+    after_revision, sub = claims.after
+    before = after_revision + 1 if sub == LAST else after_revision
     for event in events:
         key = event.kv.key
         revision = event.kv.mod_revision
@@ -697,13 +704,17 @@ def _without_previous(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
     return tuple(msgspec.structs.replace(event, prev_kv=None) for event in events)
 
 
-def _agree(one: RevisionEvents | None, other: RevisionEvents | None) -> bool:
+def _agree(reported: RevisionEvents | None, agreed: RevisionEvents | None) -> bool:
     """True if two honest members could have sent these versions of one revision."""
-    if one == other:
+    if reported == agreed:
         return True
-    if one is None or other is None or one[0] != other[0]:
+    if reported is None or agreed is None:
         return False
-    first = decode_events(one[1])
-    second = decode_events(other[1])
+    reported_revision, reported_data = reported
+    agreed_revision, agreed_data = agreed
+    if reported_revision != agreed_revision:
+        return False
+    first = decode_events(reported_data)
+    second = decode_events(agreed_data)
     is_compacted = any(map(_lacks_previous, (*first, *second)))
     return is_compacted and _without_previous(first) == _without_previous(second)
