@@ -1,4 +1,4 @@
-"""The mechanisms with which all parts of DWCP share what is scarce (docs/design/limits.md).
+"""The queues and rate limits with which DWCP shares resources fairly (docs/design/limits.md).
 
 They do no I/O and read no clock, so the engine and the simulator can use them too. Applications
 don't need this package.

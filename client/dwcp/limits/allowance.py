@@ -1,4 +1,9 @@
-"""How much each owner may use over time: a token bucket that allows debt."""
+"""A rate limit for each owner, such as a client or an address: a token bucket that allows debt.
+
+Instead of counting tokens, it stores the time at which an owner's use will be paid off. An owner is
+in debt while that time is more than one burst ahead. For example, with `per_s=10` and `burst=20`, a
+cost of 50 is paid off after 5 s. The burst covers 2 s of that, so the owner must wait for 3 s.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +23,8 @@ class Allowance(Generic[K]):
     pass, and a cost can be charged after it was measured.
 
     With `is_shared`, the owners that were recently charged get equal parts of `per_s` and `burst`.
-    Debt beyond `wait_ms_max` is forgiven. An owner is idle, and takes no memory, once it has
-    owed nothing for `idle_ms`, and at least for the time of one burst.
+    Debt beyond `wait_ms_max` is forgiven. To save memory, an owner is forgotten once its use has
+    been paid off for `idle_ms`, or for the time of one burst if that is longer.
     """
 
     def __init__(
@@ -37,7 +42,7 @@ class Allowance(Generic[K]):
         self._is_shared = is_shared
         self._wait_ms_max = wait_ms_max
         self._paid_ms: OrderedDict[K, float] = OrderedDict()
-        """When each owner will have earned all that it has used."""
+        """The time at which each owner's use is paid off."""
 
     def __len__(self) -> int:
         """The number of owners that were recently charged."""
@@ -56,7 +61,7 @@ class Allowance(Generic[K]):
         self._paid_ms[owner] = min(paid_ms + cost * parts * self._unit_ms, latest_ms)
 
     def take(self, owner: K, cost: float, now_ms: float) -> bool:
-        """Charge an owner that has something left. Returns False, and charges nothing, if not."""
+        """Charge an owner if it has any allowance left. Returns whether it was charged."""
         has_room = self._paid_ms.get(owner, -inf) - self._burst_ms < now_ms
         if has_room:
             self.charge(owner, cost, now_ms)
@@ -66,5 +71,6 @@ class Allowance(Generic[K]):
         while self._paid_ms:
             owner, paid_ms = self._paid_ms.popitem(last=False)
             if paid_ms > now_ms - self._idle_ms:
-                self._paid_ms[owner] = paid_ms  # at the end, so that it hides no idle owner
+                # Move this active owner to the end, so that the next call checks the others.
+                self._paid_ms[owner] = paid_ms
                 return

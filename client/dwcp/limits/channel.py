@@ -23,15 +23,18 @@ QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
 QUEUE_MS_MAX: Final = 15_000
 """A frame that has waited this long is dropped, because members refuse old proposals."""
 SHORT_QUEUE_BYTES: Final = 4 * PART_BYTES
-"""So little is kept while a connection is open. Dropping it would save less than it costs."""
+"""A queue this short never expires while connected. Dropping it would cost more than it saves."""
 PAUSE_MS_MAX: Final = transfer_ms(4 * PART_BYTES)
 """The longest pause within a transfer. TCP stands still for seconds if it loses a packet twice."""
 RECONNECT_BYTES_MAX: Final = 512 * 1024
 """A new connection begins with at most this much of the queue."""
 BUFFERED_MS: Final = 100
-"""The window holds what the link carries in a round trip and this time, and one more part."""
+"""The window holds one part, plus what the link carries in a round trip and this extra time."""
 
-PART, LAST_PART, LAST_OF_QUEUE = _MARKS = b"\0", b"\1", b"\2"
+PART: Final = b"\0"
+LAST_PART: Final = b"\1"
+LAST_OF_QUEUE: Final = b"\2"
+_MARKS: Final = (PART, LAST_PART, LAST_OF_QUEUE)
 """The first byte of a part. No message begins with one of these."""
 
 
@@ -58,7 +61,7 @@ class Channel:
         self.connect(None)
 
     def connect(self, write: Callable[[bytes], object] | None) -> None:
-        """Use a new connection, or none. What the old one carried may be lost."""
+        """Switch to a new connection, or to None. Data sent on the old connection may be lost."""
         self._write = write
         # Proposals behind a lost one are useless, and the peer fetches them anyway.
         while self._queue_bytes > RECONNECT_BYTES_MAX:
@@ -69,7 +72,10 @@ class Channel:
         self._offset = 0
         self._parts: deque[tuple[float, int, bytes]] = deque()
         """Each unconfirmed part: when it left, `_sent_bytes` then, and the frame that it ends."""
-        self._sent_bytes = self._marked_bytes = self._confirmed_bytes = 0
+        self._sent_bytes = 0
+        self._marked_bytes = 0
+        """`_sent_bytes` after the last part that needs a receipt."""
+        self._confirmed_bytes = 0
         self._window_bytes = 4 * PART_BYTES
         self._round_trip_ms = inf
         self._measured_ms = -inf
@@ -125,7 +131,10 @@ class Channel:
             self._under_way.discard(self._pop()[: self._head_bytes])
             self._on_drop(1)
         while self._write and self._sent_bytes - self._confirmed_bytes < self._window_bytes:
-            self._frame = self._frame or (self._pop() if self._queue else self._spare() or b"")
+            if not self._frame and self._queue:
+                self._frame = self._pop()
+            elif not self._frame:
+                self._frame = self._spare() or b""
             if not self._frame:
                 return
             self._write(self._next_part(now_ms))
@@ -158,16 +167,22 @@ class Channel:
             self._round_trip_ms = inf
             self._measured_ms = now_ms
         self._marked_bytes = self._sent_bytes
-        self._parts.append((now_ms, self._sent_bytes, b"" if self._frame else head))
-        return (PART if self._frame else LAST_PART if self._queue else LAST_OF_QUEUE) + data
+        if self._frame:
+            self._parts.append((now_ms, self._sent_bytes, b""))
+            return PART + data
+        self._parts.append((now_ms, self._sent_bytes, head))
+        mark = LAST_PART if self._queue else LAST_OF_QUEUE
+        return mark + data
 
 
 class ClientChannel(Channel):
     """A channel for the answers to a client."""
 
     _queue_ms_max = inf  # only the client knows its deadlines
-    _head_bytes = 96  # these name the request. A repeated reply may come with a newer proof
-    _parts_per_window = 8  # on a fast link, a list would spend its time on receipts
+    # The first bytes identify the request. The rest can differ if a repeat has a newer proof.
+    _head_bytes = 96
+    # Use larger parts on a fast link. Otherwise large reads would spend their time on receipts.
+    _parts_per_window = 8
 
     def carries(self, request: bytes) -> bool:
         """True if an answer to the request with this digest waits for the link or its receipt."""
@@ -182,7 +197,7 @@ class Assembler:
         self._parts: list[memoryview] = []
         self._size_bytes = 0
         self.busy_until_ms = -inf
-        """Until then, more data counts as arriving: the slowest link brings its next part."""
+        """Until this time, assume that the next part is still on its way."""
 
     def take(self, frame: bytes, now_ms: float) -> bytes | None:
         """Return the message that this frame completes, if any.
@@ -191,8 +206,8 @@ class Assembler:
         """
         mark = frame[:1]
         size_bytes = self._size_bytes + len(frame) - 1
-        is_odd = mark == PART and len(frame) <= PART_BYTES
-        if mark not in _MARKS or is_odd or size_bytes > MAX_FRAME_BYTES:
+        is_too_short = mark == PART and len(frame) <= PART_BYTES
+        if mark not in _MARKS or is_too_short or size_bytes > MAX_FRAME_BYTES:
             return frame
         self._confirm()
         self._parts.append(memoryview(frame)[1:])

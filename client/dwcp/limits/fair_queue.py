@@ -1,4 +1,8 @@
-"""A queue in which owners take turns (start-time fair queueing: Goyal, Vin and Cheng 1996)."""
+"""A queue in which owners, such as clients, take turns, so that a busy owner cannot starve others.
+
+This is start-time fair queueing (Goyal, Vin and Cheng 1996). Each owner has a line of items and a
+count of what it has used. A new owner starts with the count of the owner that was served last.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +18,9 @@ V = TypeVar("V")
 class FairQueue(Generic[K, V]):
     """Items in order for each owner. The next one belongs to the owner that has used the least.
 
-    The caller chooses the unit of use: turns by default, or else bytes or processor time. An idle
-    owner saves up nothing, and all use is forgotten when an item finds the queue empty. The caller
-    limits the size, because only it knows how to refuse.
+    The caller chooses the unit of use, such as turns, bytes or processor time. An idle owner earns
+    no credit, and all counts are reset when an item is added to an empty queue. The queue has no
+    size limit, because only the caller knows how to refuse an item.
     """
 
     def __init__(self) -> None:
@@ -24,8 +28,9 @@ class FairQueue(Generic[K, V]):
         """The items of each owner that has any. Only this class changes them."""
         self._used: dict[K, float] = {}
         self._heap: list[tuple[float, int, K]] = []
-        """Each owner of `_used` once, with what it had used then. `charge` makes that outdated."""
+        """A (use, ticket, owner) for each owner. After a `charge`, `peek` updates the entry."""
         self._level = 0.0
+        """The use with which a new owner starts."""
         self._tickets = 0
         self._count = 0
 
@@ -53,7 +58,9 @@ class FairQueue(Generic[K, V]):
             elif owner in self.lines:
                 self._level = used
                 return owner, self.lines[owner][0]
-            else:  # only now, or an owner could shed its use by having one item at a time
+            else:
+                # Forget an idle owner only when its turn comes. Otherwise it could reset its use
+                # by queueing one item at a time.
                 heappop(self._heap)
                 del self._used[owner]
 

@@ -1,4 +1,7 @@
-"""The names under which refusals are counted. docs/reference/limits.md explains each one."""
+"""The names of the limits that can make a member or a gateway refuse a request.
+
+Refusals are counted under these names. docs/reference/limits.md explains each limit.
+"""
 
 from typing import Literal
 

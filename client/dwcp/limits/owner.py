@@ -1,4 +1,4 @@
-"""Whose share a piece of work uses."""
+"""Identifies who is charged for a piece of work, so that queues and rate limits can be fair."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from typing import Literal, NamedTuple
 class Owner(NamedTuple):
     """A party with its own turn in queues and its own allowance.
 
-    Nobody may multiply a share by creating names. So a site owns the work of all its clients, and a
-    client that of all its sessions. A gateway is one client, and divides its share among its users.
-    A caller that has proved nothing is known only by its address.
+    Nobody may get a larger share by creating more names. So all sessions of a client count as that
+    client, and all clients of a site (an organization in a shared cluster) count as that site.
+    A gateway is one client, and divides its share among its users. A caller that has not
+    authenticated is identified by its address.
     """
 
     kind: Literal["site", "client", "user", "member", "address"]

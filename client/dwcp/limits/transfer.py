@@ -1,11 +1,11 @@
-"""How much time a timeout allows for the bytes that are under way."""
+"""Computes the extra time that a timeout must allow for a large message on a slow link."""
 
 from __future__ import annotations
 
 SLOWEST_LINK_BYTES_PER_S = 25_000
-"""What one connection must carry. It is a fifth of 1 Mbit/s, since connections share a link."""
+"""The lowest supported rate of a connection: a link of 1 Mbit/s that five connections share."""
 TLS_RECORD_BYTES = 16 * 1024
-"""A receiver sees nothing until this much has arrived."""
+"""The largest TLS record. A receiver can decrypt nothing until a whole record has arrived."""
 
 
 def transfer_ms(size: int) -> int:
