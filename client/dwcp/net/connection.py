@@ -1,7 +1,8 @@
 """A WebSocket to one replica, with handshake, keep-alive and reconnection.
 
 The replica speaks first (a nonce); the client signs the nonce and the replica's public key with
-its own. After that, envelopes go out and replies come in, as binary MessagePack frames.
+its own. After that, signed requests go out and replies come in, as binary MessagePack frames.
+Large replies arrive in parts, and the client confirms each part with an empty frame (a receipt).
 This module only decodes frames and passes them on. After an invalid frame, it closes the connection
 and counts the reason.
 """
@@ -53,10 +54,10 @@ class Connection(Generic[MessageT]):
     """Keeps a connection to one replica open. While it is down, `problem` says why.
 
     `on_refusal` is called if the replica does not know this client's key, or if its own key differs
-    from its record. Either side may then know a later epoch.
+    from the expected `identity`. One side has then probably missed a change of the membership.
 
-    Over HTTPS, the replica's certificate must be signed by `authority`, or else have the SHA-256
-    `certificate`.
+    The replica's TLS certificate must be signed by `authority`. If there is no authority, the
+    certificate's SHA-256 must equal `certificate`.
     """
 
     def __init__(
@@ -80,7 +81,8 @@ class Connection(Generic[MessageT]):
         self.traces = False
         self.round_trip_ms = 0.0
         """An estimate, from the time that the connection took to open."""
-        self.epoch = self.stamp_ms = 0
+        self.epoch = 0
+        self.stamp_ms = 0
         """The epoch and the agreed time that the replica named when it greeted this client."""
         self._problem = "not tried yet"
         self.faults: Counter[str] = Counter()
@@ -102,7 +104,7 @@ class Connection(Generic[MessageT]):
 
     @property
     def problem(self) -> str:
-        """Why the connection is down. It names DNS even before an attempt has timed out."""
+        """Why the connection is down. A DNS problem shows even before an attempt times out."""
         return "" if self.up else explained(self.url, self._problem)
 
     @property
@@ -164,8 +166,10 @@ class Connection(Generic[MessageT]):
                 self._problem = "it has too many connections: close some clients, or use a gateway"
                 return True
             if socket.close_reason not in REFUSALS:
-                is_refused = isinstance(error, ConnectionRefusedError)
-                self._problem = "connection refused" if is_refused else str(error) or "no answer"
+                if isinstance(error, ConnectionRefusedError):
+                    self._problem = "connection refused"
+                else:
+                    self._problem = str(error) or "no answer"
                 return False
             self._problem = "it does not know this client's key"
             self._on_refusal()
@@ -189,7 +193,9 @@ class Connection(Generic[MessageT]):
         if hello.identity != self._identity:
             self._on_refusal()  # it may have changed its key
             raise FrameError("another-member")
-        self.traces, self.epoch, self.stamp_ms = hello.traces, hello.epoch, hello.stamp_ms
+        self.traces = hello.traces
+        self.epoch = hello.epoch
+        self.stamp_ms = hello.stamp_ms
         socket.send(msgspec.msgpack.encode(self._answer(hello)))
 
     def _confirm(self) -> None:
@@ -200,7 +206,8 @@ class Connection(Generic[MessageT]):
         self.send(b"")
 
     def _received(self, part: bytes) -> None:
-        if (frame := self._assembler.take(part, time.monotonic() * 1000)) is None:
+        frame = self._assembler.take(part, time.monotonic() * 1000)
+        if frame is None:
             return
         try:
             message = self._decode(frame)

@@ -3,7 +3,7 @@
 Operators and consoles ask each member for its status all day, and little of it changes. So the
 caller names its last answer by a hash, in the query parameter `since`. The member compresses the
 new answer with that one as the dictionary (RFC 1950), and sends it with the HTTP status 226. If the
-member no longer has that answer, it uses no dictionary. So neither side has to remember anything.
+member no longer has that answer, it uses no dictionary. So either side may forget its answers.
 
 Trust does not depend on this. A signature covers the whole answer, and the caller checks it after
 it has restored the answer.
@@ -20,7 +20,7 @@ SINCE: Final = "since"
 DELTA_STATUS: Final = HTTPStatus.IM_USED
 ANSWERS_MAX: Final = 256
 DICTIONARY_BYTES_MAX: Final = 32 * 1024
-"""zlib looks no further back."""
+"""The size of zlib's window, and so of the largest useful dictionary."""
 
 
 class RecentAnswers:
@@ -30,7 +30,7 @@ class RecentAnswers:
         self._answers: dict[str, bytes] = {}
 
     def get(self, key: str) -> bytes:
-        """The answer, or no bytes if it is not kept."""
+        """The answer under this key. Empty if it is not kept."""
         return self._answers.get(key, b"")
 
     def keep(self, key: str, answer: bytes) -> None:

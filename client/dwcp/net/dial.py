@@ -11,7 +11,7 @@ Name servers fail, addresses change, and some addresses drop every packet. So:
 4. The winner may belong to somebody else by now. If its TLS handshake fails or its certificate is
    wrong, it gets no data, and the race is repeated without it.
 
-Without TLS, nothing would reveal a stranger, so only a recent answer is used in step 2.
+Without TLS, step 4 cannot detect a wrong server, so step 2 then uses only a recent answer.
 Callers limit the time, and pass their failure to `explained`, which says whether DNS is the cause.
 """
 
@@ -64,7 +64,7 @@ async def connect(
 ) -> tuple[asyncio.Transport, ProtocolT]:
     """Open a connection, like asyncio's `create_connection`. Raises OSError.
 
-    `new_protocol` is called at most once. `certificate` is the SHA-256 that the server's must have.
+    `new_protocol` is called at most once. `certificate` is the expected certificate's SHA-256.
     If the event loop has a method `forwarded(host, port)`, it says where to connect instead.
     """
     assert tls is not None or certificate is None, "only TLS has certificates"
@@ -89,7 +89,7 @@ async def connect(
 def connect_blocking(
     host: str, port: int, timeout_s: float, tls: ssl.SSLContext | None = None
 ) -> socket.socket:
-    """Open a blocking socket with this timeout. Raises OSError, which is `explained` already.
+    """Open a blocking socket with this timeout. Raises OSError, which names any DNS problem.
 
     Call it outside of an event loop. A failed TLS handshake is not repeated at another address.
     """
@@ -109,7 +109,7 @@ def connect_blocking(
 
 
 async def wait_for_first_lookup(address: str) -> None:
-    """Call this before a short timeout starts, because a new process remembers no addresses.
+    """Wait for a name's first lookup, so that slow DNS does not use up a short timeout.
 
     It waits only once for each name, so a liar's name server cannot delay every request.
     """
@@ -222,9 +222,10 @@ class _Race:
             elif not addresses:
                 await self._answer
             elif not is_answered and self._lookup.age_s < OVERDUE_S:
-                # No longer than this: a server that only restarts is soon back at its address.
+                # Wait only briefly for new addresses. A restarting server returns at its old one.
                 await self._wait_for_answer(OVERDUE_S)
             elif self._rejected:
+                # Raise the last error directly. In a variable, it would form a reference cycle.
                 raise self._rejected.popitem()[1]
             else:
                 await attempts[-1]  # raises its error
@@ -289,7 +290,7 @@ class _Handshake(asyncio.Protocol):
             self._shown = hashlib.sha256(shown).digest()
             if self._shown != self._certificate:
                 return
-        # Not later, in `run`: the server's first bytes can arrive together with its handshake.
+        # Switch here and not in `run`: the server's first bytes can arrive with its handshake.
         self.protocol = self._new_protocol()
         transport.set_protocol(self.protocol)
         self.protocol.connection_made(transport)

@@ -1,4 +1,8 @@
-"""The limits and errors that the WebSockets of clients and members share."""
+"""The limits and errors that the WebSockets of clients and members share.
+
+The other end of a connection may be malicious. These limits keep it from holding a dead connection
+open, or from occupying the event loop with a flood of frames.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,7 +13,7 @@ from dwcp.limits import Allowance
 CLOSE_S_MAX: Final = 0.5
 SILENT_HEARTBEATS_MAX: Final = 3
 FRAMES_PER_TURN: Final = 128
-"""After this many frames, other work goes first. A liar can send without end."""
+"""After this many frames, the reader yields to the event loop, so that other work can run."""
 HEADER_BYTES_MAX: Final = 14
 
 
@@ -32,7 +36,10 @@ def ping_allowance() -> Allowance[None]:
 
 @contextmanager
 def connecting(expected: type[Exception] = OSError) -> Iterator[None]:
-    """Turn unexpected errors into an OSError: another party chose the address and the answer."""
+    """Turn unexpected errors while connecting into an OSError.
+
+    Another party chooses the address and the answer, so it could provoke almost any exception.
+    """
     try:
         yield
     except (OSError, expected):

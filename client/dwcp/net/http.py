@@ -1,8 +1,9 @@
-"""HTTP requests to members. A member may lie, so it must not decide where they go.
+"""Creates aiohttp sessions that are safe to use with a cluster member that may be malicious.
 
-`Connector` and `_Handler` are an adapter around private parts of aiohttp. Its public API cannot
-limit the answers that nobody asked for: it parses and keeps them all. test_http.py shows that, and
-fails when aiohttp no longer does so.
+The sessions follow no redirects, keep no cookies and decompress nothing. They also drop a
+connection that sends a response without a request. aiohttp would parse and keep all such responses,
+and its public API cannot limit them. `Connector` and `_Handler` therefore use private parts of
+aiohttp. A test in test_http.py fails once aiohttp no longer needs this workaround.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Connector(aiohttp.BaseConnector):
         self.connected: WeakSet[_Handler] = WeakSet()
         """Weak, because uvloop does not call `connection_lost` if connecting is cancelled."""
         # If aiohttp renamed one of these, the limit would be gone without any sign.
-        if not all(hasattr(ResponseHandler, n) for n in _HOOKS):
+        if not all(hasattr(ResponseHandler, hook) for hook in _HOOKS):
             raise RuntimeError(f"aiohttp {aiohttp.__version__} is not supported: install 3.14")
 
     async def _create_connection(
@@ -99,7 +100,8 @@ def _context_for(trust: SSLContext | aiohttp.Fingerprint | bool) -> SSLContext:
 class _Handler(ResponseHandler):
     """Ends a connection at the second answer to a request."""
 
-    _is_asked = _is_ended = False
+    _is_asked = False
+    _is_ended = False
 
     def __init__(self, connector: Connector) -> None:
         super().__init__(asyncio.get_running_loop())

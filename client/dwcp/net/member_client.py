@@ -1,7 +1,10 @@
 """The one client for asking members over HTTP (docs/design/limits.md, Asking members).
 
-A member may lie, and its site also controls its DNS name and its TLS. Whatever it does can only
-fail that exchange: callers see a MemberError, and no other exception.
+It fetches a member's status, its evidence against liars, and the *epoch records*: the signed lists
+of the cluster's members, of which the first is the genesis.
+
+A member may lie, and whoever runs it also controls its DNS name and its TLS. Whatever the member
+does can only fail that one exchange: callers see a MemberError, and no other exception.
 """
 
 from __future__ import annotations
@@ -41,9 +44,9 @@ from dwcp.wire.status import EvidenceView, HistoryQuery, StatusView, plain
 
 ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024
 BRIEF_BYTES_MAX: Final = 64 * 1024
-"""For a status, a confirmation or an error. Bytes buy time, and callers wait for these."""
+"""The limit for a status, a confirmation or an error. It is low because bytes extend a timeout."""
 PROOFS_MAX: Final = 256
-"""A member keeps no more. Each takes time to check, and a liar can publish thousands."""
+"""An honest member keeps at most this many proofs. A liar could send thousands to slow us down."""
 
 T = TypeVar("T")
 ClientT = TypeVar("ClientT", bound="MemberClient")
@@ -206,13 +209,16 @@ class MemberClient:
         async with await in_time(asking) as response:
             body = bytearray()
             size = 0
-            if is_refusal := response.status not in accepted:
+            is_refusal = response.status not in accepted
+            if is_refusal:
                 sink = None
                 bytes_max = BRIEF_BYTES_MAX
+            write = sink or body.extend
             while piece := await in_time(response.content.readany()):
-                if (size := size + len(piece)) > bytes_max:
+                size += len(piece)
+                if size > bytes_max:
                     raise MemberError(f"the answer of {self.name} is longer than {bytes_max} bytes")
-                (sink or body.extend)(piece)
+                write(piece)
                 # Time cannot be saved up: a member that stops after a gigabyte would have hours.
                 ends_s = min(ends_s + transfer_ms(len(piece)) / 1000, now_s() + pause_s_max)
         if is_refusal:
@@ -300,10 +306,12 @@ def is_quorum(record: EpochRecord, answers: Mapping[str, object]) -> bool:
 async def ask_statuses(
     chain: RecordChain, clients: Iterable[MemberClient], **options: Any
 ) -> tuple[dict[str, StatusView], dict[str, str]]:
-    """Like `ask_all`, for the verified status of those that are current members."""
+    """Ask all current members for their verified status. See `ask_all` for the result."""
     keys = {member.name: member.identity for member in chain.current.members}
     current = (client for client in clients if client.name in keys)
-    return await ask_all(current, lambda one: one.status(chain.genesis, keys[one.name]), **options)
+    return await ask_all(
+        current, lambda client: client.status(chain.genesis, keys[client.name]), **options
+    )
 
 
 async def follow_chain(

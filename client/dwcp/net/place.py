@@ -1,4 +1,8 @@
-"""Where a client's driver runs: in one process, on one event loop, until that loop ends."""
+"""Keeps a client's objects in the process and the event loop that they belong to.
+
+Connections and tasks cannot move to another loop, and a forked child must not use its parent's. So
+such an object remembers its *place*, and calls `check` when it is used.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +32,10 @@ def here() -> Place:
 
 
 def check(place: Place) -> None:
-    """Raise ClientClosed in another process or loop. Threads without a loop may read a mirror."""
-    if here() not in (place, (place[0], None)):
+    """Raise ClientClosed if the caller is in another process or on another event loop."""
+    pid, _ = place
+    # A thread without a loop is allowed, so that it can read local data such as a `Mirror`.
+    if here() not in (place, (pid, None)):
         raise errors.ClientClosed(ELSEWHERE)
 
 

@@ -1,8 +1,8 @@
-"""Looks up names in the background, and remembers the last addresses of each.
+"""Looks up host names in the background for dial.py, and remembers the last addresses of each.
 
-A lookup cannot be cancelled, and event loops have only a few threads for them. A site could keep
-all of those busy with a name server that never answers. Here each name has a thread of its own.
-Its answer is remembered even if everybody has stopped waiting, so the next attempt can use it.
+A DNS lookup cannot be cancelled, and event loops have only a few threads for lookups. A malicious
+member could block them all with a name server that never answers. So each name gets its own thread.
+The answer is remembered even if everybody has stopped waiting, so the next attempt can use it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""How a client checks the members' TLS certificates: by an authority, or by their records."""
+"""Checks the TLS certificates of a cluster's members, in one of two ways.
+
+If the cluster has a certificate authority, a member's certificate must be signed by it. Otherwise
+the certificate is *pinned*: its hash must equal the hash in the cluster's signed record of members.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +33,10 @@ def pinned(member: Member) -> aiohttp.Fingerprint:
 
 @lru_cache(maxsize=4096)
 def fingerprint(certificate: bytes) -> aiohttp.Fingerprint:
-    """Accept only the certificate with this hash. Only the same object reuses a connection."""
+    """Accept only the certificate with this hash.
+
+    The result is cached, because aiohttp reuses a connection only for the same Fingerprint object.
+    """
     import aiohttp
 
     return aiohttp.Fingerprint(certificate)
@@ -57,7 +64,8 @@ class ReloadingAuthority(ssl.SSLContext):
         """Trust the authorities in a PEM file. Raises OSError or ssl.SSLError."""
         context = cls(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context._file, context._stamp = file, file_stamp(file)
+        context._file = file
+        context._stamp = file_stamp(file)
         context.load_verify_locations(file)
         return context
 

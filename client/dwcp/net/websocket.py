@@ -1,7 +1,7 @@
 """A client's WebSocket: the protocol core of `websockets` on a transport of asyncio.
 
 Members use aiohttp's WebSocket. A client does not, because importing aiohttp would make a command
-such as `dwcp get` take half as long again.
+such as `dwcp get` take about 50% longer. connection.py adds the login and reconnection.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class WebSocket(asyncio.Protocol):
     def __init__(self) -> None:
         self.received_bytes = 0
         self.held_bytes = 0
-        """What has arrived of frames that `receive` has not returned yet."""
+        """The bytes that have arrived, but that `receive` has not returned yet."""
         self.close_reason = ""
         """What the replica said when it closed the connection."""
         self._loop = asyncio.get_running_loop()
@@ -54,7 +54,8 @@ class WebSocket(asyncio.Protocol):
         self._changed = asyncio.Event()
         self._lost = asyncio.Event()
         self._pings = frame_rules.ping_allowance()
-        self._frame_count = self._silent_heartbeats = 0
+        self._frame_count = 0
+        self._silent_heartbeats = 0
         self._timer: asyncio.TimerHandle | None = None
 
     async def connect(self, url: str, trust: bytes | ssl.SSLContext) -> None:
@@ -62,7 +63,7 @@ class WebSocket(asyncio.Protocol):
 
         `trust` has the authorities to accept, or is the SHA-256 of the certificate.
         """
-        # It is not documented. Without this check, its absence would look like an outage.
+        # We rely on the undocumented `parser_exc`. If it were gone, that would look like an outage.
         if not hasattr(Protocol(Side.CLIENT), "parser_exc"):
             raise RuntimeError("this version of websockets is not supported: install 16")
         with frame_rules.connecting():
@@ -125,7 +126,9 @@ class WebSocket(asyncio.Protocol):
         del self._unread[:SLICE_BYTES]
         if self._core.handshake_exc:
             raise ConnectionError(f"it does not open a WebSocket: {self._core.handshake_exc}")
-        self._frames.extend(one for one in self._core.events_received() if isinstance(one, Frame))
+        self._frames.extend(
+            event for event in self._core.events_received() if isinstance(event, Frame)
+        )
         self._flush()  # the answers to pings
 
     def send(self, frame: bytes) -> bool:
