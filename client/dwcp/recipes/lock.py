@@ -1,4 +1,9 @@
-"""Locks and elections. Both wait in the queue of lock_queue.py, with a lease of their own."""
+"""Distributed locks and leader elections, for `Client.lock` and `Client.election`.
+
+Each candidate takes a lease, and writes a key with that lease under the lock's name. The oldest key
+holds the lock (lock_queue.py). Revoking the lease deletes the key, and so releases the lock. If the
+holder crashes, its lease expires with the same effect.
+"""
 
 from __future__ import annotations
 
@@ -170,7 +175,9 @@ class Lock:
                 await self._keeper.renew()
         # The token is what etcdctl passes as ETCD_LOCK_REV. A key's create revision could be below
         # the token of an etcdctl that held the lock before.
-        self._own, self.key, self.token = own, own.key, revision
+        self._own = own
+        self.key = own.key
+        self.token = revision
         self.lost.clear()
         self._monitor = asyncio.create_task(self._watch_key(own, revision), name="dwcp-lock")
         return True
@@ -212,9 +219,9 @@ class Lock:
 class Election(Lock):
     """An election of one leader among several programs. Get one from `Client.election`.
 
-    `async with` waits until this candidate is the leader, and its end resigns. It is a `Lock`
-    whose holder publishes a value, such as its address. `leader` and `observe` also work without
-    `async with`.
+    `async with` waits until this candidate is the leader. The leader resigns when the block ends.
+    An election is a `Lock` whose holder publishes a value, such as its address. `leader` and
+    `observe` also work without `async with`.
 
     Attributes:
         token: The fencing token: a number that is higher for each later leader.
@@ -245,7 +252,8 @@ class Election(Lock):
         """
         own = self._held()
         put = PutRequest(own.key, as_bytes(value), own.lease)
-        if not (await self._calls.txn([self.guard], [put])).succeeded:
+        result = await self._calls.txn([self.guard], [put])
+        if not result.succeeded:
             raise errors.LockLost(f"this candidate is no longer the leader of {self._label}")
 
     async def leader(self) -> KeyValue | None:

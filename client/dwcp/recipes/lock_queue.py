@@ -29,7 +29,7 @@ from dwcp.wire.operations import (
 )
 
 NO_ANSWER: Final = (errors.TimedOut, errors.Busy, errors.Indeterminate)
-"""The errors that end when the cluster answers again."""
+"""The temporary errors, after which a request is worth repeating."""
 
 _Response = TypeVar("_Response")
 
@@ -56,8 +56,10 @@ async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> Ke
     key = b"%s/%x" % (name, lease)
     put = PutRequest(key, value, lease)
     read = RangeRequest(key, keys_only=True)
-    update = TxnRequest((Compare(key, "VALUE", "NOT_EQUAL", value=value),), (put,))
-    request = TxnRequest((created_at(key, 0),), (put, read), (update, read))
+    has_other_value = Compare(key, "VALUE", "NOT_EQUAL", value=value)
+    update = TxnRequest(compare=(has_other_value,), success=(put,))
+    is_missing = created_at(key, 0)
+    request = TxnRequest(compare=(is_missing,), success=(put, read), failure=(update, read))
     _, done = await store.ask(request, TxnResponse)
     own = done.responses[-1]
     assert isinstance(own, RangeResponse), "the result matches the request"
@@ -65,7 +67,10 @@ async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> Ke
 
 
 async def position(store: QueueBackend, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
-    """The store's revision, and the key before `own`: `own` if it is first, None if it is gone."""
+    """Return the store's revision, and the key just ahead of `own` in the queue.
+
+    That key is `own` itself if `own` is first, and None if `own` is no longer in the queue.
+    """
     request = RangeRequest(
         *_interval(name),
         limit=2,
@@ -111,7 +116,8 @@ async def wait_for_change(
     """
     with suppress(errors.Compacted, *NO_ANSWER):
         async with store.watch(key, range_end, start_revision=after + 1) as watch:
-            return any(event.type == "DELETE" for event in (await anext(watch)).events)
+            response = await anext(watch)
+            return any(event.type == "DELETE" for event in response.events)
     return False
 
 

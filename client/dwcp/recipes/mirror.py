@@ -102,7 +102,8 @@ class Mirror:
         while self._watch is None:
             with suppress(errors.Compacted):  # between two pages
                 await self._load()
-        self._failure, self._place = None, place.here()
+        self._place = place.here()
+        self._failure = None
         self._tasks = [
             asyncio.create_task(self._repeat(step), name="dwcp-mirror")
             for step in (self._follow, self._confirm)
@@ -238,7 +239,8 @@ class Mirror:
 
         wait_ms = 0
         while not await self._wait_until(has_reached, wait_ms):
-            wait_ms = int(RETRY_S * 1000)  # after a compaction, another watch takes over
+            # Keep asking, because a compaction replaces the watch that has our request.
+            wait_ms = int(RETRY_S * 1000)
             if self._watch is not None:
                 self._watch.request_progress(revision)
 
@@ -267,7 +269,9 @@ class Mirror:
         scan = self._calls.scan(prefix=self._prefix)
         values = {kv.key: kv.value async for kv in scan}
         if values != self._values or not self._revision:
-            self._values, self._revision, self._snapshot = values, scan.revision, None
+            self._values = values
+            self._revision = scan.revision
+            self._snapshot = None
         self._confirmed_s = max(self._confirmed_s, asked_s)
         self._watch = driver_of(self._calls).watch(
             *key_range(None, b"", self._prefix), start_revision=scan.revision + 1, progress=True
@@ -283,7 +287,8 @@ class Mirror:
                 async for response in watch:
                     self._apply(response)
         except errors.Refused as refused:
-            if refused.code != Code.RESOURCE_EXHAUSTED:  # a scan passes a revision of any size
+            # If a revision is too large for a watch, a new scan can still get past it.
+            if refused.code != Code.RESOURCE_EXHAUSTED:
                 raise
             if refused.reason == TOO_MANY_WATCHES:  # poll until there is room
                 await asyncio.sleep(self._max_age_ms / CHECKS_PER_MAX_AGE / 1000)

@@ -32,12 +32,15 @@ async def update(
     attempts: int,
     timeout_ms: int | None,
 ) -> Changes:
-    """See Client.update."""
+    """Read `keys`, pass their values to `modify`, and write its result. See Client.update."""
     if attempts < 1:
         raise ValueError(f"attempts must be at least 1, not {attempts}")
-    names = {key: as_bytes(key) for key in ([keys] if isinstance(keys, (str, bytes)) else keys)}
+    if isinstance(keys, (str, bytes)):
+        keys = [keys]
+    names = {key: as_bytes(key) for key in keys}
     guards = () if guard is None else (guard,)
-    # If the write fails, this tells a lost lock from a conflict.
+    # A guard is the condition that a lock is still held. If the write fails, checking the guard
+    # alone shows whether the lock was lost or a key has changed.
     check_guard = [Txn(guards)] if guards else []
     left_ms = countdown(timeout_ms)
     for attempt in range(attempts):
@@ -61,7 +64,10 @@ async def update(
         done = await calls.txn([*guards, *unchanged], writes, check_guard, timeout_ms=left_ms())
         if done.succeeded:
             return changes
-        if any(isinstance(one, TxnResponse) and not one.succeeded for one in done.responses):
+        if any(
+            isinstance(response, TxnResponse) and not response.succeeded
+            for response in done.responses
+        ):
             raise errors.LockLost("the guard no longer holds, so nothing was written")
     raise errors.Conflict(
         f"other callers changed the keys during each of {attempts} attempts, and nothing was "
