@@ -115,16 +115,17 @@ _NAMES = {
     "dwcp.wire.records": "EpochRecord SignedGenesis",
     "dwcp.wire.watch": "WatchEvent",
 }
-_HOMES = {name: module for module, names in _NAMES.items() for name in names.split()}
+_MODULE_OF = {name: module for module, names in _NAMES.items() for name in names.split()}
 
 if not TYPE_CHECKING:  # type checkers would accept any name, even a misspelled one
-    __all__ = sorted(_HOMES)  # noqa: PLE0605
+    __all__ = sorted(_MODULE_OF)  # noqa: PLE0605
 
     def __getattr__(name: str) -> object:
-        if name not in _HOMES:
+        if name not in _MODULE_OF:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return globals().setdefault(name, getattr(_import_module(_HOMES[name]), name))
+        value = getattr(_import_module(_MODULE_OF[name]), name)
+        return globals().setdefault(name, value)  # later uses find the name without this function
 
 
 def __dir__() -> list[str]:
-    return sorted(_HOMES)
+    return sorted(_MODULE_OF)

@@ -1,7 +1,8 @@
 """Checks the arguments of public methods against their annotations, and raises TypeError.
 
-Without this, a wrong type would fail later and far from its cause, or mean something else: a
-string is a sequence of letters, and every object is true or false.
+The client's public classes use the decorator `checked`. Without it, a wrong type would fail later
+and far from its cause, or be silently misread. For example, a string that is passed instead of a
+list of names would be read as a list of letters.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from typing import Annotated, Any, Final, Literal, Protocol, TypeVar, Union, get
 
 _Class = TypeVar("_Class", bound=type)
 _ALSO: Final[dict[type, tuple[type, ...]]] = {bytes: (bytearray, memoryview), float: (int,)}
+"""The other types that are accepted where an annotation names one of these."""
 _PROTOCOL: Final[object] = Protocol
 _COLLECTIONS: Final = (abc.Sequence, abc.Collection, list, tuple, set, frozenset)
 
@@ -35,7 +37,7 @@ def checked(cls: _Class) -> _Class:
 
 
 def check_created(cls: type, arguments: tuple[object, ...], inner: type) -> None:
-    """Refuse to create a client from an address, as the clients of other stores are."""
+    """Raise a helpful TypeError for `Client("host:port")`, which users of other stores may try."""
     if not arguments or not isinstance(arguments[0], inner):
         name = cls.__name__
         raise TypeError(
@@ -62,14 +64,25 @@ def _checking(method: Callable[..., Any]) -> Callable[..., Any]:
 def _checker(method: Callable[..., Any]) -> Callable[[tuple[Any, ...], dict[str, Any]], None]:
     """A function that checks a call's arguments. It leaves their names and number to Python."""
     _, *parameters = inspect.signature(method).parameters.values()
-    hints = {one.name: eval(one.annotation, method.__globals__) for one in parameters}  # noqa: S307
+    hints = {
+        parameter.name: eval(parameter.annotation, method.__globals__)  # noqa: S307
+        for parameter in parameters
+    }
+    # Most arguments have exactly an annotated type. A set finds those without the slower `_fits`.
     plain = {name: frozenset(_choices(hint)) for name, hint in hints.items()}
-    positional = [one.name for one in parameters if one.kind is one.POSITIONAL_OR_KEYWORD]
-    rest = [one.name for one in parameters if one.kind is one.VAR_POSITIONAL]
+    positional = [
+        parameter.name
+        for parameter in parameters
+        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+    ]
+    rest = [
+        parameter.name for parameter in parameters if parameter.kind is parameter.VAR_POSITIONAL
+    ]
 
     def look_closer(name: str, value: object) -> None:
         if not _fits(value, hints[name]):
-            caller = method.__qualname__.removesuffix(".__init__").rpartition(".")[2]
+            qualified_name = method.__qualname__.removesuffix(".__init__")
+            _, _, caller = qualified_name.rpartition(".")
             raise TypeError(
                 f"{caller}(): {name} must be {method.__annotations__[name]}, "
                 f"not {_described(value)}"
@@ -101,10 +114,7 @@ def _fits(value: Any, hint: Any) -> bool:
     if origin is Literal:  # an unknown name is a wrong value, which the method reports
         return isinstance(value, type(parts[0]))
     if origin in _COLLECTIONS:
-        kinds = (tuple, list) if origin is tuple else origin
-        is_collection = isinstance(value, kinds) and not isinstance(value, (str, bytes))
-        items = parts if origin is tuple and ... not in parts else parts[:1]
-        return is_collection and all(any(_fits(one, item) for item in items) for one in value)
+        return _fits_collection(value, origin, parts)
     kind = origin or hint
     if kind is Any or not isinstance(kind, type) or _PROTOCOL in kind.__bases__:
         return True  # such as a type variable
@@ -113,8 +123,18 @@ def _fits(value: Any, hint: Any) -> bool:
     return isinstance(value, (kind, *_ALSO.get(kind, ())))
 
 
+def _fits_collection(value: Any, origin: Any, parts: tuple[Any, ...]) -> bool:
+    kinds = (tuple, list) if origin is tuple else origin
+    if not isinstance(value, kinds) or isinstance(value, (str, bytes)):
+        return False
+    is_fixed_tuple = origin is tuple and ... not in parts
+    hints = parts if is_fixed_tuple else parts[:1]
+    return all(any(_fits(element, hint) for hint in hints) for element in value)
+
+
 def _described(value: object) -> str:
     name = "None" if type(value) is NoneType else type(value).__name__
     if isinstance(value, (list, tuple)) and value:
-        return f"{name} of {' and '.join(sorted({type(one).__name__ for one in value}))}"
+        element_types = sorted({type(element).__name__ for element in value})
+        return f"{name} of {' and '.join(element_types)}"
     return name

@@ -1,10 +1,11 @@
 """Turns asynchronous objects into blocking ones, with the same signatures and documentation.
 
-The asynchronous objects live on an event loop in a thread of their own. A `Twin` stands for one of
-them in other threads, and lets that loop do everything, even reading an attribute.
+sync.py builds `SyncClient` from this module. The asynchronous objects live on an event loop in a
+background thread. A *twin* is a blocking proxy for such an object. It hands every call to that
+loop, even the read of an attribute, and waits for the result.
 
-Callers share only one lock. It is reentrant and belongs to one process, because a signal handler or
-a fork could find it held.
+Callers share only the lock that protects documents. It is reentrant, because a signal handler may
+interrupt the holder. Each process has its own, because a forked child could inherit a held lock.
 
 The classes of `queue` and `threading` are looked up at each use, because gevent may replace them
 after the import.
@@ -40,9 +41,9 @@ _P = ParamSpec("_P")
 _T = TypeVar("_T")
 _Jobs = queue.SimpleQueue[Callable[[], object] | None]
 _loops: Final[dict[int, asyncio.AbstractEventLoop]] = {}
-"""By process ID."""
+"""The background event loop of each process, by process ID."""
 _forks: Final[dict[int, threading.Event]] = {}
-"""By the ID of a thread that is forking, the signal that it has done so."""
+"""For each thread that is forking, the event that resumes the loop after the fork."""
 
 
 def _complete(future: Future[_T], function: Callable[[], _T]) -> None:
@@ -56,7 +57,7 @@ def _loop() -> asyncio.AbstractEventLoop:
     """This process's loop. All clients share it, because only one can run under gevent."""
 
     def serve() -> None:
-        # Asyncio lets these two end a loop, for example when a logging handler raises them.
+        # SystemExit and KeyboardInterrupt stop a loop, even if only a logging handler raises them.
         while _loops.setdefault(pid, new) is new:
             with suppress(SystemExit, KeyboardInterrupt):
                 new.run_forever()
@@ -70,20 +71,28 @@ def _loop() -> asyncio.AbstractEventLoop:
 
 
 def _pause_for_fork() -> None:
-    """Pause the loop where it holds no lock: of an import, of OpenSSL or of SQLite.
+    """Pause the loop between callbacks, where it holds no import, OpenSSL or SQLite lock.
 
     In the child it stays paused. That matters under gevent, whose threads survive a fork.
     """
     paused = threading.Event()
-    forked = _forks[threading.get_ident()] = threading.Event()
+    forked = threading.Event()
+    _forks[threading.get_ident()] = forked
+
+    def pause() -> None:
+        paused.set()
+        forked.wait()
+
     if os.getpid() in _loops:
-        _loop().call_soon_threadsafe(lambda: [step() for step in (paused.set, forked.wait)])
+        _loop().call_soon_threadsafe(pause)
         paused.wait(BUSY_S_MAX)
 
 
-system.at_fork(
-    before=_pause_for_fork, after_in_parent=lambda: _forks.pop(threading.get_ident()).set()
-)
+def _resume_after_fork() -> None:
+    _forks.pop(threading.get_ident()).set()
+
+
+system.at_fork(before=_pause_for_fork, after_in_parent=_resume_after_fork)
 
 
 class LoopThread:
@@ -94,7 +103,7 @@ class LoopThread:
         self._is_stopped = False
         self.twins: WeakSet[Twin] = WeakSet()
         self._document_locks: dict[int, threading.RLock] = {}
-        """By process ID."""
+        """The lock for `using_documents`, by process ID."""
         self._editor: tuple[int, int] | None = None
         """The IDs of the process and the thread that hold that lock."""
 
@@ -150,13 +159,14 @@ class LoopThread:
             future.cancel()  # a blocked loop cannot clean up now
             raise
         except BaseException:
-            # Let it clean up, before the caller closes the client: a waiter has to leave its queue.
+            # Let the cancelled call clean up before the caller closes the client. For example, a
+            # call that waits for a lock must leave the lock's queue.
             if pid == os.getpid() and future.cancel() and running.acquire(timeout=JOIN_S_MAX):
                 running.release()
             raise
 
     def call(self, function: Callable[..., _T], /, *args: Any, **kwargs: Any) -> _T:
-        """Call a function on the loop. After `stop`, nothing competes with the caller."""
+        """Call a function on the loop. After `stop`, it is safe to call it in this thread."""
         if self._is_stopped or threading.current_thread().name == THREAD_NAME:
             return function(*args, **kwargs)
         future = Future[_T]()
@@ -178,9 +188,9 @@ class LoopThread:
             lock.release()
 
     def _wait(self, future: Future[_T], jobs: _Jobs, timeout_ms: float) -> _T:
-        """Do the jobs until the result is there. Give up if the loop is silent for the timeout."""
+        """Run the caller's callbacks until the result arrives. Give up if the loop is stuck."""
         future.add_done_callback(lambda _: jobs.put(None))
-        # Count the silence, because the clock also runs while the whole process is paused.
+        # Count the waits instead of reading a clock, which also runs while the process is paused.
         pid = os.getpid()
         silent_s = 0.0
         while True:
@@ -190,7 +200,8 @@ class LoopThread:
             except queue.Empty:
                 if self._is_stopped or pid != os.getpid():  # a callback may have forked
                     raise errors.ClientClosed("the client was closed during this call") from None
-                if (silent_s := silent_s + CHECK_S) >= timeout_ms / 1000 + BUSY_S_MAX:
+                silent_s += CHECK_S
+                if silent_s >= timeout_ms / 1000 + BUSY_S_MAX:
                     message = "the client's thread is blocked: check your logging handlers"
                     raise errors.ClientFailed(message) from None
                 job = partial(_loop().call_soon_threadsafe, jobs.put, lambda: None)  # a ping
@@ -208,10 +219,10 @@ class LoopThread:
 
 
 class Twin:
-    """The blocking form of the class `of`. Each annotated name reads that class's attribute.
+    """The base of blocking proxies, which are declared as `class SyncLock(Twin, of=Lock)`.
 
-    A forked child never touches its parent's object. It gets one of its own from `again`, which
-    repeats the call that returned it.
+    Each annotated name in a subclass becomes a property that reads the original's attribute.
+    A forked child must not touch its parent's object. It calls `again` to create its own.
     """
 
     _by_class: ClassVar[dict[type, type[Twin]]] = {}
@@ -247,14 +258,18 @@ class Twin:
         return self._by_pid[pid]
 
     def _twin_of(self, value: Any, again: Callable[[], Any] | None = None) -> Any:
-        twin = next(filter(None, map(self._by_class.get, type(value).__mro__)), None)
+        """Wrap a value in its twin, if its class has one."""
+        twins = (self._by_class[base] for base in type(value).__mro__ if base in self._by_class)
+        twin = next(twins, None)
+        if twin is None:
+            return value
         # An iterator that started again would repeat its items.
         is_iterator = hasattr(twin, "__next__") and not hasattr(twin, "__enter__")
-        return value if twin is None else twin(value, self._thread, None if is_iterator else again)
+        return twin(value, self._thread, None if is_iterator else again)
 
 
 class ContextTwin(Twin):
-    """Offers `with` for `async with`."""
+    """The twin of an asynchronous context manager."""
 
     def __enter__(self) -> Self:
         if self._entered_in not in (None, os.getpid()):  # never undo another thread's entry
@@ -278,12 +293,12 @@ class ContextTwin(Twin):
         if self._entered_in != os.getpid():
             return  # a child leaves its parent's block
         self._entered_in = None
-        # Not `_thread`, which stops with the client: a lock must still report that it was lost.
+        # `_thread` refuses work once the client is closed, but a lock must still report its loss.
         LoopThread().run(lambda: self._inner.__aexit__(*error))
 
 
 class IteratorTwin(Twin, Generic[_T]):
-    """Offers `for` for `async for`."""
+    """The twin of an asynchronous iterator."""
 
     def __iter__(self) -> Self:
         return self

@@ -1,4 +1,7 @@
-"""A client's private key, and what the epoch records say about it.
+"""Tracks whether a client's private key is still valid, and picks up a new key after a rotation.
+
+The cluster lists each client's name and public key in signed *epoch records*, which form a chain.
+`Driver` compares its key with each new record:
 
     current ──its name has another key──> rotated ──the source has that key──> current
        └──────────its name is gone──────────┴──> revoked
@@ -44,7 +47,10 @@ class ClientKey:
     def name(self) -> str:
         """The client's name, or "" if no record lists its key."""
         listed = _last_listed(self._chain, self.signer.public_key)
-        return "" if listed is None else listed[1]
+        if listed is None:
+            return ""
+        _, name = listed
+        return name
 
     @property
     def is_rotated(self) -> bool:
@@ -153,6 +159,7 @@ def _why_gone(chain: RecordChain, key: bytes) -> str | None:
 
 
 def _eviction(last_record: EpochRecord, current: EpochRecord, key: bytes) -> str | None:
+    """In a cluster of several sites, say if the key's site was evicted or changed its own key."""
     last = sites_of(last_record)
     now = sites_of(current)
     if last is None or now is None:

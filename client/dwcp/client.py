@@ -1,4 +1,12 @@
-"""The verifying client. It accepts an answer that f+1 members signed, and reports liars."""
+"""`Client`, the asyncio client through which applications use a DWCP cluster.
+
+Up to f of the cluster's members may lie, so the client accepts only answers that f+1 have signed.
+It learns the members' keys from *epoch records*: signed lists of the members and clients, of which
+the first is the *genesis*.
+
+This module creates clients, and has the methods for watches, locks, mirrors and documents. The
+plain requests are in _client/calls.py. A `Driver` does the work behind both.
+"""
 
 from __future__ import annotations
 
@@ -514,7 +522,7 @@ class Client(Calls):
             >>> await client.rights()
             ClientRights(read=('',), write=('',), admin=True, audit=True)
         """
-        # The answer counts only under the members' current record, so afterwards we have that one.
+        # Verifying any answer makes the client fetch the current record, which holds the rights.
         await self.store_status(timeout_ms=timeout_ms)
         return rights_in(self.record).get(self.public_key, NO_RIGHTS)
 

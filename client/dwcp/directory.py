@@ -1,4 +1,12 @@
-"""Reads a client's directory: genesis, client key, certificate authority and epoch records."""
+"""Reads the files that a client needs, from a directory or from a Kubernetes Secret.
+
+    genesis.msgpack   the cluster's first signed list of members and clients (an epoch record)
+    epochs.msgpack    the later epoch records, if there are any
+    client.key        the client's private key
+    ca.crt            the authority for the members' TLS certificates, if there is one
+
+The client and the command line share this module, including its advice for a wrong directory.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +108,7 @@ def read_directory(directory: Path, key_file: str = CLIENT_KEY_FILE) -> ClientFi
 
 
 def parse_files(files: Mapping[str, bytes]) -> ClientFiles:
-    """The same from the data of a client's Secret, which stays in memory. Raises BadCluster."""
+    """Read a client's files from the data of its Secret, in memory. Raises BadCluster."""
     try:
         genesis = decode_genesis(files[GENESIS_FILE])  # first, because it shows the format
         authority = None
@@ -139,12 +147,17 @@ def _authority(path: Path) -> ssl.SSLContext | None:
 
 
 def trust_in(directory: Path) -> Trust:
-    """The authority in the directory, or else the members' records. Raises BadCluster."""
+    """Choose how to check the members' TLS certificates. Raises BadCluster.
+
+    If the directory has no ca.crt, each member must show the certificate that its record names.
+    """
     try:
         authority = _authority(directory / AUTHORITY_FILE)
     except OSError as error:
         raise errors.BadCluster(f"ca.crt in {directory} cannot be used: {error}") from None
-    return pinned if authority is None else lambda _member: authority
+    if authority is None:
+        return pinned
+    return lambda _member: authority
 
 
 def verified_genesis(signed: SignedGenesis) -> EpochRecord:

@@ -20,6 +20,8 @@ DWCPError
 ├── BadReceipt             a receipt is damaged, forged or from another cluster
 ├── ClientClosed           the client was closed, or not started
 └── ClientFailed           a background task of the client ended: it cannot continue
+
+f is the number of replicas that may lie. An answer counts once f+1 replicas have signed it.
 """
 # The names are the ones users read in the documentation: they say what happened.
 # ruff: noqa: N818
@@ -95,7 +97,7 @@ class Busy(NotExecuted):
 
 
 class TimedOut(NotExecuted):
-    """The deadline passed while the operation was still in this client, or it only reads."""
+    """The deadline passed, and nothing changed: the operation was never sent, or was a read."""
 
 
 class NotAcquired(NotExecuted):
@@ -126,7 +128,7 @@ class BrokenAnswer(DWCPError):
 
 
 class HistoryWentBack(DWCPError):
-    """The cluster has lost writes that this client has seen, for example to restored volumes.
+    """The cluster has lost writes that this client has seen, as after a restore of old volumes.
 
     All calls, watches and mirrors of this client fail from now on, and its locks and leases are
     lost. A call that had begun may have been executed. Recover the cluster, then restart the

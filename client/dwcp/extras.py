@@ -1,11 +1,14 @@
-"""Detects an installation that has only the client's libraries."""
+"""Detects that DWCP was installed without its optional `server` dependencies.
+
+Code that needs those dependencies checks first, so that users get advice and not an ImportError.
+"""
 
 from __future__ import annotations
 
 from importlib.util import find_spec
 from typing import Final
 
-# The advice names a path. Given our name, pip could fetch somebody else's package from PyPI.
+# The advice installs from a path. Installing by name could fetch somebody else's package from PyPI.
 SERVER_EXTRA_MISSING: Final = (
     "only DWCP's client is installed. The command line and the servers need the extra `server`, "
     "on Linux or macOS. Run `pip install '.[server]'` in a clone, or add `[server]` to the path "

@@ -145,9 +145,8 @@ def _cache_key(public_key: bytes, message: bytes, signature: bytes) -> bytes:
 class Ed25519Verifier:
     """Verifies signatures, and caches a limited number of valid ones.
 
-    The cache lets a shell check signatures on other threads first (`check`, then `remember` on the
-    loop's own thread): the core's own check is then a cache hit. Only valid signatures are cached,
-    each as one digest.
+    The cache lets a server move the work off its event loop. A worker thread calls `check`, and the
+    loop then calls `remember`. When the protocol code later calls `verify`, it gets a cache hit.
     """
 
     def __init__(self, remembered_max: int = 65_536) -> None:

@@ -1,4 +1,9 @@
-"""Helpers for keys and ranges of keys."""
+r"""The rules for keys and ranges of keys that clients, members and gateways share.
+
+As in etcd, an interval is a pair of `key` and `range_end`, and does not include `range_end`. An
+empty `range_end` selects only `key`, and b"\0" means that there is no upper bound. This module
+builds such intervals, checks them against permissions, and filters and sorts the results of reads.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +61,9 @@ def prefix_end(prefix: str | bytes) -> bytes:
         b'users0'
     """
     data = as_bytes(prefix).rstrip(b"\xff")
-    return data[:-1] + bytes((data[-1] + 1,)) if data else b"\0"
+    if not data:
+        return b"\0"
+    return data[:-1] + bytes((data[-1] + 1,))
 
 
 def document_key(document: str) -> bytes:
@@ -65,13 +72,13 @@ def document_key(document: str) -> bytes:
 
 
 def intervals_used(operation: Operation) -> Iterator[tuple[bytes, bytes, bool]]:
-    """The `key` and `range_end` of each interval that an operation uses, and whether it writes it.
+    """Yield (key, range_end, is_write) for each interval that an operation uses.
 
     This follows from the fields `key`, `range_end`, `prev_kv` and `document`.
     """
     if type(operation) is TxnRequest:
-        for one in operation.compare:
-            yield one.key, one.range_end, False
+        for comparison in operation.compare:
+            yield comparison.key, comparison.range_end, False
         # Both branches count: rights are checked before the comparisons choose one.
         for part in (*operation.success, *operation.failure):
             yield from intervals_used(part)
@@ -108,20 +115,25 @@ class KeyRights:
         self.grants = sorted(grants, key=attrgetter("key"))
 
     def covers(self, key: bytes, range_end: bytes, *, write: bool) -> bool:
-        """True if the whole interval is allowed. As in etcd, an empty one needs its key."""
+        """True if the whole interval is allowed. As in etcd, an empty interval requires `key`."""
         key = key or b"\0"  # a watch on the empty key begins at the first key
         denied = self.first_denied(key, write=write)
-        return denied is None or (key < denied and b"\0" != range_end <= denied)
+        if denied is None:
+            return True
+        is_bounded = range_end != b"\0"
+        return key < denied and is_bounded and range_end <= denied
 
     def first_denied(self, key: bytes, *, write: bool) -> bytes | None:
         """The first key from `key` on that is not allowed, or None if all are."""
         for grant in self.grants:
             if grant.key > key:
                 break
-            if grant.write if write else grant.read:
+            applies = grant.write if write else grant.read
+            if applies:
                 if grant.range_end == b"\0":
                     return None
-                if (end := grant.range_end or grant.key + b"\0") > key:
+                end = grant.range_end or grant.key + b"\0"
+                if end > key:
                     key = end
         return key
 

@@ -1,4 +1,10 @@
-"""A lease that is renewed while a block of code runs."""
+"""Keeps a lease alive while a block of code runs, and tells the holder if it may be lost.
+
+The cluster deletes a lease and its keys unless the lease is renewed within its time to live.
+`LeaseKeeper` grants, renews and revokes a lease, for both `Lease` and locks. A holder that is cut
+off cannot hear that its lease has ended. So each renewal also moves the deadline of a `LostSignal`,
+which fires shortly before the lease could expire.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +12,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from dwcp import errors
 from dwcp.driver import Driver
@@ -32,25 +38,36 @@ _UNCONFIRMED: Final = "the cluster has not confirmed it in time"
 _log = logging.getLogger("dwcp")
 
 
+class _Deadline(NamedTuple):
+    loop: asyncio.AbstractEventLoop
+    timer: asyncio.Handle
+    when_s: float
+    """Kept here because uvloop's timer has no `when` if the time has already passed."""
+
+
 class LostSignal(asyncio.Event):
     """An event with a deadline. `is_set` reads the clock, because a blocked loop runs no timers."""
 
-    _deadline: tuple[asyncio.AbstractEventLoop, asyncio.Handle, float] | None = None
-    """With its time, because uvloop's handle has no `when` if that time has passed."""
+    _deadline: _Deadline | None = None
 
     def is_set(self) -> bool:
         """True if it was set, or its deadline has passed."""
-        is_late = self._deadline is not None and self._deadline[0].time() >= self._deadline[2]
+        deadline = self._deadline
+        is_late = deadline is not None and deadline.loop.time() >= deadline.when_s
         return is_late or super().is_set()
 
     def set_at(self, when_s: float | None) -> None:
         """Move the deadline to this time of the loop's clock. None removes it."""
+        # A deadline that has passed must stay in effect, even if its timer has not run yet.
         if self.is_set():
             self.set()
         if self._deadline is not None:
-            self._deadline[1].cancel()
+            self._deadline.timer.cancel()
         loop = asyncio.get_running_loop()
-        self._deadline = None if when_s is None else (loop, loop.call_at(when_s, self.set), when_s)
+        if when_s is None:
+            self._deadline = None
+        else:
+            self._deadline = _Deadline(loop, loop.call_at(when_s, self.set), when_s)
 
 
 class LeaseKeeper:
@@ -66,7 +83,7 @@ class LeaseKeeper:
         self._driver = driver
         self._lost = lost
         self._lock = lock
-        """The name of the lock or election whose key it has, if any."""
+        """The name of the lock or election that uses this lease, if any."""
         self._loop = asyncio.get_running_loop()
         self._renewed_s = -math.inf
         self._task: asyncio.Task[None] | None = None
@@ -84,7 +101,8 @@ class LeaseKeeper:
         sent_s = self._loop.time()
         _, granted = await self._driver.ask(LeaseGrantRequest(self.ttl_s), LeaseGrantResponse)
         self._driver.start()  # raises if the client began to close meanwhile
-        self.id, self.ttl_s = granted.id, granted.ttl
+        self.id = granted.id
+        self.ttl_s = granted.ttl
         self._lost.clear()
         self._extend(sent_s)
         self._task = asyncio.create_task(self._keep_alive(), name=f"dwcp-lease-{self.id}")
@@ -120,7 +138,10 @@ class LeaseKeeper:
             await asyncio.wait([self._revoked])
 
     def report_loss(self, error: BaseException | None) -> None:
-        """After `stop`: raise LockLost if it was lost, or add a note to the block's own `error`."""
+        """Raise LockLost if the lease was lost. Call this after `stop`.
+
+        If the block has raised its own `error`, add a note to that error instead.
+        """
         if self._why_lost:
             self._lost.set()
             name = self._lock or f"lease {self.id}"
@@ -168,7 +189,8 @@ class LeaseKeeper:
 
     def _on_revoked(self, revoked: asyncio.Future[Answered]) -> None:
         self._driver.releases.discard(self._on_close)
-        match revoked.exception() or revoked.result().results[0]:
+        outcome = revoked.exception() or revoked.result().results[0]
+        match outcome:
             case LeaseRevokeResponse(deleted=0) if self._lock:
                 self._why_lost = "its key was deleted"
             case LeaseRevokeResponse():
@@ -219,7 +241,8 @@ class Lease:
             self._keeper.revoke()
             self._keeper = None
             raise
-        self.id, self.ttl_s = self._keeper.id, self._keeper.ttl_s
+        self.id = self._keeper.id
+        self.ttl_s = self._keeper.ttl_s
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:

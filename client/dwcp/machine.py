@@ -67,7 +67,8 @@ class Records:
     ) -> list[tuple[bytes, bytes]]:
         """Return the first `limit` keys from `low` up to but without `high`, with their values."""
         keys = sorted(key for key in self._written if low <= key and (high is None or key < high))
-        return [(key, value) for key in keys if (value := self.get(key)) is not None][:limit]
+        existing = [(key, value) for key in keys if (value := self.get(key)) is not None]
+        return existing[:limit]
 
 
 class Machine(ABC):
@@ -79,7 +80,7 @@ class Machine(ABC):
     Attributes:
         versions: All versions that this code can execute. Once a version has run in a cluster,
             its answers and its writes must never change. Add a version instead.
-        version: The version to execute now. Old commands are replayed with the one that they had.
+        version: The version to execute now. Old commands are replayed with their original version.
         records: The state.
     """
 

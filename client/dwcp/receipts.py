@@ -1,8 +1,11 @@
 """Verifies the receipt of a write offline, with the code that checks live replies and records.
 
-A receipt names its own epoch, and nothing in it shows when it was signed. So f+1 keys of any past
-epoch can forge one. Only a recent record from a trusted source helps: it shows whether the signers
-are still members (trusted_history.py).
+A receipt holds a client's signed request and the signed replies of f+1 members, where f members may
+lie. It also holds the *epoch records*, which list the members of each period in the cluster's life.
+
+Nothing in a receipt shows when it was signed. So anybody with f+1 keys of a past epoch can forge
+one. Only a recent record from a trusted source shows whether the signers are still members
+(trusted_history.py). That source is the cluster's directory, or a signed export called an *anchor*.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ class VerifiedReceipt(Struct, frozen=True):
         cluster: The cluster's name.
         trust: "Byzantine" or "Crash". Under Crash trust, a receipt is the word of one member.
         client: The name of the client that signed the request.
-        revision: The store's revision after the request. If it changed keys, it created this one.
+        revision: The store's revision after the request. A request that changed keys created it.
         executed: Each executed operation as etcd's request, with its response. A transaction
             appears with only its conditions, followed by the operations of the branch that ran.
         signers: The names of the members that signed.
@@ -100,7 +103,8 @@ def verify_receipt(
     """
     if (genesis, anchor, data_dir) == (None, None, None):
         raise TypeError("name the cluster that you trust: give one of genesis, anchor and data_dir")
-    if not all(map(isinstance, (receipt, anchor or b"", genesis or ""), (bytes, bytes, str))):
+    are_files_bytes = isinstance(receipt, bytes) and isinstance(anchor or b"", bytes)
+    if not are_files_bytes or not isinstance(genesis or "", str):
         raise TypeError("receipt and anchor must be a file's content as bytes, and genesis a str")
     if genesis is not None and not re.fullmatch("[0-9a-fA-F]{64}", genesis.strip()):
         raise BadCluster(f"{genesis!r} is not a hash of 64 hex digits")
@@ -167,7 +171,7 @@ def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
     unused = set(checker.members)
     signers = {}
     for reply in map(file.reply, file.signatures):
-        number = next((one for one in unused if not checker.refuse(one, reply, b"")), None)
+        number = next((member for member in unused if not checker.refuse(member, reply, b"")), None)
         if number is None:
             raise BadReceipt("a member's signature is invalid or repeated: the receipt was changed")
         unused.remove(number)
@@ -180,8 +184,9 @@ def _signers(file: ReceiptFile, chain: RecordChain) -> dict[bytes, str]:
 def _client(file: ReceiptFile, chain: RecordChain) -> str:
     """Check the client's signature. Returns the name that its key had at the time."""
     envelope = file.envelope
-    before = (one for one in chain.records if one.start_index < file.index)
-    name = {one.key: one.name for record in before for one in record.clients}.get(envelope.client)
+    earlier_records = (record for record in chain.records if record.start_index < file.index)
+    names = {client.key: client.name for record in earlier_records for client in record.clients}
+    name = names.get(envelope.client)
     signed = envelope_signing_bytes(file.genesis.hash(), envelope.body)
     if name is None or not Ed25519Verifier.check(envelope.client, signed, envelope.sig):
         raise BadReceipt("the request in the receipt is not signed by a client of the cluster")
@@ -193,8 +198,9 @@ def _executed(
 ) -> Iterator[tuple[Any, Any]]:
     # Members also sign that they have refused or deferred a request. Only the response to an
     # executed one has the request's own tag.
-    kinds = [one.__struct_config__.tag for one in requests]
-    if kinds != [one.__struct_config__.tag for one in responses] or set(kinds).difference(allowed):
+    kinds = [request.__struct_config__.tag for request in requests]
+    response_kinds = [response.__struct_config__.tag for response in responses]
+    if kinds != response_kinds or not set(kinds).issubset(allowed):
         raise BadReceipt("the members' answer in the receipt does not confirm a write")
     for request, response in zip(requests, responses, strict=True):
         if isinstance(request, TxnRequest):

@@ -248,9 +248,10 @@ class DocumentList(Struct, frozen=True):
 
 
 class Answered(Struct, frozen=True):
-    """Executed at `index`; `revision` is the store's after the ticket's last operation.
+    """The verified answer to a call, from which the client builds the public results above.
 
-    If `ordered` is False, the read bypassed the log. It saw the state at `revision`, after `index`.
+    `index` is the log entry that executed the call, and `revision` is the store's revision after
+    it. If `ordered` is False, the call was a read that bypassed the log and ran after `index`.
     """
 
     index: int

@@ -1,4 +1,9 @@
-"""Puts rights and refusals into words. Members refuse with etcd's text, which gives no reason."""
+"""Describes a client's access rights in words, for error messages and for the command line.
+
+Members refuse an operation with etcd's text, "permission denied", which does not say what is
+missing. This module works out which rights the operation needs, and adds advice. If several
+organizations (*sites*) share the cluster, their common *policy* also limits the rights.
+"""
 
 from __future__ import annotations
 
@@ -48,13 +53,16 @@ def refusal(
     if failure.reason != Reason.PERMISSION_DENIED:
         return _explained(failure)
     if isinstance(operation, AuditRead | AuditWrite):
-        return denied("`audit`", None)  # a policy has no say in it
+        return denied("`audit`", None)  # the sites' policy does not control this right
     needs = list(dict.fromkeys(_needs(operation)))
     if not needs and record and record.has_sites:
         return _explained(failure, "no client may administer a cluster of several sites")
-    needs = needs or ["to administer the cluster (`admin`)"]
-    more = ["more"] if len(needs) > RIGHTS_SHOWN_MAX else []
-    return denied(" and ".join(needs[:RIGHTS_SHOWN_MAX] + more), record)
+    if not needs:
+        needs = ["to administer the cluster (`admin`)"]
+    shown = needs[:RIGHTS_SHOWN_MAX]
+    if len(needs) > RIGHTS_SHOWN_MAX:
+        shown.append("more")
+    return denied(" and ".join(shown), record)
 
 
 def denied(right: str, record: EpochRecord | None) -> errors.Refused:
@@ -100,7 +108,8 @@ def _quoted(key: bytes) -> str:
 
 def keys_text(key: bytes, range_end: bytes, quoted: Callable[[bytes], str] = _quoted) -> str:
     """An interval of keys in words, such as "the prefix 'web/'"."""
-    first, end = map(quoted, (key, range_end))
+    first = quoted(key)
+    end = quoted(range_end)
     if range_end == b"\0":
         return "all keys" if key <= b"\0" else f"all keys from {first} on"
     if range_end in (b"", key + b"\0"):

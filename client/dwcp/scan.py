@@ -1,4 +1,9 @@
-"""Reading a range of any size, one page at a time."""
+"""Reads a range of any size at one revision, page by page.
+
+Pages are read in pairs. A small page, linearizable by default, fixes the revision and checks the
+client's current rights. A large page then continues at that revision. It can be serializable, which
+needs fewer members, because the keys at a fixed revision never change.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ from dwcp.wire.operations import (
 )
 
 RESTARTS_MAX: Final = 3
-"""How often a read of the newest revision starts again because that has just been compacted."""
+"""How often a scan restarts if its revision is compacted before it has returned any key."""
 
 decode_kvs: Final[Callable[[bytes], list[KeyValue]]] = decoder_of(list[KeyValue])
 
@@ -102,7 +107,8 @@ class Scan:
         request = self._request
         try:
             header, page = await self._ask(request, PageResponse, self._timeout_ms())
-            revision, kvs = self.revision or header.revision, decode_kvs(page.kvs)
+            revision = self.revision or header.revision
+            kvs = decode_kvs(page.kvs)
             if page.next_key:
                 rest = next_page(request, page, revision)
                 _, page = await self._ask(rest, PageResponse, self._timeout_ms())
@@ -117,7 +123,8 @@ class Scan:
             raise
         if self._request is not request:
             return  # another task has read this page meanwhile
-        self.revision, self._has_more = revision, bool(page.next_key)
+        self.revision = revision
+        self._has_more = bool(page.next_key)
         self._page.extend(kvs)
         self._request = replace(request, key=page.next_key, revision=revision)
 

@@ -1,4 +1,11 @@
-"""Connects watches to the sans-IO code in `_watches`, on an event loop."""
+"""Runs a client's watches on an event loop, and queues their events for the consumers.
+
+    members ──pages──> WatchCore ──verified events──> Streams ──> Subscription ──> consumer
+
+The client asks each member for events with a *pull*, and gets a signed *page*. `WatchCore` compares
+the members' pages, and `Streams` shares the verified events among watches. Neither does any I/O.
+`Subscriptions` gives them connections and timers, and each `Subscription` buffers one watch.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +31,21 @@ BYTES_WAITING_MAX: Final = 4 * 1024 * 1024
 TICK_S: Final = 1.0
 """The period in which each member's empty pages are limited."""
 AFTER_DELETE_S: Final = 0.025
-"""Most watches of one key end with its deletion, as those of locks do. So their next pull waits.
-Otherwise each member would hold it, and sign a page that nobody reads."""
+"""How long a watch of a single key delays its next pull after the key was deleted.
+
+Most such watches, like those of locks, end at that point. Without the delay, each member would sign
+another page that nobody reads.
+"""
 
 
 class Guard(Protocol):
     """Decides whether a watch's consumer may still get its events."""
 
     def permits_now(self) -> bool:
-        """True if it may. False if `permit` has to decide."""
+        """True if the consumer is known to have access. False if `permit` has to decide."""
 
     async def permit(self) -> None:
-        """Return if it may. Raises errors.DWCPError."""
+        """Check the consumer's access. Raises errors.DWCPError if it is not confirmed."""
 
 
 class Subscription:
@@ -66,7 +76,7 @@ class Subscription:
         self._changed = asyncio.Event()
         self._is_awaited = False
         self.shortcut: Callable[[WatchResponse], bool] | None = None
-        """Gets each response while the consumer waits. If it returns True, it has taken it."""
+        """Is offered each response while the consumer waits. Returns True to bypass the queue."""
         self.guard: Guard | None = None
 
     @property
@@ -78,7 +88,8 @@ class Subscription:
     async def __aenter__(self) -> Self:
         """Start the watch, by default at the next revision."""
         if self.position < 0 or self._watches.streams.remembers(self):
-            self.begin(*await self._watches.history())
+            revision, compacted = await self._watches.history()
+            self.begin(revision, compacted)
         else:
             self.begin(self.position, None)
         return self
@@ -91,7 +102,7 @@ class Subscription:
         if self.position < 0:
             self.position = self._consumed = revision
         self._entered = True
-        # like etcd, even if the events are still buffered
+        # Like etcd, refuse a compacted start, even if this client still has the events.
         if compacted is not None and self.position + 1 < compacted:
             self.fail(errors.Compacted(compacted))
         else:
@@ -137,7 +148,7 @@ class Subscription:
 
     @property
     def is_full(self) -> bool:
-        """See Subscriber."""
+        """True from when the queue fills up until the consumer has emptied half of it."""
         self._is_paused = self._is_paused or self._filled >= 1
         return self._is_paused
 
@@ -146,7 +157,7 @@ class Subscription:
         return max(self._events / EVENTS_WAITING_MAX, self._bytes / BYTES_WAITING_MAX)
 
     def take(self, response: WatchResponse) -> None:
-        """See Subscriber."""
+        """Queue a response for the consumer."""
         if not response.events and not self._progress:
             return
         is_next = self._is_awaited and not self._responses
@@ -155,7 +166,7 @@ class Subscription:
             self._consumed = response.revision
             return
         if self._responses and not self._responses[-1].events:
-            self._responses.pop()
+            self._responses.pop()  # any later response replaces a progress notification
         self._responses.append(response)
         self._events += len(response.events)
         self._bytes += sum(map(size_bytes_of, response.events))
@@ -193,7 +204,7 @@ class Subscriptions:
         self._failure: errors.DWCPError | None = None
 
     def add(self, watch: Subscription, *, resumes: bool) -> None:
-        """Begin a watch. `resumes` as in Pull."""
+        """Begin a watch. For `resumes`, see `Pull` in wire/watch.py."""
         if self._failure is not None:
             watch.fail(self._failure)
             return
@@ -211,7 +222,9 @@ class Subscriptions:
     def has_waiter(self, prefix: bytes, newest: int = 64) -> bool:
         """True if one of the newest watches is on a single key with this prefix."""
         interests = (watch.interest for watch in islice(reversed(self._watches), newest))
-        return any(one.key.startswith(prefix) and not one.range_end for one in interests)
+        return any(
+            interest.key.startswith(prefix) and not interest.range_end for interest in interests
+        )
 
     def resume(self, watch: Subscription) -> None:
         """Resume a watch whose consumer has room again."""
@@ -247,8 +260,9 @@ class Subscriptions:
         self.core.received(member, message)
         if self._timer is None:
             self._timer = asyncio.get_running_loop().call_later(TICK_S, self._tick)
-        # A wrong guess only delays this member's next page.
-        self._carry_out(member if type(message) is Page and b"DELETE" in message.events else None)
+        # Searching the raw bytes can find a false match, which only delays this member's next page.
+        may_have_delete = type(message) is Page and b"DELETE" in message.events
+        self._carry_out(reported_delete=member if may_have_delete else None)
 
     def fail(self, failure: errors.DWCPError) -> None:
         """End all watches, also those that begin later."""
@@ -284,8 +298,8 @@ class Subscriptions:
                 if member != reported_delete or pull.range_end or pull.prompt_at:
                     self._send(member, pull)
                 else:
-                    later = asyncio.get_running_loop().call_later
-                    later(AFTER_DELETE_S, self._send_if_wanted, member, pull)
+                    loop = asyncio.get_running_loop()
+                    loop.call_later(AFTER_DELETE_S, self._send_if_wanted, member, pull)
             for update in out.updates:
                 self.streams.take(update, time.monotonic())
             for member, what in out.liars:

@@ -1,5 +1,9 @@
 """The client for programs without asyncio: everything that `Client` offers, but blocking.
 
+Each class here is a *twin*: a proxy for an asynchronous object that runs on a background thread
+(_blocking.py). `blocking` forwards a coroutine method, `plain` an ordinary method, and `returning`
+a method whose result needs a twin too. An annotated name forwards an attribute.
+
 tests/client/test_sync.py compares each class here with its asynchronous original.
 """
 
@@ -76,11 +80,11 @@ class SyncEvent(Twin, of=asyncio.Event):
 
 
 class SyncIterator(IteratorTwin[Any], of=AsyncGeneratorType):
-    """What an asynchronous generator yields, for `for`."""
+    """A blocking iterator over an asynchronous generator."""
 
 
 class SyncScan(IteratorTwin[KeyValue], of=Scan):
-    """A `Scan`, for `for`."""
+    """A blocking `Scan`. Read it in a `for` loop."""
 
     revision: int
 
@@ -93,7 +97,7 @@ class SyncScan(IteratorTwin[KeyValue], of=Scan):
 
 
 class SyncWatch(ContextTwin, IteratorTwin[WatchResponse], of=Watch):
-    """A `Watch`, for `with` and `for`."""
+    """A blocking `Watch`. Start it in a `with` block, and read it in a `for` loop."""
 
     revision: int
     poll = blocking(Watch.poll)
@@ -101,7 +105,7 @@ class SyncWatch(ContextTwin, IteratorTwin[WatchResponse], of=Watch):
 
 
 class SyncLease(ContextTwin, of=Lease):
-    """A `Lease`, for `with`."""
+    """A blocking `Lease`. Use it in a `with` block."""
 
     id: int
     ttl_s: int
@@ -109,7 +113,7 @@ class SyncLease(ContextTwin, of=Lease):
 
 
 class SyncLock(ContextTwin, of=Lock):
-    """A `Lock`, for `with`."""
+    """A blocking `Lock`. Use it in a `with` block."""
 
     token: int
     key: bytes
@@ -118,7 +122,7 @@ class SyncLock(ContextTwin, of=Lock):
 
 
 class SyncElection(SyncLock, of=Election):
-    """An `Election`, for `with`."""
+    """A blocking `Election`. Use it in a `with` block."""
 
     proclaim = blocking(Election.proclaim)
     leader = blocking(Election.leader)
@@ -142,7 +146,8 @@ class SyncMirror(Twin, of=Mirror):
 
     @property
     def _inner(self) -> Any:
-        return self.__enter__()._started[os.getpid()]._inner
+        self.__enter__()
+        return self._started[os.getpid()]._inner
 
     def __enter__(self) -> Self:
         if os.getpid() not in self._started:
@@ -211,8 +216,9 @@ class SyncDoc(Twin, of=Doc):
 def _reset_clients(genesis: EpochRecord) -> None:
     """Make all clients of a cluster forget their state, before `dwcp.testing` empties it."""
     for client in list(_OPEN):
-        for twin in list(client._thread.twins) if client._inner.genesis == genesis else ():
-            twin._reset()
+        if client._inner.genesis == genesis:
+            for twin in list(client._thread.twins):
+                twin._reset()
     for drivers in list(EVERY):
         if drivers.current().genesis == genesis:
             drivers.reset()
@@ -223,7 +229,8 @@ def _creating(create: Callable[_P, Client]) -> Callable[Concatenate[Any, _P], Sy
     def created(cls: type[SyncClient], /, *args: _P.args, **kwargs: _P.kwargs) -> SyncClient:
         inner = create(*args, **kwargs)
         thread = LoopThread(cast("int", kwargs.get("deadline_ms", DEADLINE_MS)))
-        _OPEN.add(client := cls(inner, thread, lambda: inner))
+        client = cls(inner, thread, lambda: inner)
+        _OPEN.add(client)
         return client
 
     return created
@@ -232,10 +239,10 @@ def _creating(create: Callable[_P, Client]) -> Callable[Concatenate[Any, _P], Sy
 class SyncClient(Twin, of=Client):
     """A client for programs without asyncio. Its methods block, and any thread may call them.
 
-    It has all methods and properties of `Client`, with the same parameters and errors. So have the
-    objects that it returns. Leave out `await` and `async`. Their classes are in `dwcp.sync`, and
-    are named like the originals: `SyncLease`, `SyncWatch`, `SyncDoc` and so on. A signal such as
-    `lease.lost` has `is_set()` and `wait(timeout_s)`, like a `threading.Event`.
+    It has all methods and properties of `Client`, with the same parameters and errors. Just leave
+    out `await` and `async`. The objects that it returns block too. Their classes are in
+    `dwcp.sync`: `SyncLease`, `SyncWatch`, `SyncDoc` and so on. A signal such as `lease.lost` has
+    `is_set()` and `wait(timeout_s)`, like a `threading.Event`.
 
     It runs a `Client` on a background thread, which renews leases and locks while your code runs.
     Inside `with doc.edit()`, received edits wait, and so do other threads that use documents. A
@@ -244,8 +251,8 @@ class SyncClient(Twin, of=Client):
     Without `documents_dir`, a process's first read or edit of a document is such a call. It waits
     for `Doc.synced`, for at most `deadline_ms`, and can raise its errors.
 
-    All clients of a process share that thread. If something blocks it for 1 s longer than a call's
-    `timeout_ms=`, or else `deadline_ms`, the call raises `ClientFailed`.
+    All clients of a process share the background thread. A call raises `ClientFailed` if something
+    blocks that thread for 1 s longer than the call's `timeout_ms=` (by default, `deadline_ms`).
 
     Example:
         >>> with dwcp.SyncClient.from_directory(".dwcp") as client:
@@ -277,7 +284,7 @@ class SyncClient(Twin, of=Client):
 
     @like(Client.close)
     def close(self) -> None:
-        """Also end the calls that wait for a signal."""
+        """Close the client, and end the calls that wait for a signal."""
         try:
             if self._thread.is_running:
                 with suppress(errors.ClientClosed):  # another thread is closing it, too

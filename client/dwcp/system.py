@@ -1,7 +1,7 @@
 """Everything that differs between Linux, macOS and Windows. It is not meant for applications.
 
-This module is in the client's package because all other packages may import that one. Windows runs
-only the client, so it needs only the syncs and the lock. See docs/reference/platforms.md.
+This module is in the client's package because all other packages may import from there. Windows
+runs only the client, so it needs only file syncs and locks. See docs/reference/platforms.md.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ _FAR_AVERAGE_US: Final = 60_000
 at_fork: Final[Callable[..., None]] = getattr(os, "register_at_fork", lambda **_hooks: None)
 """`os.register_at_fork`, which Windows does not have or need."""
 private_files: Final[dict[object, Callable[[], int]]] = {}
-"""By owner, the descriptors that a forked child must not share. -1 stands for a closed one.
+"""The descriptors that a forked child must not share. Each owner's function returns its own, or -1.
 
-A child keeps the entries, so that it does not collect its parent's connections and their tasks.
+A child keeps the entries, so that it does not garbage-collect its parent's connections and tasks.
 """
 
 _EPHEMERAL_DEFAULT: Final = 32_768  # macOS begins higher
@@ -106,7 +106,8 @@ def _detach_private_files() -> None:
     """Keep a child from writing into its parent's connections, and from holding its file locks."""
     for owner, fileno in private_files.items():
         private_files[owner] = lambda: -1
-        # Replace it. If it were closed, its owner could use the next file that gets this number.
+        # Point the descriptor at /dev/null instead of closing it. Otherwise its owner could write
+        # to the next file that gets this number.
         with suppress(OSError), Path(os.devnull).open("rb") as nothing:
             os.dup2(nothing.fileno(), fileno(), inheritable=False)
 
@@ -145,7 +146,7 @@ if sys.platform != "win32":
 def keep_alive(transport: asyncio.BaseTransport) -> None:
     """Send TCP keepalive probes, so that firewalls remember an idle connection.
 
-    It ends after 150 s without an answer. These are the defaults of Go. Every new
+    The connection ends after 150 s without an answer, as with Go's defaults. Every new
     connection passes through here, so this also calls `prefer_bbr`.
     """
     idle = "TCP_KEEPIDLE" if hasattr(socket, "TCP_KEEPIDLE") else "TCP_KEEPALIVE"  # macOS
@@ -192,8 +193,8 @@ def boot_start(pid: int) -> str:
     try:
         if IS_LINUX:
             boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-            after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
-            start = int(after_name[19])  # starttime, see proc_pid_stat(5)
+            _, _, after_name = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")
+            start = int(after_name.split()[19])  # starttime, see proc_pid_stat(5)
         else:  # struct kinfo_proc begins with the seconds and microseconds of p_starttime
             start = int.from_bytes(_sysctl("kern.proc.pid", pid)[:12], sys.byteorder)
             boot = _sysctl("kern.bootsessionuuid").rstrip(b"\0").decode("ascii")
@@ -203,7 +204,7 @@ def boot_start(pid: int) -> str:
 
 
 def ephemeral_start() -> int:
-    """A port below which the kernel hands none to outgoing connections."""
+    """The lowest port that the kernel may assign to an outgoing connection."""
     try:
         return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_bytes().split()[0])
     except (OSError, ValueError, IndexError):
@@ -211,7 +212,7 @@ def ephemeral_start() -> int:
 
 
 def thread_ms() -> float:
-    """The time that this thread has run so far, and on Linux also waited for a processor."""
+    """This thread's processor time. On Linux, it includes time spent waiting for a processor."""
     try:
         waited_ns = int(_SCHEDULER.read_bytes().split()[1])
     except OSError:
@@ -224,7 +225,8 @@ def _sysctl(name: str, *arguments: int) -> bytes:
     from ctypes import CDLL, c_int, c_size_t, create_string_buffer, pointer
 
     libc = CDLL(None)
-    numbers, count = (c_int * 12)(), c_size_t(12)  # CTL_MAXNAME
+    numbers = (c_int * 12)()  # CTL_MAXNAME
+    count = c_size_t(12)
     if libc.sysctlnametomib(name.encode(), numbers, pointer(count)):
         raise OSError(f"the kernel has no {name}: use Linux or macOS")
     length = count.value + len(arguments)

@@ -100,10 +100,12 @@ def _empty_cluster(config: pytest.Config) -> Path:
 
     if _PROCESS not in config.stash:
         config.stash[_PROCESS] = _start(config)
-    if _DIRECTORY in config.stash:  # otherwise they would send their old documents again
+    if _DIRECTORY in config.stash:
+        # Clients of earlier tests would otherwise send their documents to the emptied cluster.
         _reset_clients(read_directory(config.stash[_DIRECTORY]).genesis.record)
     process = config.stash[_PROCESS]
     if process.poll() is None and process.stdin and process.stdout:
+        # The process answers with any warnings about the manifest, and then with the directory.
         process.stdin.write(b"reset\n")
         while (line := process.stdout.readline()).startswith(b"dwcp_manifest:"):
             config.stash.setdefault(_WARNINGS, []).append(line.decode().rstrip())

@@ -1,4 +1,10 @@
-"""Reads and verifies the directories and anchors that make up a TrustedHistory."""
+"""Loads what a user trusts about a cluster, so that backups and receipts can be checked offline.
+
+A cluster lists its members in a chain of signed *epoch records*, of which the first is the genesis.
+The user can supply the hash of the genesis, the cluster's directory, or an *anchor*: a copy of the
+records that is signed with the admin key. This module verifies these sources, and combines them
+into a `TrustedHistory`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +23,7 @@ from dwcp.wire.epoch_chain import AnchorFile, CertifiedRecord, RecordChain, read
 from dwcp.wire.records import EpochRecord, decode_genesis
 
 SHARED_VERIFIER: Final = Ed25519Verifier()
-"""A directory and each file repeat the same records. With one cache, they are verified once."""
+"""Shared because the sources repeat the same records. Its cache verifies each signature once."""
 
 _decode_anchor: Final = json_decoder_of(AnchorFile)
 _decode_record: Final = decoder_of(EpochRecord)

@@ -1,4 +1,7 @@
-"""The one check of a backup, receipt, anchor or audit archive against what the user trusts.
+"""Checks a backup, receipt, anchor or audit archive against what the user trusts.
+
+Each such file carries *epoch records*: the signed lists of the cluster's members over time, from
+the first (the genesis) on. An anchor is a signed export of those records. Up to f members may lie.
 
 A signature does not show when it was made. So the keys of former members, as on old disk snapshots,
 can sign a file that is valid by its own records. Only records from another source can expose it: a
@@ -65,7 +68,7 @@ class Finding:
 
 
 def weakest(findings: Iterable[Finding]) -> Finding:
-    """The finding for a whole, given those of its parts. Of equal ones, it is the first."""
+    """The finding for a whole file: the worst finding of its parts, or the first in a tie."""
     order = list(Verdict)
     return max(findings, key=lambda finding: (order.index(finding.verdict), finding.needs_consent))
 
@@ -151,6 +154,7 @@ class TrustedHistory:
             raise RefutedError(f"its epoch {newest.epoch} contradicts the records that you trust")
 
     def _fits(self, record: EpochRecord) -> bool:
+        """True if a record is consistent with the trusted records before and after it."""
         before, after = self._around(record.epoch)
         if before.epoch == record.epoch:
             return before == record
@@ -162,9 +166,8 @@ class TrustedHistory:
             return True
         if after.epoch == record.epoch + 1:
             return after.previous == record.hash()
-        return record.configuration == before.configuration and (
-            record.start_index <= after.start_index
-        )
+        has_same_configuration = record.configuration == before.configuration
+        return has_same_configuration and record.start_index <= after.start_index
 
     def _around(self, epoch: int) -> tuple[EpochRecord, EpochRecord | None]:
         """The last trusted record up to this epoch, and the first one after it."""

@@ -1,4 +1,9 @@
-"""The parts of a transaction: conditions on keys, and the operations that depend on them."""
+"""The parts of a transaction: conditions on keys, and the operations that depend on them.
+
+    await client.txn(when=[Key("owner").missing()], then=[Put("owner", "ann")])
+
+These classes only build etcd's requests. The cluster evaluates the conditions.
+"""
 
 from __future__ import annotations
 
@@ -79,7 +84,7 @@ class _Field(Generic[_T]):
         self, result: Literal["EQUAL", "NOT_EQUAL", "LESS", "GREATER"], other: Any, offset: int = 0
     ) -> Condition:
         field = _FIELDS[self._target]
-        (key, range_end) = self._span
+        key, range_end = self._span
         if field == "value":
             other = as_bytes(other)
         elif isinstance(other, int) and not isinstance(other, bool):
@@ -247,7 +252,7 @@ class Delete(Op):
 
 @checked
 class Txn(Op):
-    """A transaction inside another one. Its conditions see the keys as they were before both.
+    """A nested transaction. Its conditions see the keys as they were before the outer one began.
 
     Args:
         when: The conditions.
@@ -271,7 +276,10 @@ def transaction(
 ) -> TxnRequest:
     """A transaction as the members expect it."""
     return TxnRequest(
-        tuple(one._compare if isinstance(one, Condition) else _sound(one) for one in when),
+        tuple(
+            condition._compare if isinstance(condition, Condition) else _sound(condition)
+            for condition in when
+        ),
         tuple(map(request_of, then)),
         tuple(map(request_of, otherwise)),
     )

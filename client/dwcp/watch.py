@@ -1,4 +1,8 @@
-"""Watching keys: events as an asynchronous iterator, verified like every answer."""
+"""`Watch`, through which an application receives the changes of keys.
+
+This is only the public interface. A `Subscription` (subscription.py) queues the events once enough
+members have confirmed them.
+"""
 
 from __future__ import annotations
 

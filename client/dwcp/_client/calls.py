@@ -155,7 +155,7 @@ class Calls:
             revision: Read the keys as they were at this revision. 0 means the newest.
             serializable: Whether to accept a value that may be stale. See `range`.
             timeout_ms: How long to wait, in milliseconds. None uses the client's `deadline_ms`,
-                with a prefix for each page.
+                which applies to each page if you read a prefix.
 
         Returns:
             The key's `KeyValue`, or None if the key does not exist. For a prefix, a list of
@@ -384,7 +384,8 @@ class Calls:
             b'1'
         """
         sent = tuple(
-            Command(one) if isinstance(one, bytes) else request_of(one) for one in operations
+            Command(operation) if isinstance(operation, bytes) else request_of(operation)
+            for operation in operations
         )
         answered = await self._driver.execute(sent, timeout_ms)
         return ExecuteResult(self._driver.header_of(answered), answered.results)

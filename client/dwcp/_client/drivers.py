@@ -1,8 +1,8 @@
 """Gives a client one `Driver` in each process and event loop that uses it.
 
 A driver owns everything that runs: the session, connections, leases, watches and documents. None of
-it can move to another loop. A forked child must not even close its copy, because the members could
-not tell it from the parent.
+it can move to another loop. A forked child must not even close its copy, because that would end the
+parent's session. So drivers are kept by *place*: a process ID and an event loop.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Drivers:
         self.is_closed = False
         self.directory: Path | None = None
         self._create = create
-        # Created now, so that a wrong key is reported now. The first loop takes it.
+        # Create a driver now, so that a wrong key is reported at once. The first loop adopts it.
         self._latest = create(key, records=records)
         self._by_place: dict[Place, Driver] = {(os.getpid(), None): self._latest}
         EVERY.add(self)
@@ -52,18 +52,26 @@ class Drivers:
         )
 
     def current(self) -> Driver:
-        """The driver of this process and loop. Without a loop, one that only shows its status."""
-        pid, loop = place = here()
+        """The driver of this process and loop, which is created at the first use.
+
+        Outside a loop, this returns an existing driver, so that the caller can read its status.
+        """
+        place = here()
         if (driver := self._by_place.get(place)) is not None:
             return driver
-        if loop is not None and not self.is_closed:
-            driver = self._by_place.pop((pid, None), None) or self._new_driver()
-            driver.place = place
-            if self.directory is not None:
-                driver.status_advice = status_advice(self.directory)
-            self._by_place[place] = self._latest = driver
-            self._forget(lambda other: other.is_closed())
-        return driver or self._latest
+        pid, loop = place
+        if loop is None or self.is_closed:
+            return self._latest
+        driver = self._by_place.pop((pid, None), None)
+        if driver is None:
+            driver = self._new_driver()
+        driver.place = place
+        if self.directory is not None:
+            driver.status_advice = status_advice(self.directory)
+        self._by_place[place] = driver
+        self._latest = driver
+        self._forget(lambda other: other.is_closed())
+        return driver
 
     async def release(self) -> None:
         """Close this process's drivers. Unless `is_closed`, the next call gets a new one."""
@@ -96,13 +104,13 @@ class Drivers:
                 self._by_place.pop((os.getpid(), loop), None)
 
     def _new_driver(self) -> Driver:
-        # The newest key, because a worker that runs as another user cannot read the directory.
+        # Reuse the key in memory: a worker that runs as another user cannot read the directory.
         driver = self._create(self._latest.key.signer, records=self._records())
         driver.history_guard = self._latest.history_guard
         return driver
 
     def _records(self) -> tuple[CertifiedRecord, ...]:
-        """The newest records. A worker may be forked when all the first members are long gone."""
+        """The newest membership records. The original members may be gone when a worker forks."""
         chain = self._latest.chain
         with suppress(OSError, msgspec.DecodeError):  # a worker may run as another user
             stored = stored_records(self.directory) if self.directory else ()

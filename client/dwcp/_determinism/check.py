@@ -1,7 +1,8 @@
-"""Runs the same commands in several processes, and compares what they answer and write.
+"""Checks that a user's state machine is deterministic, for `dwcp.testing.check_determinism`.
 
-Each process differs from the first in one way in which two members can differ. So the first
-process with another result also tells the likely cause.
+All members of a cluster must get the same answers and writes from the same commands. So this module
+runs the commands in several processes (trial.py), and compares the effects. Each process differs
+from the first in one respect, such as its clock. A mismatch therefore also shows the likely cause.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from dwcp.machine import Machine, Moment
 
 TRIAL_S_MAX: Final = 60
 HASH_SEEDS: Final = range(1, 7)
-"""One other seed leaves a set of two items in the same order half of the time."""
+"""Several seeds, because a single one has a 50% chance of leaving two set elements in order."""
 _NEEDED_BY_PYTHON: Final = ("PYTHON", "SYSTEMROOT", "LD_", "DYLD_")
 
 
@@ -93,7 +94,7 @@ def _steps(commands: list[bytes | tuple[bytes, Moment]], versions: Iterable[int]
 def _variations(
     first: _Process, expected: list[Effect], scratch: str
 ) -> Iterator[tuple[str, _Process]]:
-    """Processes that must have the same effects, each with what it exposes."""
+    """Yield each variation of the first process, after the cause that a mismatch would suggest."""
     yield "the clock, random numbers, a file or its process", first
     yield "the clock", replace(first, trial=structs.replace(first.trial, shifts_clocks=True))
     backwards = structs.replace(first.trial, known_effects=expected)
@@ -111,7 +112,8 @@ def _difference(before: Effect, after: Effect) -> str:
     if before.answer != after.answer:
         return f"answered {before.answer:.200}, and then {after.answer:.200}"
     key = min(key for key, _ in before.written.items() ^ after.written.items())
-    first, second = (_describe_write(effect, key) for effect in (before, after))
+    first = _describe_write(before, key)
+    second = _describe_write(after, key)
     return f"wrote {first} to the record {key!r:.200}, and then {second}"
 
 

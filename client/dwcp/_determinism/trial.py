@@ -1,6 +1,8 @@
-"""Executes a machine's commands once, in a process of its own and under given conditions.
+"""Executes the commands of a user's state machine once, under given conditions.
 
-It reads a Trial from standard input, and writes the effects to the file that the Trial names.
+check.py starts this module in several processes, and compares their effects to find out whether the
+machine is deterministic. Each process reads a `Trial` from standard input, and writes the effects
+to the file that the trial names.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ CLOCK_SHIFT_S: Final = ((400 * 24 + 13) * 60 + 31) * 60 + 7
 
 
 class Step(Struct, frozen=True):
-    """One command. If the version before it was another one, the machine migrates first."""
+    """One command. If `version` differs from `previous_version`, the machine migrates first."""
 
     command: bytes
     moment: Moment
@@ -41,7 +43,8 @@ class Effect(Struct, frozen=True):
 class Trial(Struct, frozen=True):
     """The machine as MODULE:CLASS, its steps, and the conditions that the process sets itself.
 
-    With `known_effects`, the steps run backwards, each on the records that these effects give it.
+    With `known_effects`, the steps run in reverse order. Each step starts from the state that the
+    known effects of the earlier steps produce.
     """
 
     machine: str
@@ -65,7 +68,7 @@ class _StepRecords(Records):
 
 
 def _execute(kind: type[Machine], step: Step, state: dict[bytes, bytes | None]) -> Effect:
-    """Like a member: a refusal undoes the command, but not the migration."""
+    """Execute a step as a member would. A refusal undoes the command, but not the migration."""
     records = _StepRecords(state)
     if step.previous_version != step.version:
         kind(records, step.version).migrate(step.previous_version)
@@ -89,7 +92,7 @@ def _forwards(kind: type[Machine], steps: list[Step]) -> list[Effect]:
 
 
 def _backwards(kind: type[Machine], steps: list[Step], known: list[Effect]) -> list[Effect]:
-    """A variable that an earlier command has set is now missing, as it is after a restart."""
+    """Run the steps in reverse, to expose variables that one command leaves for the next."""
     effects = []
     for number in reversed(range(len(steps))):
         state: dict[bytes, bytes | None] = {}
@@ -100,7 +103,7 @@ def _backwards(kind: type[Machine], steps: list[Step], known: list[Effect]) -> l
 
 
 class _ShiftedDatetime(dt.datetime):
-    """`datetime.now` asks the system, and not the module `time`."""
+    """A `datetime` that follows the shifted clock. The original asks the system directly."""
 
     @classmethod
     def now(cls, tz: dt.tzinfo | None = None) -> Self:
@@ -112,7 +115,7 @@ class _ShiftedDatetime(dt.datetime):
 
 
 class _ShiftedDate(dt.date):
-    """For a subclass, `today` always asks the module `time`."""
+    """A `date` that follows the shifted clock. In any subclass, `today` calls `time.time`."""
 
 
 def _shifted(clock: Callable[[], float], shift: int) -> Callable[[], float]:
@@ -124,7 +127,7 @@ def _at_shifted_time(convert: Callable[[float], object]) -> Callable[..., object
 
 
 def _shift_clocks() -> None:
-    """Two runs within a second would not expose a machine that stores only the date."""
+    """Move all clocks far ahead, to expose even a machine that stores only the date."""
     functions = vars(time)
     for name in ("time", "monotonic", "perf_counter"):
         functions[name] = _shifted(functions[name], CLOCK_SHIFT_S)

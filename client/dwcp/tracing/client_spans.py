@@ -1,4 +1,9 @@
-"""A span for each call of a client, and the notes that let members continue its trace."""
+"""Records an OpenTelemetry span for each call of a client.
+
+`Driver` identifies each call by a ticket, and sends calls in signed requests called envelopes. An
+envelope has no trace context. So the client first sends the members a `TraceNote`, which lets them
+add their own spans to the call's trace.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +35,10 @@ class ClientSpans:
         self, ticket: int, operations: Sequence[Operation], answer: asyncio.Future[Answered]
     ) -> None:
         """Start a span under the caller's current one. It ends when `answer` is done."""
-        name = type(operations[0]).__name__.removesuffix("Request")
-        name = name if len(operations) == 1 else "Batch"
+        if len(operations) == 1:
+            name = type(operations[0]).__name__.removesuffix("Request")
+        else:
+            name = "Batch"
         span = self._tracer.start_span(f"dwcp.{name}", kind=SpanKind.CLIENT)
         if span.is_recording():
             span.set_attributes({"db.system.name": "dwcp", "db.operation.name": name})

@@ -1,4 +1,4 @@
-"""Where spans go: to the application's tracer provider, or to a collector over OTLP/HTTP.
+"""Sends OpenTelemetry spans to the application's tracer provider, or to an OTLP/HTTP collector.
 
 The SDK reads its usual OTEL_* variables. It exports on a thread of its own, from a bounded queue
 that drops the oldest spans, so no caller ever waits for the collector.
@@ -46,7 +46,7 @@ def _own_provider() -> trace.TracerProvider:
 
 
 def _flush_at_exit(provider: TracerProvider) -> None:
-    """Send the last spans. The SDK would wait 30 s for a collector that hangs."""
+    """Send the last spans at exit, but wait only briefly. The SDK itself would wait up to 30 s."""
     exiting = threading.Event()
 
     def flush() -> None:
