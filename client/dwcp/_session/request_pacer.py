@@ -67,10 +67,13 @@ class RequestPacer:
         self._until_ms = 0
         """When to stop waiting for the expected callers."""
         self._sent_ms = 0
+        self._leader: int | None = None
 
-    def leader_changed(self) -> None:
-        """Requests go to another leader, which may be nearer or farther."""
-        self._quickest_ms = math.inf
+    def note_leader(self, leader: int) -> None:
+        """Note which member gets the requests. A new leader may be nearer or farther away."""
+        if leader != self._leader:
+            self._leader = leader
+            self._quickest_ms = math.inf
 
     def sent(self, now_ms: int) -> None:
         """A request was sent."""

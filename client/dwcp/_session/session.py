@@ -156,8 +156,6 @@ class SessionCore:
         self._pacer = RequestPacer(self.limits.apart_ms, FULL_ENVELOPE)
         self._retry = Backoff(self.limits.retry_ms, self.limits.retry_ms_max)
         self._sampler = RequestSampler()
-        self._last_primary = -1
-        """The primary that got the newest envelope first."""
         self._history = SettledRequests()
         self._connected: set[int] = set()
         self._views: dict[int, tuple[int, int]] = {}
@@ -540,9 +538,7 @@ class SessionCore:
         )
         self._in_flight[request] = pending
         primary = self.primary
-        if primary != self._last_primary:
-            self._last_primary = primary
-            self._pacer.leader_changed()
+        self._pacer.note_leader(primary)
         may_lie = self.checker.records.genesis.trust != "Crash"
         wants_all = may_lie and self._sampler.should_broadcast(len(envelope.body), now_ms)
         # A member answers an opening only on the connection that asked.
