@@ -103,8 +103,8 @@ def verify_receipt(
     """
     if (genesis, anchor, data_dir) == (None, None, None):
         raise TypeError("name the cluster that you trust: give one of genesis, anchor and data_dir")
-    are_files_bytes = isinstance(receipt, bytes) and isinstance(anchor or b"", bytes)
-    if not are_files_bytes or not isinstance(genesis or "", str):
+    expected_types = [(receipt, bytes), (anchor or b"", bytes), (genesis or "", str)]
+    if not all(isinstance(value, kind) for value, kind in expected_types):
         raise TypeError("receipt and anchor must be a file's content as bytes, and genesis a str")
     if genesis is not None and not re.fullmatch("[0-9a-fA-F]{64}", genesis.strip()):
         raise BadCluster(f"{genesis!r} is not a hash of 64 hex digits")
