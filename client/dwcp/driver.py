@@ -32,8 +32,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 import msgspec
 
 from dwcp import errors, rights, tracing
-from dwcp._client.member_connections import MemberConnections
-from dwcp._client.step_scheduler import StepScheduler
 from dwcp._client_key import ClientKey
 from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower
@@ -52,11 +50,13 @@ from dwcp._session.outcomes import (
 )
 from dwcp._session.reads import SEED_BYTES
 from dwcp._session.session import SessionCore
+from dwcp._session.step_scheduler import StepScheduler
 from dwcp.directory import KeySource
 from dwcp.identity import Ed25519Signer, Ed25519Verifier
 from dwcp.limits import Owner
 from dwcp.net import place
 from dwcp.net.connection import Connection, Incoming
+from dwcp.net.member_connections import MemberConnections
 from dwcp.net.tls import pinned
 from dwcp.results import Answered, Header
 from dwcp.subscription import Subscription, Subscriptions
