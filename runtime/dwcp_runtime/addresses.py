@@ -1,4 +1,4 @@
-"""Network addresses as text, for IPv4 and IPv6."""
+"""Parses and formats IPv4 and IPv6 addresses, and tells a server where a caller comes from."""
 
 from __future__ import annotations
 
@@ -29,21 +29,26 @@ def join_address(host: str, port: int) -> str:
 
 
 def source_of(peer: str, own: Callable[[], str]) -> str:
-    """What a caller's IP address counts as in limits. `own` returns the address that it called.
+    """The name under which per-address limits count a caller with the IP address `peer`.
 
     One machine on the internet can use a whole IPv6 /64, which therefore counts as one address.
     Pods share a /64 too, but each has one address. So private addresses, and those in the server's
-    own /48, count separately.
+    own /48, count separately. `own` returns the server's address on this connection.
     """
     if ":" not in peer:
         return peer
-    bits = int(IPv6Address(peer))
-    is_global = bits >> 125 == 1  # 2000::/3
-    if not is_global or bits >> 80 == int(IPv6Address(own())) >> 80:
+    peer_bits = int(IPv6Address(peer))
+    is_global = peer_bits >> 125 == 1  # 2000::/3
+    if not is_global:
         return peer
-    return f"{IPv6Address(bits >> 64 << 64)}/64"
+    own_bits = int(IPv6Address(own()))
+    is_in_own_48 = peer_bits >> 80 == own_bits >> 80
+    if is_in_own_48:
+        return peer
+    network = IPv6Address(peer_bits >> 64 << 64)
+    return f"{network}/64"
 
 
 def is_same_host(peer: str | None, own: str) -> bool:
-    """True if a caller's IP address shows that it runs here. `own` is the one that it called."""
+    """True if the caller at `peer` runs on the same host as the server at `own`."""
     return peer in (own, "127.0.0.1", "::1")

@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 class TlsFiles(Struct, frozen=True):
     """A certificate and its key, as PEM files in cert-manager's layout.
 
-    authority: clients need a certificate signed by one of these; None accepts all clients.
+    authority: the CAs that may sign client certificates. With None, clients need no certificate.
     is_for_etcd: the port serves etcd's clients and their proxies, so it offers HTTP/2 and TLS 1.2.
     """
 
@@ -59,9 +59,9 @@ class TlsFiles(Struct, frozen=True):
         return context
 
     def configure(self, context: ssl.SSLContext) -> None:
-        """Load the current files into a new server context. Raises like `context`."""
+        """Load the current files into a new server context. Raises OSError or ssl.SSLError."""
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # reject encrypted keys: the library would prompt for the password on a terminal
+        # The empty password makes an encrypted key fail. Otherwise OpenSSL would prompt for one.
         context.load_cert_chain(self.certificate, self.key, password="")
         if self.authority is not None:
             context.load_verify_locations(self.authority)
@@ -74,7 +74,9 @@ class TlsFiles(Struct, frozen=True):
 
     def stamps(self) -> tuple[FileStamp, ...]:
         """Stamps that change whenever a file changes. Raises OSError."""
-        files = (self.certificate, self.key, *([self.authority] if self.authority else []))
+        files = [self.certificate, self.key]
+        if self.authority is not None:
+            files.append(self.authority)
         return tuple(file_stamp(path) for path in files)
 
 
@@ -110,7 +112,8 @@ class _Loaded:
             stamps = self._files.stamps()
             if stamps == self._stamps:
                 return
-            pems, context = self._read(), self._files.context()
+            pems = self._read()
+            context = self._files.context()
         except OSError as error:  # includes ssl.SSLError
             if str(error) != self._logged_error:
                 _log.warning("%s cannot be used yet: %s", self._files.certificate, error)
@@ -128,7 +131,10 @@ class TlsMonitor(Collector):
     def __init__(self, registry: CollectorRegistry) -> None:
         self.served: _Loaded | None = None
         self.others: dict[str, Path] = {}
-        """Files for outgoing connections, by role. Roles of authorities end in "authority"."""
+        """The certificate files of outgoing connections, by role (the label in the metrics).
+
+        The role of a file with CAs must end in "authority".
+        """
         self._problem: str | None = None
         self._logged_at_s: dict[str, float] = {}
         self._failures = Counter(
@@ -137,7 +143,8 @@ class TlsMonitor(Collector):
             ("reason",),
             registry=registry,
         )
-        self._failures.labels("client-certificate-expired")  # its alert must see the first one
+        # Start this series at 0, so that an alert on its increase sees the first failure.
+        self._failures.labels("client-certificate-expired")
         registry.register(self)
 
     def problem(self) -> str | None:
@@ -172,17 +179,20 @@ class TlsMonitor(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """The samples for Prometheus."""
-        expiry, deadline = (
-            GaugeMetricFamily(f"dwcp_certificate_{name}", about, labels=("certificate",))
-            for name, about in (
-                ("expiry_timestamp_seconds", "When a certificate in use, or its chain, expires."),
-                ("renew_by_timestamp_seconds", "When the renewal of a certificate is overdue."),
-            )
+        expiry = GaugeMetricFamily(
+            "dwcp_certificate_expiry_timestamp_seconds",
+            "When a certificate in use, or its chain, expires.",
+            labels=("certificate",),
         )
-        self.problem()  # a server without probes must log it, too
+        deadline = GaugeMetricFamily(
+            "dwcp_certificate_renew_by_timestamp_seconds",
+            "When the renewal of a certificate is overdue.",
+            labels=("certificate",),
+        )
+        self.problem()  # logs an invalid certificate even if no health probe ever asks
         pems = {**self._served_pems()}
         for role, path in self.others.items():
-            with suppress(OSError):  # the next connection reports it
+            with suppress(OSError):  # the next outgoing connection reports an unreadable file
                 pems[role] = path.read_bytes()
         for role, validity in _validities(pems, time.time()):
             expiry.add_metric((role,), validity.end_s)
@@ -218,7 +228,8 @@ def renewing_context(files: TlsFiles, monitor: TlsMonitor) -> RenewingContext:
 
     Raises OSError or ssl.SSLError when the files cannot be used now.
     """
-    current = monitor.served = _Loaded(files)
+    current = _Loaded(files)
+    monitor.served = current
     outer = RenewingContext(ssl.PROTOCOL_TLS_SERVER)
     files.configure(outer)
 
@@ -226,6 +237,8 @@ def renewing_context(files: TlsFiles, monitor: TlsMonitor) -> RenewingContext:
         current.reload()
         connection.context = current.context
 
-    outer.sni_callback, outer.monitor = choose, monitor  # also called without a server name
+    # OpenSSL calls this in every handshake, even if the client sends no server name.
+    outer.sni_callback = choose
+    outer.monitor = monitor
     monitor.problem()
     return outer

@@ -1,10 +1,11 @@
-"""Tells a cut link from a member that is down, for the operator and the console.
+"""Finds broken network links between the members of a cluster, for the operator and the console.
 
-To the member at one end, both look the same: it hears nothing. So a link counts as cut only if the
-other end is known to run. Either it has reported itself, or f+1 members hear it.
+A member that hears nothing from a peer cannot know whether the link is cut or the peer is down. So
+a link counts as cut only if the peer is known to be running: either the peer has sent a report
+itself, or f+1 members hear it. Here f is the number of members that may lie.
 
-One end's word is enough. A liar can name only its own links, and could just as well really cut
-them. A cut link therefore never says which end is to blame.
+A report from one end of a link is enough. A liar can report only its own links, and it could really
+cut those anyway. A cut link therefore never says which end is to blame.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from dwcp.wire.quorum import agreed_values
 from dwcp.wire.status import LinkState
 
 LinkReports = Mapping[str, Mapping[str, LinkState]]
-"""What each member that answers says about its links."""
+"""The state of each link, by the name of the reporting member and then by the name of its peer."""
 Ends = tuple[str, ...]
 """The two members of a link, in alphabetical order."""
 
@@ -35,5 +36,6 @@ def cut_links(reports: LinkReports, f: int) -> dict[Ends, list[str]]:
     for name, links in sorted(reports.items()):
         for peer in sorted(running - {name}):
             if links.get(peer) == "down":
-                cuts.setdefault(tuple(sorted((name, peer))), []).append(name)
+                ends = tuple(sorted((name, peer)))
+                cuts.setdefault(ends, []).append(name)
     return cuts

@@ -1,7 +1,8 @@
 """Ends a server whose directory was deleted, moved, or replaced by a copy.
 
-Open files keep working without their names. So such a server would carry on with data that no
-restart finds, and hold its ports where `dwcp down` cannot find it.
+An open file keeps working after it is deleted. Without this watch, the server would keep writing
+data that is lost at the next restart. It would also keep its ports, and `dwcp down` could not find
+the process to stop it.
 
 The server's lock file stands for the directory. The watch keeps it open, so that no other file can
 get its inode, and regularly checks that the path still leads to it. If not, the process exits as in
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import Final, Self
 
 CHECK_EVERY_S: Final = 0.25
-"""Less than `dwcp up` needs to start, so that it finds the ports free."""
+"""This is shorter than the start of `dwcp up`, so a new cluster finds the old ports free."""
 
 
 def directory_id(path: Path) -> str:
@@ -28,7 +29,10 @@ def directory_id(path: Path) -> str:
 
 
 class DirectoryWatch:
-    """Watches in a thread while its block runs. `report` gets the process's last message."""
+    """A context manager that checks the lock file in a background thread.
+
+    `report` is called with the reason just before the process exits with `exit_code`.
+    """
 
     def __init__(self, lock_file: Path, report: Callable[[str], None], exit_code: int) -> None:
         self._path = lock_file.absolute()
@@ -48,7 +52,7 @@ class DirectoryWatch:
         os.close(self._fd)
 
     def exit_if_gone(self) -> None:
-        """Check now, before the caller changes files."""
+        """Exit the process if the lock file is gone. Also call this before you change files."""
         try:
             if os.path.samestat(self._path.stat(), os.fstat(self._fd)):
                 return

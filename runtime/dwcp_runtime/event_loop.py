@@ -1,4 +1,9 @@
-"""The event loop of our servers: uvloop, with three workarounds."""
+"""The event loop of DWCP's servers: uvloop, with workarounds for three problems.
+
+- A write to a closed TLS connection is logged as a fatal error (`on_loop_error`).
+- A failed connection can close its file descriptor twice (`EventLoop.create_connection`).
+- Tasks that start during shutdown are never cancelled (`EventLoop.close`).
+"""
 
 from __future__ import annotations
 
@@ -18,8 +23,8 @@ _log = logging.getLogger(__name__)
 def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log uncaught errors, except those of connections that closed during a write.
 
-    uvloop can close a socket without telling the TLS layer, as when the loop ends. It calls a later
-    write a fatal error of the SSL protocol.
+    uvloop can close a socket without telling the TLS layer, for example when the loop ends. It then
+    reports the next write as a fatal error of the SSL protocol.
     """
     error = context.get("exception")
     closed = isinstance(error, RuntimeError) and "the handler is closed" in str(error)
@@ -44,12 +49,14 @@ class EventLoop(uvloop.Loop):
         number belongs to another connection or file.
         """
         try:
-            made: Any = await super().create_connection(*args, **kwargs)
+            opened: Any = await super().create_connection(*args, **kwargs)
         finally:
             if (sock := kwargs.get("sock")) is not None:
                 sock.detach()
-        system.keep_alive(made[0])  # here it also reaches libraries, such as kopf's watches
-        return made
+        # Setting this here also covers the connections of libraries, such as kopf's watches.
+        transport, _ = opened
+        system.keep_alive(transport)
+        return opened
 
     def close(self) -> None:
         """Cancel the remaining tasks, wait up to a second for them, and close the loop.
@@ -59,7 +66,10 @@ class EventLoop(uvloop.Loop):
         when the interpreter exits.
         """
         due_s = self.time() + _CANCEL_TIMEOUT_S
-        while not self.is_closed() and (tasks := asyncio.all_tasks(self)) and self.time() < due_s:
+        while not self.is_closed() and self.time() < due_s:
+            tasks = asyncio.all_tasks(self)
+            if not tasks:
+                break
             for task in tasks:
                 task.cancel()
             self.run_until_complete(asyncio.wait(tasks, timeout=due_s - self.time()))

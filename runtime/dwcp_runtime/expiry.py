@@ -1,11 +1,11 @@
-"""When certificates expire, and by when they should have been renewed."""
+"""Reads when the certificates in a PEM file expire, so that DWCP can warn of a late renewal."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 WARNING_SHARE: Final = 0.25
 """Issuers usually renew when a third of the lifetime is left. At a quarter, they are late."""
@@ -22,13 +22,21 @@ class Validity:
     @property
     def renew_by_s(self) -> float:
         """The time at which to warn, if the certificate has not been renewed."""
-        return self.end_s - min((self.end_s - self.start_s) * WARNING_SHARE, WARNING_S_MAX)
+        lifetime_s = self.end_s - self.start_s
+        return self.end_s - min(lifetime_s * WARNING_SHARE, WARNING_S_MAX)
 
     def problem(self, now_s: float) -> str | None:
         """Why the certificate is not valid now, such as "expired at ...", or None."""
         if now_s > self.end_s:
             return f"expired at {time_text(self.end_s)}"
-        return f"is not valid before {time_text(self.start_s)}" if now_s < self.start_s else None
+        if now_s < self.start_s:
+            return f"is not valid before {time_text(self.start_s)}"
+        return None
+
+
+class _Certificate(NamedTuple):
+    subject: bytes
+    validity: Validity
 
 
 def time_text(moment_s: float) -> str:
@@ -37,32 +45,42 @@ def time_text(moment_s: float) -> str:
 
 
 def validity_of(pem: bytes, now_s: float, *, is_authority: bool = False) -> Validity | None:
-    """The certificate that decides for a PEM file, or None if the file has none that can be read.
+    """The validity of the most urgent certificate in a PEM file, or None if none can be read.
 
-    In a chain, that is an invalid certificate, or else the first to expire. A file of authorities
-    may keep old ones, so there the invalid and the renewed ones count only if no other is left.
+    An invalid certificate is the most urgent. If all are valid, it is the first to expire.
+    Pass `is_authority` for a file of CAs, which may also contain outdated certificates.
     """
-    listed = _read(pem)
+    certificates = _read(pem)
     if is_authority:
-        usable = [pair for pair in listed if pair[1].problem(now_s) is None] or listed
-        candidates = [*dict(sorted(usable, key=lambda pair: pair[1].end_s)).values()]
-    else:
-        candidates = [validity for _, validity in listed]
-    return min(candidates, key=lambda one: (one.problem(now_s) is None, one.end_s), default=None)
+        certificates = _current_authorities(certificates, now_s)
+
+    def urgency(validity: Validity) -> tuple[bool, float]:
+        is_valid = validity.problem(now_s) is None
+        return is_valid, validity.end_s
+
+    return min((certificate.validity for certificate in certificates), key=urgency, default=None)
+
+
+def _current_authorities(authorities: list[_Certificate], now_s: float) -> list[_Certificate]:
+    """The last certificate to expire for each subject. Invalid ones count only if none is valid."""
+    valid = [authority for authority in authorities if authority.validity.problem(now_s) is None]
+    by_expiry = sorted(valid or authorities, key=lambda authority: authority.validity.end_s)
+    latest = {authority.subject: authority for authority in by_expiry}
+    return list(latest.values())
 
 
 @lru_cache(maxsize=4096)
-def _read(pem: bytes) -> list[tuple[bytes, Validity]]:
-    """The subject and validity of each certificate."""
+def _read(pem: bytes) -> list[_Certificate]:
+    """The certificates in a PEM file. The list is empty if the file is malformed."""
     from cryptography import x509  # slow to import, and not needed without TLS
 
+    certificates = []
     try:
-        return [
-            (
-                one.subject.public_bytes(),
-                Validity(one.not_valid_before_utc.timestamp(), one.not_valid_after_utc.timestamp()),
-            )
-            for one in x509.load_pem_x509_certificates(pem)
-        ]
+        for parsed in x509.load_pem_x509_certificates(pem):
+            start_s = parsed.not_valid_before_utc.timestamp()
+            end_s = parsed.not_valid_after_utc.timestamp()
+            subject = parsed.subject.public_bytes()
+            certificates.append(_Certificate(subject, Validity(start_s, end_s)))
     except (ValueError, x509.InvalidVersion):
         return []
+    return certificates

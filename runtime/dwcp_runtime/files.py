@@ -25,7 +25,7 @@ DRAFTS: Final = "*.????????.tmp"
 
 
 class DirectorySyncError(OSError):
-    """A change of names may or may not be durable.
+    """A directory could not be synced, so a file's creation or renaming may not be durable.
 
     Its `errno` is None, so that nobody mistakes it for a full disk and retries: after a failed
     sync, the next one can succeed without the data.
@@ -41,14 +41,17 @@ def sync_directory(path: Path) -> None:
 
 
 def make_directory(path: Path, mode: int = 0o777) -> None:
-    """Make sure that a directory exists, and that its name and the names in it are durable.
+    """Create a directory if it is missing, and make it and its entries durable.
 
-    An existing one is synced too: a killed process may have left names that a power failure would
-    take back, after the caller has relied on them. Raises OSError, also if the parent is missing:
-    a server must not bring back a data directory that somebody has deleted.
+    An existing directory is synced too. A killed process may have left unsynced entries there,
+    which a power failure could remove after the caller has relied on them.
+
+    Raises OSError. A missing parent is an error, because a server must not recreate a data
+    directory that somebody has deleted.
     """
     path.mkdir(mode, exist_ok=True)
-    if os.access(path.parent, os.R_OK | os.W_OK):  # or else it belongs to somebody else
+    # A parent that we cannot read and write belongs to somebody else, so we don't sync it.
+    if os.access(path.parent, os.R_OK | os.W_OK):
         sync_directory(path.parent)
     sync_directory(path)
 
@@ -93,7 +96,7 @@ def write_once(path: Path, data: bytes, *, mode: int = PRIVATE) -> bool:
 
 @contextmanager
 def _draft(path: Path, mode: int) -> Iterator[tuple[Path, BinaryIO]]:
-    # Random, not the process id: pods that share a volume have the same process ids.
+    # The suffix is random because process ids are not unique among pods that share a volume.
     draft = path.with_name(f"{path.name}.{secrets.token_hex(4)}.tmp")
     with open(draft, "xb", opener=partial(os.open, mode=mode)) as file:
         try:

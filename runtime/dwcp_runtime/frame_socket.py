@@ -1,14 +1,16 @@
-"""A member's WebSocket: aiohttp's, with the limits that a hostile other side needs.
+"""The WebSocket of a cluster member, with limits that protect it from a hostile peer or client.
 
-aiohttp does the handshake, and reads and writes all frames. But its API shows only whole messages,
-and three rules depend on bytes:
+aiohttp does the handshake and parses incoming frames. Its API shows only whole messages, but three
+of our rules need to see the bytes as they arrive:
 
-- The first frame, which proves a key, is small. aiohttp has one size limit for the connection.
-- Unfinished messages count as memory, and cannot consist of endless empty fragments.
-- A connection is alive while bytes arrive. aiohttp's heartbeat closes one on which a large message
-  is slowly leaving, because the ping waits behind that message.
+- The first frame (the "hello") authenticates the sender, and must be small. aiohttp has only one
+  size limit for the whole connection.
+- An unfinished message counts towards memory limits, and cannot have endless empty fragments.
+- A connection is alive as long as bytes arrive. aiohttp's own heartbeat would close a connection
+  that is slowly sending a large message, because the ping waits behind that message.
 
-So `FrameSocket` is also an asyncio protocol in front of aiohttp's, and counts the bytes that pass.
+So `FrameSocket` inserts itself as an asyncio protocol between the transport and aiohttp, and counts
+the bytes that pass.
 """
 
 from __future__ import annotations
@@ -51,23 +53,25 @@ class FrameSocket(asyncio.Protocol):
             raise ConnectionResetError("the connection was closed during the handshake")
         self.transport = transport
         self.received_bytes = 0
-        """All that has arrived, including unfinished frames."""
+        """The number of bytes that have arrived, including those of unfinished frames."""
         self.close_reason = ""
         """What the other side said when it closed the connection."""
         self.on_held: Callable[[int], None] | None = None
-        """Gets the number of bytes that were read but not yet handled. It may raise FrameError."""
+        """Called with the number of bytes that were read but not handled. May raise FrameError."""
         self.counts_unsent = False
-        """Whether that number includes `unsent_bytes`."""
+        """Whether the number for `on_held` includes `unsent_bytes`."""
         self._ws = ws
         self._size_max = size_max
         self._heartbeat_s = heartbeat_s
         self._loop = asyncio.get_running_loop()
-        self.held_bytes = self._silent_heartbeats = 0
+        self.held_bytes = 0
+        self._silent_heartbeats = 0
         self._pings = frame_rules.ping_allowance()
         self._hello_timeout: asyncio.Timeout | None = None
         self.error: Exception | None = None
         """Why this side dropped the connection."""
-        self._is_closing = self._is_paused = False
+        self._is_closing = False
+        self._is_paused = False
         self._lost: asyncio.Future[None] = self._loop.create_future()
         self._writable = asyncio.Event()
         self._writable.set()
@@ -108,7 +112,8 @@ class FrameSocket(asyncio.Protocol):
 
     async def close(self, code: int = WSCloseCode.OK, reason: str = "") -> None:
         """Send the reason, and drop the connection if the other side does not close it soon."""
-        # aiohttp's `close` does not always wait, and then a reset can destroy the reason.
+        # aiohttp's `close` does not always wait for the other side. The TCP reset that follows
+        # can discard the reason before the other side has read it.
         self._send(code.to_bytes(2) + reason.encode(), WSMsgType.CLOSE)
         self._is_closing = True
         try:
@@ -118,8 +123,10 @@ class FrameSocket(asyncio.Protocol):
             await self._ws.close()
 
     def abort(self, error: Exception | None = None) -> None:
-        """Drop the connection. `serve` then raises `error`, or returns."""
-        self._is_closing, self.error = True, self.error or error
+        """Drop the connection. `serve` then raises `error`, or returns if there is no error."""
+        self._is_closing = True
+        if self.error is None:
+            self.error = error
         abort_transport(self.transport)
 
     def _heartbeat(self) -> None:
@@ -144,20 +151,23 @@ class FrameSocket(asyncio.Protocol):
             raise FrameError("hello-oversize" if is_large else "hello-timeout") from None
         finally:
             self._hello_timeout = None
-        if frame is None or len(frame) > HELLO_BYTES_MAX:
-            raise FrameError("hello-oversize" if frame else "hello-missing")
+        if frame is None:
+            raise FrameError("hello-missing")
+        if len(frame) > HELLO_BYTES_MAX:
+            raise FrameError("hello-oversize")
         return frame
 
     async def serve(self, take: Callable[[bytes], Awaitable[None] | None]) -> None:
-        """Pass on every frame until the connection ends. Raises FrameError and what `take` does.
+        """Call `take` with every frame until the connection ends.
 
-        If `take` returns an awaitable, the next frame waits for it, and the sender's queue fills.
+        If `take` returns an awaitable, the next frame waits for it, which slows the sender down.
+        Raises FrameError, and any error that `take` raises.
         """
         for count in itertools.count(1):
             if (frame := await self._receive()) is None:
                 return
             pause = take(frame)
-            del frame  # or an idle connection would keep its last one
+            del frame  # an idle connection must not keep its last frame in memory
             if pause is not None:
                 await self._pause(asyncio.ensure_future(pause))
             elif not count % frame_rules.FRAMES_PER_TURN:
@@ -169,7 +179,8 @@ class FrameSocket(asyncio.Protocol):
             await asyncio.wait((until, self._lost), return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._is_paused = False
-            until.cancel()  # or a liar could leave a frame waiting for each of its connections
+            # Otherwise an attacker could leave a waiting frame behind with each closed connection.
+            until.cancel()
         if until.done() and not until.cancelled():
             until.result()
         else:
@@ -220,7 +231,9 @@ class FrameSocket(asyncio.Protocol):
             self._aiohttp.data_received(data)
         timeout = self._hello_timeout
         if timeout and self.received_bytes > HELLO_BYTES_MAX and not timeout.expired():
-            timeout.reschedule(0)  # if a whole hello is among these bytes, it is taken first
+            # End the wait for the hello. A complete hello among these bytes is still returned,
+            # because its reader wakes up before the timeout fires.
+            timeout.reschedule(0)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """See asyncio.Protocol."""
@@ -257,8 +270,9 @@ async def serve_websocket(
         try:
             await socket.close()
         finally:
-            # The sockets keep these errors, whose tracebacks keep the sockets and all buffers of
-            # `serve`. No limit counts such a cycle, and the garbage collector rarely comes.
+            # Break a reference cycle: the sockets refer to these errors, whose tracebacks refer to
+            # the sockets and to the buffers of `serve`. No limit counts that memory, and the
+            # garbage collector runs rarely.
             for error in filter(None, (socket.error, ws.exception())):
                 error.__traceback__ = error.__context__ = error.__cause__ = None
     return ws

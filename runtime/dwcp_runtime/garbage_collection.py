@@ -12,8 +12,8 @@ OBJECTS: Final = 50_000
 def collect_rarely(objects: int = OBJECTS) -> None:
     """Exclude all existing objects from garbage collection, and collect less often.
 
-    Almost everything is freed by its reference count. With Python's defaults, looking for the rest
-    took a sixth of a gateway's processor time.
+    Reference counting frees almost every object. With Python's default thresholds, the search for
+    reference cycles took a sixth of a gateway's processor time.
     """
     gc.freeze()
     gc.set_threshold(objects, 20, 20)

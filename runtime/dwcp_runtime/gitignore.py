@@ -42,9 +42,9 @@ def ignore_key_file(file: Path) -> None:
 
 
 def ignore_backups(directory: Path) -> None:
-    """Make git ignore the backups in a folder, if that is in a repository.
+    """Make git ignore the backups in a folder, if the folder is in a repository.
 
-    Most are on volumes of their own, which should get no other files.
+    Most backup folders are dedicated volumes, where a .gitignore would only be clutter.
     """
     directory = directory.resolve()
     is_in_repository = any((folder / ".git").exists() for folder in (directory, *directory.parents))
@@ -59,6 +59,6 @@ def _has_line(directory: Path, line: str) -> bool:
 
 def _append(directory: Path, *lines: str) -> None:
     with (directory / GITIGNORE).open("ab") as file:
-        if file.tell() > 0:  # the user's last line may have no end
+        if file.tell() > 0:  # the user's last line may lack its newline
             file.write(b"\n")
         file.write(os.fsencode("\n".join(lines) + "\n"))

@@ -1,4 +1,12 @@
-"""Runs an aiohttp application on a `Listener`, and charges each connection for its requests."""
+"""Runs an aiohttp application on a `Listener`, a port that limits what its connections can use.
+
+The listener shares processor time and memory fairly, but cannot see inside a request. So a
+middleware makes each request wait for its connection's turn, and charges the handler's time to that
+connection.
+
+A new connection is a "stranger", with tight limits. Once a handler has authenticated the caller, it
+calls `trust` for wider limits, or `exempt` for none.
+"""
 
 from __future__ import annotations
 
@@ -22,11 +30,19 @@ LINE_BYTES_MAX: Final = 8190
 CONSOLE_LINE_BYTES_MAX: Final = 72 * 1024
 """A URL of the web console can contain two keys of 16 KiB, in hexadecimal digits."""
 _REQUEST_S: Final = 0.0002
-"""About what aiohttp takes for a request, besides the parser and the handler."""
+"""The estimated processor time of a request in aiohttp, without the parser and the handler."""
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    """False for aiohttp's traceback of a malformed request. Anybody could fill the log with it."""
+    if not record.exc_info:
+        return True
+    _, error, _ = record.exc_info
+    return not isinstance(error, HttpProcessingError)
+
 
 _log = logging.getLogger(__name__)
-# aiohttp logs a traceback for each malformed request, so anybody could fill the log
-_log.addFilter(lambda record: not isinstance((record.exc_info or [0, 0])[1], HttpProcessingError))
+_log.addFilter(_is_worth_logging)
 
 
 def runner_of(
@@ -75,22 +91,24 @@ class HttpServer:
 
 
 def trust(request: web.BaseRequest) -> None:
-    """The caller has shown credentials, or needs none: see `Accepted.trust`."""
-    if (connection := request.get_extra_info("accepted")) and not connection.is_doubted:
+    """Give the connection wider limits, because the caller is authenticated or need not be."""
+    connection = request.get_extra_info("accepted")
+    if connection and not connection.is_doubted:
         connection.trust()
 
 
 def doubt(request: web.BaseRequest, *, is_doubted: bool) -> None:
     """Say whether an attacker may have valid credentials for this request.
 
-    Then `trust` does nothing, and a handshake counts as a stranger's even after `exempt`.
+    For such a connection, `trust` does nothing. `exempt` still lifts its limits, but the time of
+    its handshake stays charged to the strangers.
     """
     if isinstance(connection := request.transport, Accepted):
         connection.is_doubted = is_doubted
 
 
 def exempt(request: web.BaseRequest) -> None:
-    """The caller has proved a key, and has limits of its own: see `Accepted.exempt`."""
+    """Lift the port's limits for an authenticated caller that the server limits by itself."""
     if isinstance(connection := request.transport, Accepted):
         connection.exempt()
 
@@ -106,8 +124,9 @@ async def take_turn(request: web.BaseRequest, size_bytes: int, cost_s: float = 0
 
 
 def release(request: web.BaseRequest, kept_bytes: int = 0) -> None:
-    """Report that the data received so far was used. A stream keeps only its last message."""
-    if isinstance(connection := request.transport, Accepted):  # HTTP/2 counts for itself
+    """Report that the received data has been processed, and only `kept_bytes` remain in memory."""
+    # An HTTP/2 request has another kind of transport, and its connection reports its own memory.
+    if isinstance(connection := request.transport, Accepted):
         connection.hold(kept_bytes)
 
 
@@ -127,7 +146,11 @@ async def _metered(request: web.Request, handler: Handler) -> web.StreamResponse
 def _charged(
     steps: Generator[Any, Any, web.StreamResponse], connection: Accepted
 ) -> Generator[Any, Any, web.StreamResponse]:
-    """Await a handler, and charge for the time in which it runs, not for the time it waits."""
+    """Await a handler, and charge the connection only for the time in which the handler runs.
+
+    A plain `await` cannot tell running from waiting. So this generator resumes the handler one step
+    at a time, as a task does, and measures each step.
+    """
     error: BaseException | None = None
     while True:
         clock = connection.clock

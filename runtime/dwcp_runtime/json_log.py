@@ -15,7 +15,10 @@ _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asc
 
 
 def _fields(record: logging.LogRecord) -> dict[str, object]:
-    """The record's `extra`. Of a library's, only plain values: kopf attaches all its settings."""
+    """The fields that were logged with `extra`.
+
+    A library's record keeps only strings and numbers, because kopf attaches all its settings.
+    """
     is_ours = record.name.startswith("dwcp")
     return {
         key: value
@@ -32,7 +35,7 @@ class JsonFormatter(logging.Formatter):
         self._labels = labels
 
     def format(self, record: logging.LogRecord) -> str:
-        """One line; `ts` is UTC in RFC 3339, `event` the message."""
+        """Return one line of JSON. `ts` is the UTC time in RFC 3339, and `event` is the message."""
         line: dict[str, object] = {
             "ts": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
             "level": record.levelname.lower(),
@@ -50,9 +53,9 @@ class TextFormatter(logging.Formatter):
 
     def format(self, record: logging.LogRecord) -> str:
         """One line, and the traceback when there is one."""
-        at = datetime.fromtimestamp(record.created, UTC).strftime("%H:%M:%S.%f")[:-3]
+        time_text = datetime.fromtimestamp(record.created, UTC).strftime("%H:%M:%S.%f")[:-3]
         extra = "".join(f" {key}={value}" for key, value in _fields(record).items())
-        line = f"{at} {record.levelname.lower():7} {record.getMessage()}{extra}"
+        line = f"{time_text} {record.levelname.lower():7} {record.getMessage()}{extra}"
         if record.exc_info:
             line += "\n" + self.formatException(record.exc_info)
         return line

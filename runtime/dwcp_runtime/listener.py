@@ -1,7 +1,7 @@
 """A listening port that limits the time and memory that its connections can take.
 
-A connection is a *stranger* until the server calls `trust`, usually because the caller has proved
-a key. Strangers and trusted connections are in separate pools, and each pool has its own limits:
+A connection is a *stranger* until the server calls `trust`, usually because the caller has
+authenticated. Strangers and trusted connections are in separate pools, each with its own limits:
 
 - Time. Received data reaches the protocol in slices. When a pool has used its time for this
   iteration of the event loop, its connections queue. Strangers also get only a share of each
@@ -10,6 +10,11 @@ a key. Strangers and trusted connections are in separate pools, and each pool ha
   never refuses a newcomer, because then a full pool would keep everybody out.
 
 So a flood delays and disconnects only callers at the address that it comes from.
+
+`Listener` accepts sockets, and wraps each in an `Accepted`. That object buffers incoming data until
+its `Pool` gives it a turn. On a port with TLS, the data takes this path:
+
+    socket --> _Ciphertext (strangers only) --> TLS --> Accepted --> the server's protocol
 """
 
 from __future__ import annotations
@@ -42,9 +47,9 @@ class PoolLimits:
     held_bytes: int
     slice_bytes: int
     turn_s: float
-    """The time in one iteration of the event loop."""
+    """The processor time that the pool may use in one iteration of the event loop."""
     share: float | None = None
-    """The share of one core, after `burst_s` is used up. None allows all that others leave."""
+    """The share of one core that the pool gets after `burst_s` is used up. None is no limit."""
     burst_s: float = 0.5
 
 
@@ -55,15 +60,18 @@ ANSWER_BYTES_MAX: Final = 32 * MIB
 PAUSE_MS_MAX: Final = 500
 """The longest pause of a pool that has used its share. The kubelet waits 1 s for a probe."""
 _OPEN_S: Final = 0.0005
-"""About what it takes to set up a connection's transport and protocol, or TLS, and to close it."""
+"""The estimated time to set up and later close a connection's transport, or its TLS layer."""
 _STEP_S: Final = 0.00003
-"""About what it takes to read and queue a slice."""
-_WAKE_S, _WAKE_BYTE_S = 0.001, 3e-6
-"""What a request may take after `Accepted.turn`, and how much more for each of its bytes."""
+"""The estimated time to read and queue a slice."""
+_WAKE_S: Final = 0.001
+"""The estimated time that a request runs after `Accepted.turn` returns."""
+_WAKE_BYTE_S: Final = 3e-6
+"""The time that each byte of the request adds to `_WAKE_S`."""
 _HANDSHAKE_S: Final = 0.005
-"""Enough for a TLS handshake and a first request."""
+"""Enough processor time for a TLS handshake and a first request."""
+_NEWCOMERS_LINE: Final = 0
 _TLS_BYTES: Final = 96 * 1024
-"""About the memory of a TLS connection in its handshake."""
+"""The estimated memory of a TLS connection during its handshake."""
 _FILES_MAX: Final = 65_536
 _ACCEPTS_MAX: Final = 256
 """The connections that are accepted in one iteration of the event loop."""
@@ -72,11 +80,12 @@ _log = logging.getLogger(__name__)
 
 
 class _Waiter:
-    """A connection or an address, which waits in one queue.
+    """A connection or an address that waits for its turn in a fair queue.
 
-    Its first moments are free, and such newcomers share a line in which those that have begun go
-    first. So a crowd of real clients gets through one after another. If all handshakes advanced
-    together, they could all time out.
+    The queue has several lines, and serves the line that has used the least time. A waiter gets its
+    own line once it has used `_HANDSHAKE_S`. Until then it shares one line with all newcomers, in
+    which a handshake that has begun goes first. So a crowd of real clients gets through one after
+    another. If all handshakes advanced together, they could all time out.
     """
 
     _numbers = itertools.count(1)
@@ -84,13 +93,13 @@ class _Waiter:
     def __init__(self) -> None:
         self.used_s = 0.0
         self._settled_s = _HANDSHAKE_S
-        """The part of `used_s` that is free, or that a queue has charged."""
+        """The part of `used_s` that is free of charge, or has already been charged to a queue."""
         self._number = next(self._numbers)
         self._line: int | None = None
 
     def join(self, queue: FairQueue[int, Self]) -> None:
         if self._line is None:
-            self._line = 0 if self.used_s < _HANDSHAKE_S else self._number
+            self._line = _NEWCOMERS_LINE if self.used_s < _HANDSHAKE_S else self._number
             queue.put(self._line, self, is_urgent=self.used_s > 0)
             queue.charge(self._line, max(0.0, self.used_s - self._settled_s))
             self._settled_s = max(self._settled_s, self.used_s)
@@ -109,19 +118,22 @@ class _Address(_Waiter):
         self.connections: dict[Accepted, None] = {}
         self.waiting: FairQueue[int, Accepted] = FairQueue()
 
+    def held_bytes(self) -> int:
+        return sum(connection.held_bytes for connection in self.connections)
+
 
 class Pool:
-    """Connections that share limits. `on_evict` gets the reason when a limit closes one."""
+    """Connections that share limits. `on_evict` is told which limit has closed a connection."""
 
     def __init__(self, limits: PoolLimits, files: int, on_evict: Callable[[Limit], None]) -> None:
         self.limits = limits
         self.addresses: dict[str, _Address] = {}
         self.clock = monotonic if limits.share is None else thread_time
-        """The exact clock needs a system call, which is too slow for trusted connections."""
+        """Measures costs. `thread_time` is exact, but too slow for the busy trusted pool."""
         self.count = 0
         self.held_bytes = 0
         self.is_free = True
-        """Nobody waits, and there is time left."""
+        """True if no connection is waiting, and the pool has time left."""
         self._on_evict = on_evict
         self._count_max = min(limits.connections, files)
         self._waiting: FairQueue[int, _Address] = FairQueue()
@@ -132,10 +144,11 @@ class Pool:
         self._loop = asyncio.get_running_loop()
 
     def add(self, connection: Accepted) -> _Address:
-        """Add a connection. If there are too many, close the oldest of the largest address."""
+        """Add a connection. In a full pool, the address with the most loses its oldest first."""
         if self.count >= self._count_max:
-            largest = max(self.addresses.values(), key=lambda one: len(one.connections))
-            self._evict(next(iter(largest.connections)), "too-many-connections")
+            busiest = max(self.addresses.values(), key=lambda address: len(address.connections))
+            oldest = next(iter(busiest.connections))
+            self._evict(oldest, "too-many-connections")
         address = self.addresses.get(connection.host) or _Address()
         self.addresses[connection.host] = address
         address.connections[connection] = None
@@ -162,9 +175,9 @@ class Pool:
     def free_memory(self) -> None:
         """Close the largest connections of the address that holds the most."""
         while self.held_bytes > self.limits.held_bytes:
-            groups = (one.connections for one in self.addresses.values())
-            largest = max(groups, key=lambda group: sum(one.held_bytes for one in group))
-            self._evict(max(largest, key=lambda one: one.held_bytes), "too-much-memory")
+            address = max(self.addresses.values(), key=_Address.held_bytes)
+            largest = max(address.connections, key=lambda connection: connection.held_bytes)
+            self._evict(largest, "too-much-memory")
 
     def spend(self, cost_s: float) -> None:
         """Count processor time. A negative amount is a refund."""
@@ -188,13 +201,15 @@ class Pool:
         """Settle the time that was spent. Returns how long the pool must wait for more."""
         spent_s, self._spent_s = self._spent_s, 0.0
         if self.limits.share is None:
-            # A request takes ten iterations, so long ones must not follow each other.
+            # A request needs about ten iterations of the event loop. Pause after a long iteration,
+            # so that requests in progress can finish before the next long one.
             return spent_s / 8 if spent_s > 2 * self.limits.turn_s else 0.0
         now_ms = 1000 * monotonic()
         self._allowance.charge(None, spent_s, now_ms)
         return self._allowance.wait_ms(None, now_ms) / 1000
 
     def _serve(self) -> None:
+        """Give turns to waiting connections, until the time for this iteration is used up."""
         if (pause_s := self._pause_s()) > 0:
             self._loop.call_later(max(pause_s, 0.001), self._serve)
             return
@@ -216,10 +231,13 @@ class Pool:
 
 
 class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
-    """One connection: the protocol of the real transport, and the transport of the server."""
+    """One connection, placed between the real transport and the server's protocol.
+
+    It acts as a protocol towards the transport, and as a transport towards the server.
+    """
 
     def __init__(self, listener: Listener, accepted: socket.socket, host: str) -> None:
-        """Join the strangers. Even setting up the transport waits for its turn."""
+        """Join the pool of strangers. The transport is set up in the connection's first turn."""
         super().__init__()
         self._listener = listener
         self._socket: socket.socket | None = accepted
@@ -233,21 +251,23 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._is_paused = False
         self._is_reading = True
         self._is_starting = False
-        self._request_bytes = self._unsent_bytes = 0
+        self._request_bytes = 0
+        self._unsent_bytes = 0
         self._cost_s = 0.0
         self.host = source_of(host, lambda: accepted.getsockname()[0])
         self.held_bytes = 0
         self.is_trusted = False
         self.is_doubted = False
-        """Even a caller with a key may be hostile: see `http_server.doubt`."""
+        """True if even an authenticated caller may be hostile (see `http_server.doubt`)."""
         self._pool: Pool | None = listener.strangers
+        """None once the connection is closed, or exempt from limits."""
         self.address = self._pool.add(self)
         self._pool.queue(self)
 
     # --- for the server --------------------------------------------------------------------------
 
     def trust(self) -> None:
-        """Move to the pool of trusted connections. The strangers are refunded its cost."""
+        """Move to the trusted pool, and refund the time used so far to the pool of strangers."""
         if self.is_trusted or self._pool is None:
             return
         self._pool.spend(0.0 if self.is_doubted else -self._cost_s)
@@ -289,7 +309,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         if self._pool is not None:
             self._cost_s += cost_s
             self._pool.spend(cost_s)
-            if not self._pool.is_free:  # or a busy day would count against it in the first queue
+            # Count time only while others wait. Otherwise old connections would start at the back.
+            if not self._pool.is_free:
                 self.used_s += cost_s
                 self.address.used_s += cost_s
 
@@ -309,7 +330,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     # --- inside ----------------------------------------------------------------------------------
 
     def step(self) -> float:
-        """Do the next piece of work. Returns the time that a task is now expected to take."""
+        """Use one turn. If that wakes up a request, return the time that it is expected to run."""
         assert self._pool is not None, "only a pool calls this"
         expected_s = 0.0
         size = self._pool.limits.slice_bytes
@@ -320,7 +341,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
                 self._opening = asyncio.create_task(self._open())
                 began_s -= _OPEN_S
             elif self._turns:
-                expected_s = _WAKE_S + self._wake() * _WAKE_BYTE_S
+                request_bytes = self._wake()
+                expected_s = _WAKE_S + request_bytes * _WAKE_BYTE_S
             elif self._needs_tls and self._tls is None:
                 self._tls = _Ciphertext(self, self._transport, self._unread)
                 self._unread = bytearray()
@@ -366,9 +388,13 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
             tls.read_if(may_read)
         elif may_read != self._is_reading and not self._transport.is_closing():
             self._is_reading = may_read
-            (self._transport.resume_reading if may_read else self._transport.pause_reading)()
+            if may_read:
+                self._transport.resume_reading()
+            else:
+                self._transport.pause_reading()
 
     def _wake(self) -> int:
+        """Wake up the first request that waits in `turn`, and return its size in bytes."""
         turn, size_bytes = self._turns.popleft()
         if not turn.done():
             turn.set_result(None)
@@ -399,7 +425,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         assert context is not None, "the port has TLS"
         if plain.is_closing():
             return
-        loop.call_soon(below.insert)  # after `start_tls` has set its protocol, before that reads
+        # This runs after `start_tls` has installed the TLS protocol, but before TLS reads any data.
+        loop.call_soon(below.insert)
         try:
             secure = await loop.start_tls(plain, self, context, server_side=True)
             if secure is not None and not plain.is_closing():
@@ -424,7 +451,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
             asyncio.get_running_loop().call_soon(self.abort)
 
     def data_received(self, data: bytes) -> None:
-        """Pass data on, at once if it is little and nobody waits."""
+        """Buffer the data. A trusted connection passes on one slice at once if its pool is free."""
         pool = self._pool
         if pool is None:
             if self._protocol is not None and not self._transport.is_closing():
@@ -443,7 +470,9 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     def connection_lost(self, exc: Exception | None) -> None:
         """See asyncio.Protocol."""
         self._leave()
-        protocol, self._protocol, self._tls = self._protocol, None, None
+        protocol = self._protocol
+        self._protocol = None
+        self._tls = None
         self._unread.clear()
         if protocol is not None and self._is_starting:
             # aiohttp expects its task to start first, as it does with the loop's own servers
@@ -508,7 +537,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         return self._transport.is_closing()
 
     def close(self) -> None:
-        """Close after the last write. The connection counts until the client has read it."""
+        """Close after the last write. The connection stays in its pool until that is sent."""
         self._unread.clear()
         if not self._transport.is_closing():
             self._transport.close()
@@ -573,8 +602,12 @@ class _Ciphertext(asyncio.Protocol):
             self._tls.buffer_updated(size)
 
     def read_if(self, wanted: bool) -> None:
-        if self._tls is not None and not self._plain.is_closing():
-            (self._plain.resume_reading if wanted else self._plain.pause_reading)()
+        if self._tls is None or self._plain.is_closing():
+            return
+        if wanted:
+            self._plain.resume_reading()
+        else:
+            self._plain.pause_reading()
 
     def data_received(self, data: bytes) -> None:
         self.unread += data
@@ -609,7 +642,7 @@ class Listener:
     ) -> None:
         self.protocol = protocol
         self.context = context
-        # Callers must not take the files that the disk and peers need.
+        # Leave enough file descriptors for the server's own files and outgoing connections.
         files = system.raise_file_limit(_FILES_MAX)
         self.strangers = Pool(strangers or STRANGERS, files // 8, on_evict)
         self.trusted = Pool(trusted, files // 2, on_evict)
@@ -621,10 +654,13 @@ class Listener:
 
         The host "" means all IPv4 and IPv6 addresses. Other processes can use a `shared` port.
         """
+        # asyncio only binds the sockets. We keep duplicates, and accept connections in `_accept`.
         bound = await self._loop.create_server(
             asyncio.Protocol, host, port, reuse_port=shared, start_serving=False
         )
-        self._sockets = [socket.socket(fileno=os.dup(one.fileno())) for one in bound.sockets]
+        self._sockets = [
+            socket.socket(fileno=os.dup(original.fileno())) for original in bound.sockets
+        ]
         bound.close()
         for listening in self._sockets:
             listening.setblocking(False)  # noqa: FBT003 the library's signature
@@ -637,7 +673,10 @@ class Listener:
             self._loop.add_reader(listening.fileno(), self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Empty the kernel's queue, which is not fair. uvloop takes one per iteration."""
+        """Move waiting connections from the kernel's queue, which is not fair, into our own.
+
+        uvloop would accept only one connection in each iteration of the event loop.
+        """
         for _ in range(_ACCEPTS_MAX):
             try:
                 accepted, peer = listening.accept()

@@ -1,4 +1,4 @@
-"""What the metrics of all servers have in common."""
+"""Creates and serves the Prometheus registry of a DWCP server."""
 
 from __future__ import annotations
 

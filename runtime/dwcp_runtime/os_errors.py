@@ -24,7 +24,9 @@ def describe(error: OSError) -> str:
     """The error without its number, with advice if it is about a file."""
     if type(error).__module__ == "ssl" or not error.errno:  # OpenSSL has its own numbers
         return str(error) or type(error).__name__
-    reason = (os.strerror(error.errno) if error.errno > 0 else error.strerror or "").lower()
+    # Errors of name resolution have negative numbers, which `os.strerror` does not know.
+    system_text = os.strerror(error.errno) if error.errno > 0 else error.strerror
+    reason = (system_text or "").lower()
     if not isinstance(error.filename, str | os.PathLike):
         return reason
     # After a failed rename, the second name is the one that the user chose.
@@ -34,10 +36,12 @@ def describe(error: OSError) -> str:
             return f"{path} does not exist: check the name"
         return f"the directory {path.parent} does not exist: check the name, or create it"
     if error.errno in (errno.EACCES, errno.EPERM):
-        nearest = next((p for p in (path, *path.parents) if os.path.lexists(p)), path)
-        what = f"use {path}" if nearest == path else f"use {path.name} in {path.parent.absolute()}"
+        nearest = next((part for part in (path, *path.parents) if os.path.lexists(part)), path)
+        action = (
+            f"use {path}" if nearest == path else f"use {path.name} in {path.parent.absolute()}"
+        )
         return (
-            f"no permission to {what}: choose another place, or change the permissions of "
+            f"no permission to {action}: choose another place, or change the permissions of "
             f"{nearest.absolute()}"
         )
     return _ADVICE.get(error.errno, "{path}: {reason}").format(path=path, reason=reason)
@@ -46,7 +50,8 @@ def describe(error: OSError) -> str:
 def explain(message: object) -> str:
     """The text of `message`, in which each quoted OSError is replaced by its description.
 
-    It looks for the errors that led to `message`, or else to the error that is being handled.
+    If `message` is an exception, the OSErrors come from its chain of causes. Otherwise they come
+    from the chain of the exception that is being handled.
     """
     text = str(message)
     cause = message if isinstance(message, BaseException) else sys.exception()

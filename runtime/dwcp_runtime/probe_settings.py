@@ -1,4 +1,4 @@
-"""What the operator's probes and the servers that answer them must agree on."""
+"""Settings of Kubernetes probes. The operator defines the probes, and the servers answer them."""
 
 from typing import Final
 

@@ -1,8 +1,10 @@
 """Answers a kubelet's readiness probes so that they fail only if something is wrong.
 
 Kubernetes posts a Warning event for every failed probe, and keeps probing a container until its Pod
-is torn down. So a probe waits a moment for a server that is not ready, and a server that is told to
-stop does so just after a probe: its Pod is then gone before the next one.
+is torn down. Two rules avoid needless warnings:
+
+- If the server is not ready, the answer is delayed for a moment, in case it becomes ready.
+- A server that is told to stop exits just after a probe. Its Pod is then gone before the next one.
 """
 
 from __future__ import annotations
@@ -19,12 +21,12 @@ from dwcp_runtime.probe_settings import PERIOD_S
 PATIENCE_S: Final = 3.0
 """How long a probe waits for a server to become ready."""
 FRESH_SHARE: Final = 0.1
-"""In this part of the period after a probe, there is still time to stop before the next one."""
+"""A server may stop without another probe if the last one is at most this share of a period old."""
 POLL_S: Final = 0.1
 
 
 class KubeletProbes:
-    """The readiness probes of one server. Without any, it stops at once."""
+    """Answers the readiness probes of one server, and finds a good moment for it to stop."""
 
     def __init__(
         self,
@@ -39,12 +41,16 @@ class KubeletProbes:
         self._probed = asyncio.Event()
 
     async def answer(self, why_not_ready: Callable[[], Awaitable[str | None]]) -> str | None:
-        """Why the probe fails, or None. A stopping Pod has left its Services, so it passes."""
-        self._probed_s = began_s = time.monotonic()
+        """Return why the probe fails, or None if it passes.
+
+        A stopping server always passes, because its Pod has already been removed from its Services.
+        """
+        began_s = time.monotonic()
+        self._probed_s = began_s
         self._probed.set()
         asking = asyncio.create_task(self._ask(why_not_ready, began_s + self._patience_s))
         try:
-            # A check can take seconds, and must not hold the probe until the server is gone.
+            # A check can take seconds. If the server begins to stop meanwhile, answer at once.
             while not self._is_stopping() and not asking.done():
                 await asyncio.wait((asking,), timeout=POLL_S)
             return None if self._is_stopping() else asking.result()
@@ -62,7 +68,10 @@ class KubeletProbes:
         return reason
 
     async def wait_for_gap(self) -> None:
-        """If the server is stopping, wait until a probe is answered, for a period at most."""
+        """Delay a stopping server until just after a probe, for about one period at most.
+
+        A server that gets no probes, for example outside Kubernetes, is not delayed.
+        """
         age_s = time.monotonic() - self._probed_s
         if not self._is_stopping() or age_s > 2 * self._period_s:
             return
@@ -70,4 +79,4 @@ class KubeletProbes:
             self._probed.clear()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._probed.wait(), self._period_s)
-        await asyncio.sleep(2 * POLL_S)  # for the answer to arrive
+        await asyncio.sleep(2 * POLL_S)  # let the answer reach the kubelet

@@ -1,4 +1,7 @@
-"""Creates TLS keys with self-signed certificates, which the other side pins."""
+"""Creates TLS keys with self-signed certificates.
+
+No CA is needed, because callers pin the certificate: they know it, or its fingerprint, in advance.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +58,7 @@ def make_certificate_pem(key_pem: bytes, name: str) -> bytes:
 
 
 def load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
-    """Load a private key in PEM. Raises ValueError if it is not one."""
+    """Load an EC private key from PEM. Raises ValueError for any other content."""
     key = serialization.load_pem_private_key(key_pem, password=None)
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ValueError("not an EC key")  # noqa: TRY004 - the file's content is wrong
@@ -77,7 +80,9 @@ def is_pair(key_pem: bytes, certificate_pem: bytes) -> bool:
 
 
 def temporary_context(name: str) -> ssl.SSLContext:
-    """For the client port of a member whose directory is refused: probes must reach it.
+    """Create a server context with a throwaway key.
+
+    A member that cannot use its data directory needs this context to answer health probes.
 
     The ssl module reads only files, and the container's file system is read-only, so the key
     goes through a pipe.

@@ -1,7 +1,8 @@
 """The startup probe of DWCP's containers: `python -m dwcp_runtime.startup_probe URL`.
 
-An HTTP probe fails until its server is up, and Kubernetes posts a Warning event each time. This one
-waits instead. It shares the container's memory, so it imports very little.
+Kubernetes' own HTTP probe fails until the server is up, and each failure posts a Warning event.
+This program waits for the server instead. It counts towards the container's memory limit, so it
+imports very little.
 """
 
 from __future__ import annotations
@@ -22,11 +23,15 @@ POLL_S: Final = 0.2
 
 
 def wait(url: str, wait_s: float = WAIT_S_MAX, silence_s: float = SILENCE_S_MAX) -> bool:
-    """Wait until the URL answers with 200. False if it gives no answer for `silence_s`.
+    """Wait until the URL answers with status 200, and return whether the probe passes.
+
+    The probe fails if the server gives no answer for `silence_s`. A server that keeps answering
+    with another status is alive, so it passes after `wait_s`.
 
     For tcp://HOST:PORT, wait up to `wait_s` until the port is open.
     """
-    began_s = heard_s = time.monotonic()
+    began_s = time.monotonic()
+    heard_s = began_s
     while time.monotonic() - began_s < wait_s:
         try:
             if _is_ready(url):
@@ -49,7 +54,9 @@ def _is_ready(url: str) -> bool:
     connection = HTTPConnection(host, port, TIMEOUT_S)
     if parts.scheme == "https":
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # as a kubelet does
+        # Like a kubelet, this probe does not verify the server's certificate.
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
         connection = HTTPSConnection(host, port, timeout=TIMEOUT_S, context=context)
     try:
         connection.request("GET", f"{parts.path}?{parts.query}")

@@ -1,4 +1,8 @@
-"""Reads the audit trail of a running cluster. The client needs the right `audit`."""
+"""Reads the audit trail of a running cluster: its record of who changed what.
+
+The trail arrives in pages of records. A record is a request with all its changes, and a row is a
+request with one of them. The client needs the permission `audit`.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +17,19 @@ from dwcp.driver import driver_of
 from dwcp.wire.audit import OK, Record, Row, TrailPage, TrailRequest, row_order
 
 PAGES_MAX: Final = 256
-"""Over twice the largest trail. Writers that are faster than a reader must not keep it forever."""
+"""Ends a read that cannot keep up with the writers. The largest trail has under half as many."""
 _ON_KEYS: Final = ("put", "delete", "lease_revoke", "lease_expire")
-"""The row of a document has a key too, but the revision of somebody else's change."""
+"""The operations that change keys.
+
+Operations on documents are left out. Their rows also have a key and a revision, but that revision
+belongs to an unrelated change.
+"""
 
 _decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
 
 
 def rows_in(records: bytes) -> list[Row]:
-    """The rows of a page or a part, oldest first. Raises msgspec.DecodeError."""
+    """Decode records into rows, oldest first. Raises msgspec.DecodeError."""
     decoded = _decode_records(records)
     rows = ((request, change) for request, changes in decoded for change in changes)
     return sorted(rows, key=row_order)

@@ -1,4 +1,7 @@
-"""Puts the codes of the audit trail into words. The replicated rows have no sentences."""
+"""Turns the codes in the audit trail into text for people.
+
+The audit trail records who changed what. Its rows store short codes instead of sentences.
+"""
 
 from __future__ import annotations
 
@@ -21,13 +24,16 @@ def detail_text(detail: str, value: int | str) -> str:
 
 
 def owner_text(owner: bytes) -> str:
-    """The client or the site that owns a lease."""
+    """The name of a lease's owner, which is a client or a site (a group of members and clients)."""
     name = owner.removeprefix(SITE_OWNER).decode(errors="backslashreplace")
     return f"the site {name}" if owner.startswith(SITE_OWNER) else name
 
 
 def client_text(client: str) -> str:
-    """Whose rows a log has, given the client in its name."""
+    """Describe the client under which rows are filed.
+
+    Two kinds of names are not real clients: they stand for former clients and for expired leases.
+    """
     if client == FORGOTTEN:
         return "former clients"
     if client.startswith(EXPIRED):

@@ -1,4 +1,4 @@
-"""The clock of background tasks, and their sleep until a deadline or an event."""
+"""Helps background tasks to wait, and to share the event loop with requests."""
 
 import asyncio
 import time
@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final, TypeVar
 
 REST_S_MAX: Final = 0.5
-"""The longest pause after a slice that took too long. The process may have been frozen in it."""
+"""The longest pause in `give_way`. Work can seem to take very long if the process was suspended."""
 
 _T = TypeVar("_T")
 
@@ -26,18 +26,23 @@ async def wait_at_most(seconds: float | None, event: Awaitable[_T]) -> _T | None
 
 
 async def give_way(began_s: float, slice_s: float = 0.01) -> None:
-    """Yield after a slice of work. If it took twice its time or more, rest for the excess.
+    """Let other tasks run after a slice of work that began at `began_s` (`time.monotonic`).
 
-    `began_s` is from `time.monotonic`. A write needs many turns of the event loop. Without the
-    rest, each turn would wait for another long slice.
+    If the work took at least twice `slice_s`, sleep for as long as it overran. A client's write
+    needs many iterations of the event loop. Without the sleep, each of them would wait for another
+    long slice.
     """
     excess_s = min(time.monotonic() - began_s - slice_s, REST_S_MAX)
     await asyncio.sleep(excess_s if excess_s >= slice_s else 0)
 
 
 def until_next_s(period_s: float) -> float:
-    """The time until the clock's next multiple of a period, which is at least a tenth of it.
+    """The time until the clock reaches the next multiple of `period_s`.
 
-    Periodic tasks that sleep for this long wake up together. Waking up costs more than their work.
+    Periodic tasks that sleep for this long wake up together. That saves processor time, because
+    waking the process costs more than their work. A multiple that is less than a tenth of a period
+    away is skipped.
     """
-    return 1.1 * period_s - (time.monotonic() + period_s / 10) % period_s
+    margin_s = period_s / 10
+    into_period_s = (time.monotonic() + margin_s) % period_s
+    return margin_s + period_s - into_period_s
