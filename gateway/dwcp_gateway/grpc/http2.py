@@ -4,16 +4,20 @@ A connection carries many streams at once; each is one call. A stream's request 
 block and data, its answer leaves as headers, data and trailers. Both sides limit how much data the
 other may send before the next window update (flow control), per stream and per connection.
 
-Streams that have to wait take turns, one frame each. The buffers below us are kept small, because
-nothing can overtake there: a lease would expire behind a large list.
+Streams with unsent data take turns, one frame each. The buffers of TLS and the kernel are kept
+small, because data leaves them strictly in order. With large buffers, the answer to a lease renewal
+could wait behind a long list of keys until the lease has expired.
 
-We parse frames ourselves because grpcio can't take over an accepted connection, so it can't share a
-port; `h2` needs several times the processor time for a call; and `zttp` closes a connection after
-4,096 calls. nghttp2 only decodes the headers: it ignores some invalid frames, and visits all
-streams for a SETTINGS frame.
+We parse frames ourselves, because no library fits:
 
-The port (dwcp_runtime.listener) limits a connection's time and memory. For that, no frame may take
-time in proportion to the number of streams, and the connection reports the memory that it holds.
+- grpcio cannot take over an accepted connection, so it cannot share a port with HTTP/1.
+- `h2` needs several times the processor time for a call.
+- `zttp` closes a connection after 4,096 calls.
+- nghttp2 ignores some invalid frames, and visits all streams for each SETTINGS frame. We use it
+  only to decode headers.
+
+The port (dwcp_runtime.listener) limits a connection's processor time and memory. To make that work,
+the connection reports the memory that it holds, and no frame takes longer with more streams.
 """
 
 from __future__ import annotations
@@ -49,10 +53,23 @@ from dwcp_gateway.grpc.http2_headers import (
 from dwcp_gateway.limits import GatewayLimits
 from dwcp_runtime.listener import ANSWER_BYTES_MAX
 
-PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(5, 10)
+# Frame types (section 6). The others are in http2_headers.py.
+PUSH_PROMISE: Final = 5
+PING: Final = 6
+GOAWAY: Final = 7
+WINDOW_UPDATE: Final = 8
+CONTINUATION: Final = 9
 
-NO_ERROR, PROTOCOL_ERROR, FLOW_CONTROL_ERROR, STREAM_CLOSED, FRAME_SIZE_ERROR = 0, 1, 3, 5, 6
-REFUSED_STREAM, CANCEL, COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 7, 8, 9, 11
+# Error codes (section 7).
+NO_ERROR: Final = 0
+PROTOCOL_ERROR: Final = 1
+FLOW_CONTROL_ERROR: Final = 3
+STREAM_CLOSED: Final = 5
+FRAME_SIZE_ERROR: Final = 6
+REFUSED_STREAM: Final = 7
+CANCEL: Final = 8
+COMPRESSION_ERROR: Final = 9
+ENHANCE_YOUR_CALM: Final = 11
 
 FRAME_BYTES_MAX: Final = 16_384
 """The maximum payload of a frame, in both directions. Every client accepts this size."""
@@ -68,18 +85,25 @@ UNSENT_BYTES_MAX: Final = 1024 * 1024
 PING_GAP_S: Final = 0.5
 """The pause between our answers to a client that pings again as soon as it has an answer."""
 NO_TRAILERS: Final = b"\0"
-"""In place of trailers, this ends a stream without any. It is not a valid header block."""
+"""Pass this as `tail` to end a stream without trailers. It is not a valid header block."""
 _BUFFER_BYTES: Final = 4 * FRAME_BYTES_MAX
 """About how much unsent data TLS, the event loop and the kernel may each hold."""
-_STREAM_BYTES, _DECODER_BYTES = 1024, 10 * 1024
-"""About the memory of a stream without its headers and data, and of a HeaderDecoder."""
+_STREAM_BYTES: Final = 1024
+"""The estimated memory of a stream, without its headers and data."""
+_FIELD_BYTES: Final = 96
+"""The estimated memory of a header field, without its name and value."""
+_DECODER_BYTES: Final = 10 * 1024
+"""The estimated memory of a HeaderDecoder."""
 _RESETS_MAX: Final = 1024
 _CANCELLATIONS_MAX: Final = 64
 
 _SETTING: Final = struct.Struct(">HL")
 _NUMBER: Final = struct.Struct(">L")
-_SETTINGS_PUSH, _SETTINGS_STREAMS, _SETTINGS_WINDOW = 2, 3, 4
-_SETTINGS_FRAME, _SETTINGS_HEADERS = 5, 6
+_SETTINGS_PUSH: Final = 2
+_SETTINGS_STREAMS: Final = 3
+_SETTINGS_WINDOW: Final = 4
+_SETTINGS_FRAME: Final = 5
+_SETTINGS_HEADERS: Final = 6
 _CONTROL_BYTES: Final = {STREAM_PRIORITY: 5, RST_STREAM: 4, PING: 8, WINDOW_UPDATE: 4}
 _FOR_CONNECTION: Final = (SETTINGS, PING, GOAWAY)
 _FOR_STREAM: Final = (STREAM_PRIORITY, RST_STREAM)
@@ -103,7 +127,7 @@ class Stream:
     held_bytes: int = 0
     """The stream's part of the connection's `requests_bytes`."""
     missing_bytes: int = -1
-    """The rest of the body, if the client has announced its length. Otherwise negative."""
+    """The bytes of the body that are still to come. Negative if the client announced no length."""
     ended: bool = False
     """The client has sent everything."""
     body: bytearray = field(default_factory=bytearray)
@@ -117,16 +141,20 @@ class Stream:
     deadline: asyncio.TimerHandle | None = None
     """Cancelled when the stream ends."""
     credit: int = 0
-    """The window for our data, minus the initial window, which the client can change."""
+    """Add this to the connection's `stream_window` to get the bytes that we may still send.
+
+    Only the difference is stored, because the client can change the initial window of all streams.
+    """
     unsent: list[memoryview] = field(default_factory=list)
     unsent_bytes: int = 0
     tail: bytes = b""
+    """The trailers, which follow the unsent data."""
     _taken: int = 0
     _more: asyncio.Future[None] | None = None
     _has_room: asyncio.Future[None] | None = None
 
     def answer(self, head: bytes, data: bytes, tail: bytes) -> None:
-        """Send a header block, data and trailers, unless empty. Trailers end the stream."""
+        """Send headers, data and trailers. Empty parts are skipped. Trailers end the stream."""
         self.connection.answer(self, head, data, tail)
 
     async def wait_for_data(self) -> None:
@@ -146,10 +174,11 @@ class Stream:
         return data
 
     def next_unsent(self, count: int) -> bytes:
-        """Remove up to this many unsent bytes. Small messages share a frame, and so a turn."""
+        """Remove and return up to `count` unsent bytes, which may span several small messages."""
         parts = []
         while self.unsent and count > 0:
-            parts.append((first := self.unsent.pop(0))[:count])
+            first = self.unsent.pop(0)
+            parts.append(first[:count])
             if len(first) > count:
                 self.unsent.insert(0, first[count:])
             count -= len(first)
@@ -199,12 +228,12 @@ class Http2Connection(asyncio.Protocol):
         self.hold: Callable[[int], None] = lambda _size_bytes: None
         """Called with the memory that the connection holds, whenever it may have changed."""
         self.on_refusal: Callable[[Limit], None] = lambda _limit: None
-        """Called if the open calls, or the headers of one, are too many or too large."""
+        """Called when a call is refused because of a limit on open calls or on headers."""
         self._streams: dict[int, Stream] = {}
         self._turns: OrderedDict[int, Stream] = OrderedDict()
-        """The streams that have unsent data, and whose own window may be open, in turn.
+        """The streams that wait for a turn to send data, in round-robin order.
 
-        In a FairQueue, a steady flow of new calls would always go before a stream that has sent.
+        A FairQueue would starve long answers, because each new call would go before them.
         """
         self._have_windows_changed = False
         self._resets: dict[int, None] = {}
@@ -213,14 +242,19 @@ class Http2Connection(asyncio.Protocol):
         self._answers_bytes = 0
         self._drained: asyncio.Future[None] | None = None
         self._last = 0
+        """The highest stream number that has been opened."""
         self._closing = False
         self._rest = b""
+        """The beginning of a frame that has not arrived completely."""
         self._decoder = HeaderDecoder(is_client=is_client)
         self._partial_block: tuple[int, int, bytearray] | None = None
         """An incomplete header block, which the next frame must continue: stream, flags, data."""
         self._window = DEFAULT_WINDOW
+        """The bytes of data that we may still send on the whole connection."""
         self.stream_window = DEFAULT_WINDOW
+        """The initial window of each stream, which the client sets."""
         self._received = 0
+        """The bytes of data that have arrived since we last extended the client's window."""
         self._out: list[bytes | memoryview] = []
         self._pushed_bytes = 0
         self._pong_due_s = 0.0
@@ -243,7 +277,8 @@ class Http2Connection(asyncio.Protocol):
             (_SETTINGS_WINDOW, STREAM_WINDOW),
             (_SETTINGS_HEADERS, HEADERS_BYTES_MAX),
         )
-        self._send(frame(SETTINGS, 0, 0, b"".join(_SETTING.pack(*one) for one in settings)))
+        payload = b"".join(_SETTING.pack(name, value) for name, value in settings)
+        self._send(frame(SETTINGS, 0, 0, payload))
         self.extend_window(0, CONNECTION_WINDOW - DEFAULT_WINDOW)
 
     def data_received(self, data: bytes) -> None:
@@ -254,15 +289,18 @@ class Http2Connection(asyncio.Protocol):
         end = len(data)
         try:
             while (start := at + FRAME.size) <= end:
-                high, low, kind, flags, number = FRAME.unpack_from(data, at)
+                size_high, size_low, kind, flags, number = FRAME.unpack_from(data, at)
+                size = size_high << 8 | size_low
                 # Refuse before buffering: a frame can announce 16 MiB (section 4.2).
-                if (size := high << 8 | low) > FRAME_BYTES_MAX:
+                if size > FRAME_BYTES_MAX:
                     self.close(FRAME_SIZE_ERROR, f"frames have up to {FRAME_BYTES_MAX} bytes")
                     return
-                if (following := start + size) > end:
+                frame_end = start + size
+                if frame_end > end:
                     break
-                at = following
-                number, payload = number & WINDOW_MAX, data[start:at]
+                at = frame_end
+                number &= WINDOW_MAX  # the highest bit is reserved
+                payload = data[start:frame_end]
                 if self._partial_block is not None:
                     self._on_continuation(kind, flags, number, payload)
                 elif kind == DATA:
@@ -277,9 +315,12 @@ class Http2Connection(asyncio.Protocol):
             self.close(error.code, str(error))
             return
         self._rest = data[at:]
-        if self._have_windows_changed:  # once, however many frames have changed them
+        # This visits all streams, so it runs once here instead of for each SETTINGS frame.
+        if self._have_windows_changed:
             self._have_windows_changed = False
-            self._turns.update((n, one) for n, one in self._streams.items() if one.unsent)
+            for stream in self._streams.values():
+                if stream.unsent:
+                    self._turns[stream.number] = stream
         self._push()
         if self._received >= CONNECTION_WINDOW // 2:
             self.extend_window(0, self._received)
@@ -350,7 +391,7 @@ class Http2Connection(asyncio.Protocol):
 
     @contextmanager
     def holding(self, size_bytes: int) -> Iterator[None]:
-        """Count the memory of an answer that is not queued yet, like that of an unsent one."""
+        """Count the memory of an answer while it is being prepared."""
         size_bytes = min(size_bytes, ANSWER_BYTES_MAX)
         self._answers_bytes += size_bytes
         try:
@@ -374,7 +415,8 @@ class Http2Connection(asyncio.Protocol):
         if head:
             out += (pack(len(head) >> 8, len(head) & 255, HEADERS, END_HEADERS, number), head)
         window = min(self._window, self.stream_window + stream.credit, FRAME_BYTES_MAX)
-        if stream.unsent or (size and (size > window or self.full or self._turns)):
+        must_queue = stream.unsent or (size and (size > window or self.full or self._turns))
+        if must_queue:
             if data:
                 stream.unsent.append(memoryview(data))
                 self._count_unsent(stream, size)
@@ -453,10 +495,12 @@ class Http2Connection(asyncio.Protocol):
         # A client that ignores flow control must not fill our memory (section 6.9.1).
         if len(stream.body) + size > STREAM_WINDOW:
             raise Http2Error(FLOW_CONTROL_ERROR, "more data than was allowed")
-        missing, stream.missing_bytes = stream.missing_bytes, stream.missing_bytes - size
+        missing = stream.missing_bytes
+        stream.missing_bytes -= size
+        has_wrong_length = missing >= 0 and (size > missing or (ended and size < missing))
         if stream.ended:
             self.reset(number, STREAM_CLOSED)
-        elif missing >= 0 and (size > missing or (ended and size < missing)):
+        elif has_wrong_length:
             self.reset(number, PROTOCOL_ERROR)
         elif self.requests_bytes + size > self.limits.requests_bytes_max:
             self.reset(number, ENHANCE_YOUR_CALM)
@@ -489,6 +533,7 @@ class Http2Connection(asyncio.Protocol):
             self._on_block(number, bytes(block), ended=bool(first_flags & END_STREAM))
 
     def _on_block(self, number: int, block: bytes, *, ended: bool) -> None:
+        """Handle a complete header block, which opens a stream or holds a request's trailers."""
         headers = self._decoder.decode(block, is_trailers=number <= self._last)
         # A client's streams have odd, increasing numbers (section 5.1.1).
         if number > self._last and number % 2 == 1:
@@ -496,15 +541,16 @@ class Http2Connection(asyncio.Protocol):
             if headers is None:
                 self.reset(number, PROTOCOL_ERROR)
                 return
-            # The block's size says nothing: one byte can stand for a field of 4 KiB.
+            # Count the decoded size, because one compressed byte can stand for a field of 4 KiB.
             size = len(b"".join((*headers, *headers.values())))
-            held_bytes = _STREAM_BYTES + size + 96 * len(headers)
+            held_bytes = _STREAM_BYTES + size + _FIELD_BYTES * len(headers)
             if self._closing or len(self._streams) >= STREAMS_MAX:
                 self.reset(number, REFUSED_STREAM)
             elif self.requests_bytes + held_bytes > self.limits.requests_bytes_max:
                 self.reset(number, ENHANCE_YOUR_CALM)
             else:
-                length = int(headers.get(b"content-length", b"-1")[-20:])  # without leading zeros
+                # Only zeros can precede the last 20 digits, and `int` refuses very long numbers.
+                length = int(headers.get(b"content-length", b"-1")[-20:])
                 opened = Stream(self, number, headers, held_bytes, length, ended)
                 self._streams[number] = opened
                 self.requests_bytes += held_bytes
@@ -518,7 +564,7 @@ class Http2Connection(asyncio.Protocol):
         elif stream.ended:
             self.reset(number, STREAM_CLOSED)
         elif not ended or stream.missing_bytes > 0 or headers is None:
-            self.reset(number, PROTOCOL_ERROR)  # they are not trailers
+            self.reset(number, PROTOCOL_ERROR)  # a second block must be valid trailers
         else:
             stream.receive(b"", ended=True)
 
@@ -556,7 +602,7 @@ class Http2Connection(asyncio.Protocol):
     # --- sending ---------------------------------------------------------------------------------
 
     def _push(self) -> None:
-        """Send as much queued data as the windows allow, and as the client reads."""
+        """Send queued data until the windows are used up or the transport's buffer is full."""
         while (
             self._turns and self._window > 0 and not self.full and not self.transport.is_closing()
         ):
@@ -564,7 +610,8 @@ class Http2Connection(asyncio.Protocol):
             count = min(self._window, self.stream_window + stream.credit, FRAME_BYTES_MAX)
             if count <= 0:
                 continue
-            size = len(data := stream.next_unsent(count))
+            data = stream.next_unsent(count)
+            size = len(data)
             self._send(frame(DATA, 0, number, data))
             self._count_unsent(stream, -size)
             self._window -= size
@@ -584,6 +631,7 @@ class Http2Connection(asyncio.Protocol):
         self._answers_bytes += min(stream.unsent_bytes, ANSWER_BYTES_MAX) - before
 
     def _report(self) -> None:
+        """Tell the port how much memory this connection holds."""
         unread = len(self._rest) + (HEADERS_BYTES_MAX if self._partial_block else 0)
         self.hold(self.requests_bytes + self._answers_bytes + unread + _DECODER_BYTES)
 
@@ -621,7 +669,9 @@ class Http2Connection(asyncio.Protocol):
         stream.held_bytes = 0
         if stream.deadline is not None:
             stream.deadline.cancel()
-        stream.work = stream.on_ready = None  # they refer to the stream, and cycles are freed late
+        # Both refer back to the stream. Break the cycles, so that its memory is freed at once.
+        stream.work = None
+        stream.on_ready = None
         if self._drained is not None and not self._streams and not self._drained.done():
             self._drained.set_result(None)
 
@@ -637,7 +687,7 @@ class Http2Connection(asyncio.Protocol):
         self._out.clear()
         if data and not self.transport.is_closing():
             self.transport.write(data)
-            # Even the pings of a client that does not read need answers.
+            # A client that never reads could keep sending pings, whose answers would pile up here.
             if self.full and self.transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
                 self.transport.pause_reading()
             self._report()
