@@ -219,6 +219,78 @@ class Stream:
             self.wake()
 
 
+class _PingAnswers:
+    """Answers a connection's pings, with a pause of `PING_GAP_S` after each answer.
+
+    To estimate bandwidth, Go's gRPC pings after each reply unless a ping is still unanswered.
+    Answering all of them at once doubles the packets of a client that makes one call at a time.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._unsent = b""
+        self._due_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def answer(self, payload: bytes, send: Callable[[bytes], None]) -> None:
+        """Call `send` with the answer, now or at the end of the pause.
+
+        Storing `send` here would form a reference cycle with the connection.
+        """
+        # A second ping ends the pause, so answers cannot pile up.
+        wait_s = 0.0 if self._unsent else self._due_s - self._loop.time()
+        self._unsent += frame(PING, ACK, 0, payload)
+        if wait_s <= 0:
+            self._flush(send)
+        else:
+            self._timer = self._loop.call_later(wait_s, self._flush, send)
+
+    def _flush(self, send: Callable[[bytes], None]) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        send(self._unsent)
+        self._unsent = b""
+        self._timer = None
+        self._due_s = self._loop.time() + PING_GAP_S
+
+
+class _RecentResets:
+    """The streams that we have reset most recently.
+
+    The client may have sent more frames before it saw the reset. Those are ignored (section 5.1).
+    """
+
+    def __init__(self) -> None:
+        self._numbers: dict[int, None] = {}
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._numbers
+
+    def add(self, number: int) -> None:
+        self._numbers[number] = None
+        if len(self._numbers) > _RESETS_MAX:
+            oldest = next(iter(self._numbers))
+            del self._numbers[oldest]
+
+
+class _PartialBlock:
+    """A header block that spans several frames. No other frame may come between them."""
+
+    def __init__(self, number: int, payload: bytes, *, ended: bool) -> None:
+        self._number = number
+        self.data = bytearray(payload)
+        self.ends_stream = ended
+
+    def add(self, kind: int, number: int, payload: bytes) -> None:
+        """Append the connection's next frame. Raises Http2Error."""
+        if kind != CONTINUATION or number != self._number:
+            raise Http2Error(PROTOCOL_ERROR, "a header block was interrupted")
+        self.data += payload
+        # Endless CONTINUATION frames would otherwise fill the memory.
+        if len(self.data) > HEADERS_BYTES_MAX:
+            raise Http2Error(ENHANCE_YOUR_CALM, "the headers are too large")
+
+
 class Http2Connection(asyncio.Protocol):
     """Reads frames and sends answers. `accept` gets each new stream."""
 
@@ -236,8 +308,7 @@ class Http2Connection(asyncio.Protocol):
         A FairQueue would starve long answers, because each new call would go before them.
         """
         self._have_windows_changed = False
-        self._resets: dict[int, None] = {}
-        """The streams that we have reset last. Frames for them may still be on their way."""
+        self._resets = _RecentResets()
         self.requests_bytes = 0
         self._answers_bytes = 0
         self._drained: asyncio.Future[None] | None = None
@@ -247,8 +318,7 @@ class Http2Connection(asyncio.Protocol):
         self._rest = b""
         """The beginning of a frame that has not arrived completely."""
         self._decoder = HeaderDecoder(is_client=is_client)
-        self._partial_block: tuple[int, int, bytearray] | None = None
-        """An incomplete header block, which the next frame must continue: stream, flags, data."""
+        self._partial_block: _PartialBlock | None = None
         self._window = DEFAULT_WINDOW
         """The bytes of data that we may still send on the whole connection."""
         self.stream_window = DEFAULT_WINDOW
@@ -257,9 +327,7 @@ class Http2Connection(asyncio.Protocol):
         """The bytes of data that have arrived since we last extended the client's window."""
         self._out: list[bytes | memoryview] = []
         self._pushed_bytes = 0
-        self._pong_due_s = 0.0
-        self._pong = b""
-        self._pong_timer: asyncio.TimerHandle | None = None
+        self._pings = _PingAnswers()
         self.full = False
         """The client reads more slowly than we write."""
         self.transport: asyncio.Transport
@@ -375,9 +443,7 @@ class Http2Connection(asyncio.Protocol):
         self._send(frame(RST_STREAM, 0, number, _NUMBER.pack(code)))
         if code in (REFUSED_STREAM, ENHANCE_YOUR_CALM) and not self._closing:
             self.on_refusal("open-calls")
-        self._resets[number] = None
-        if len(self._resets) > _RESETS_MAX:
-            del self._resets[next(iter(self._resets))]
+        self._resets.add(number)
         if (stream := self._streams.get(number)) is not None:
             self._cancel(stream)
 
@@ -449,7 +515,7 @@ class Http2Connection(asyncio.Protocol):
             if (stream := self._streams.get(number)) is not None:
                 self._cancel(stream)
         elif kind == PING and not flags & ACK:
-            self._on_ping(payload)
+            self._pings.answer(payload, self._send)
         elif kind == SETTINGS:
             self._on_settings(flags, payload)
         elif kind == STREAM_PRIORITY:
@@ -457,27 +523,6 @@ class Http2Connection(asyncio.Protocol):
         elif kind == GOAWAY:
             self._closing = True
         # frames of unknown types must be ignored
-
-    def _on_ping(self, payload: bytes) -> None:
-        """Answer at once, unless the previous answer was a moment ago.
-
-        To estimate bandwidth, Go's gRPC pings after each reply unless a ping is still unanswered.
-        Answering all of them at once doubles the packets of a client that makes one call at a time.
-        """
-        wait_s = 0.0 if self._pong else self._pong_due_s - self.loop.time()
-        self._pong += frame(PING, ACK, 0, payload)
-        if wait_s <= 0:
-            self._send_pong()
-        else:
-            self._pong_timer = self.loop.call_later(wait_s, self._send_pong)
-
-    def _send_pong(self) -> None:
-        if self._pong_timer is not None:
-            self._pong_timer.cancel()
-        self._send(self._pong)
-        self._pong = b""
-        self._pong_timer = None
-        self._pong_due_s = self.loop.time() + PING_GAP_S
 
     def _on_data(self, flags: int, number: int, payload: bytes) -> None:
         self._received += len(payload)
@@ -517,20 +562,15 @@ class Http2Connection(asyncio.Protocol):
         if flags & END_HEADERS:
             self._on_block(number, payload, ended=bool(flags & END_STREAM))
         else:
-            self._partial_block = (number, flags, bytearray(payload))
+            self._partial_block = _PartialBlock(number, payload, ended=bool(flags & END_STREAM))
 
     def _on_continuation(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        assert self._partial_block is not None, "a header block is incomplete"
-        first_number, first_flags, block = self._partial_block
-        if kind != CONTINUATION or number != first_number:
-            raise Http2Error(PROTOCOL_ERROR, "a header block was interrupted")
-        block += payload
-        # Endless CONTINUATION frames would otherwise fill the memory.
-        if len(block) > HEADERS_BYTES_MAX:
-            raise Http2Error(ENHANCE_YOUR_CALM, "the headers are too large")
+        block = self._partial_block
+        assert block is not None, "a header block is incomplete"
+        block.add(kind, number, payload)
         if flags & END_HEADERS:
             self._partial_block = None
-            self._on_block(number, bytes(block), ended=bool(first_flags & END_STREAM))
+            self._on_block(number, bytes(block.data), ended=block.ends_stream)
 
     def _on_block(self, number: int, block: bytes, *, ended: bool) -> None:
         """Handle a complete header block, which opens a stream or holds a request's trailers."""
