@@ -11,6 +11,10 @@ of our rules need to see the bytes as they arrive:
 
 So `FrameSocket` inserts itself as an asyncio protocol between the transport and aiohttp, and counts
 the bytes that pass.
+
+Outgoing frames are encoded by the `websockets` library and written straight to the transport.
+aiohttp can send only from a coroutine. A task for that would start too late: a vote would leave
+only after the disk sync or the execution that follows it.
 """
 
 from __future__ import annotations
@@ -19,10 +23,11 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final, cast
+from typing import Any, Final, TypeVarTuple, cast
 
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
+from websockets.protocol import Protocol, Side
 
 from dwcp.net import frame_rules
 from dwcp.net.frame_rules import FrameError
@@ -33,6 +38,8 @@ HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
 READ_AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
 """Far more than aiohttp and TLS read ahead of the frame that is being handled."""
+
+_Arguments = TypeVarTuple("_Arguments")
 
 
 class FrameSocket(asyncio.Protocol):
@@ -61,6 +68,9 @@ class FrameSocket(asyncio.Protocol):
         self.counts_unsent = False
         """Whether the number for `on_held` includes `unsent_bytes`."""
         self._ws = ws
+        side = Side.SERVER if isinstance(ws, web.WebSocketResponse) else Side.CLIENT
+        self._encoder = Protocol(side)
+        """Encodes outgoing frames. It never sees incoming data."""
         self._size_max = size_max
         self._heartbeat_s = heartbeat_s
         self._loop = asyncio.get_running_loop()
@@ -94,15 +104,15 @@ class FrameSocket(asyncio.Protocol):
     def send(self, *frames: bytes) -> int:
         """Send frames at once, unless the connection is closing. Returns `unsent_bytes`."""
         for frame in frames:
-            self._send(frame, WSMsgType.BINARY)
+            self._send(self._encoder.send_binary, frame)
         return self.unsent_bytes
 
-    def _send(self, payload: bytes, kind: WSMsgType) -> None:
-        # Not in a task: a vote would leave only after the disk sync or execution that follows it.
-        # aiohttp waits only after `pause_writing`, and that call ends here.
+    def _send(self, encode: Callable[[*_Arguments], None], *arguments: *_Arguments) -> None:
+        """Call one of the encoder's methods and write its frame, if the connection is open."""
         if self.is_open:
-            for _ in self._ws.send_frame(payload, kind).__await__():
-                raise RuntimeError(f"aiohttp {aiohttp.__version__} is not supported: install 3.14")
+            encode(*arguments)
+            for data in self._encoder.data_to_send():
+                self.transport.write(data)
 
     async def drain(self) -> None:
         """Wait until the transport wants more data. Raises ConnectionError if it is closing."""
@@ -114,7 +124,7 @@ class FrameSocket(asyncio.Protocol):
         """Send the reason, and drop the connection if the other side does not close it soon."""
         # aiohttp's `close` does not always wait for the other side. The TCP reset that follows
         # can discard the reason before the other side has read it.
-        self._send(code.to_bytes(2) + reason.encode(), WSMsgType.CLOSE)
+        self._send(self._encoder.send_close, code, reason)
         self._is_closing = True
         try:
             await asyncio.wait((self._lost,), timeout=frame_rules.CLOSE_S_MAX)
@@ -135,8 +145,11 @@ class FrameSocket(asyncio.Protocol):
             self.abort()
         else:
             prefer_bbr(self.transport)
-            # A pong is a heartbeat that needs no answer (RFC 6455, section 5.5.3).
-            self._send(b"", WSMsgType.PING if self._silent_heartbeats > 1 else WSMsgType.PONG)
+            if self._silent_heartbeats > 1:
+                self._send(self._encoder.send_ping, b"")
+            else:
+                # A pong is a heartbeat that needs no answer (RFC 6455, section 5.5.3).
+                self._send(self._encoder.send_pong, b"")
             self._timer = self._loop.call_later(self._heartbeat_s, self._heartbeat)
 
     # --- reading --------------------------------------------------------------------------------
@@ -205,7 +218,7 @@ class FrameSocket(asyncio.Protocol):
             if not self._pings.take(None, 1, self._loop.time() * 1000):
                 self.abort(FrameError("ping-flood"))
             elif kind is WSMsgType.PING and self._writable.is_set():
-                self._send(data, WSMsgType.PONG)
+                self._send(self._encoder.send_pong, data)
         if self.error is not None:
             raise self.error
         return None
