@@ -1,4 +1,4 @@
-"""etcd's v3 API, JSON and gRPC, over a verifying client: `dwcp gateway`.
+"""`dwcp gateway`: serves etcd's v3 API, over gRPC and JSON, in front of a DWCP cluster.
 
 A gateway is a client of the cluster. It sends its callers' requests to the replicas, and returns an
 answer once enough replicas have signed the same one. Until authentication is enabled, anyone who

@@ -1,4 +1,8 @@
-"""What the services of the gateway share: requests to the cluster, headers, and error codes."""
+"""Connects the handlers of etcd's methods to the cluster.
+
+Each handler gets a `Backend`, which checks the caller's rights, sends operations to the cluster,
+and builds etcd's response headers. `code_of` translates errors into etcd's codes and texts.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,10 @@ SMALL_REQUEST_BYTES_MAX: Final = 16 * 1024
 PROGRESS_NOTIFY_MS: Final = 600_000
 """etcd's default interval for watches with `progress_notify`."""
 TERMS_PER_EPOCH: Final = 1_000_000
-"""Terms restart in each epoch, but clients such as Patroni reject a term that has gone back."""
+"""DWCP's terms restart with each epoch, which is one configuration of the cluster.
+
+Clients such as Patroni reject a term that has gone back, so the reported term includes the epoch.
+"""
 
 _Response = TypeVar("_Response")
 
@@ -51,14 +58,14 @@ class _Shared:
 
     newest: int = 1
     last_watch_response: tuple[results.WatchResponse, WatchResponse] | None = None
-    """The latest response of any watch, and its message. Watches of equal keys share both."""
+    """The latest watch update and its protobuf form, which watches of the same keys reuse."""
 
 
 class Backend:
     """Sends the requests of the gateway's users to the cluster, as one of its clients.
 
     `timeout_ms` is how long one answer may take. A new backend has all rights of its client.
-    Callers get theirs from `Backends.choose`.
+    `Backends.choose` returns a copy that is limited to the rights of one caller.
     """
 
     def __init__(self, client: Client, timeout_ms: int) -> None:
@@ -74,9 +81,9 @@ class Backend:
         self.rights = Rights()
         self.watch_quota = WatchQuota()
         self.counts: dict[tuple[bytes, int], int] = {}
-        """How many keys are left in recent lists (services/ranges.py). All callers share this."""
+        """The number of keys after the last page of recent range reads. All callers share this."""
         self.halfway_s: dict[int, float] = {}
-        """Until when each renewed lease has half of its TTL left. All callers share this."""
+        """For each lease, the time at which half of its TTL is used up. All callers share this."""
         self.shared = _Shared()
         self._empty = EmptyAnswer(header=self.header(0))
         self._empty_index = -1
@@ -100,7 +107,10 @@ class Backend:
     async def ask(
         self, operation: Operation, kind: type[_Response], wait_ms: int = 0
     ) -> tuple[Header, _Response]:
-        """Execute one operation, which may wait `wait_ms` for others. Raises errors.DWCPError."""
+        """Execute one operation, and return a result of type `kind`. Raises errors.DWCPError.
+
+        The operation may be delayed by up to `wait_ms`, so that it is batched with others.
+        """
         if self.presence.is_lost and not may_be_old((operation,)):
             self.presence.divert()
         if not self.rights.permits_now(operation):
@@ -125,16 +135,20 @@ class Backend:
         return backend
 
     def header(self, revision: int) -> ResponseHeader:
-        """etcd's header. A gateway speaks for the leader, because it can do all that one can."""
+        """etcd's header. It has the leader's id, because a gateway can do all that a leader can."""
         member, term = self.leader()
         return ResponseHeader(
             cluster_id=self.cluster_id, member_id=member, revision=revision, raft_term=term
         )
 
     def empty_answer(self, answered: Answered) -> EmptyAnswer:
-        """An answer with only a header, valid until the next call. All methods encode it alike."""
+        """An answer with only a header. The object is reused, so encode it before the next call.
+
+        It fits any method, because the header is the first field of all responses.
+        """
         header = self._empty.header
-        if answered.index != self._empty_index:  # each new leader begins with an entry
+        # A new leader begins with a new log entry, so the same index means the same leader.
+        if answered.index != self._empty_index:
             header.member_id, header.raft_term = self.leader()
             self._empty_index = answered.index
         header.revision = answered.revision
@@ -169,8 +183,10 @@ def code_of(error: Exception, *, is_write: bool = False) -> tuple[int, str] | No
         case BadMessageError():
             return error.code, str(error)
         case errors.Busy():
-            # etcd refuses only writes. With its code, Go's client would give up a stream's watches.
-            return Code.RESOURCE_EXHAUSTED if is_write else Code.UNAVAILABLE, TOO_MANY_REQUESTS
+            # etcd uses RESOURCE_EXHAUSTED only for writes. On a watch stream, that code would make
+            # etcd's Go client give up all its watches.
+            code = Code.RESOURCE_EXHAUSTED if is_write else Code.UNAVAILABLE
+            return code, TOO_MANY_REQUESTS
         case errors.TimedOut() | errors.NotEnoughReplies():
             return Code.UNAVAILABLE, "etcdserver: request timed out"
         case errors.HistoryWentBack():

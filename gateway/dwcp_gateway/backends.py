@@ -1,4 +1,4 @@
-"""Authenticates a caller, and chooses the backend for it.
+"""Authenticates a caller, and chooses the backend that sends its requests to the cluster.
 
 The replicas know clients by their keys, and check what each may do. A user from a user file acts as
 the client that the file names. All other callers act as the gateway's own client.
@@ -52,7 +52,8 @@ class Backends:
 
     async def choose(self, method: str, caller: Caller) -> Backend:
         """The backend for a call of this method (Service.Method). Raises errors.DWCPError."""
-        if method == "Maintenance.Status":  # now, or it would wait for the users and time out
+        # Report a lost leader at once. Otherwise the call would wait for the users, and time out.
+        if method == "Maintenance.Status":
             self.presence.require_leader()
         if (backend := self.choose_now(method, caller)) is not None:
             return backend
@@ -118,17 +119,21 @@ async def open_backends(
     limits: GatewayLimits | None = None,
     own_key_file: str = CLIENT_KEY_FILE,
 ) -> Backends:
-    """Run the gateway's client until `stack` ends. With a user file, also run those in CLIENTS.
+    """Connect to the cluster, and keep the backends running until `stack` ends.
+
+    With a user file (`users`), there is also a backend for each key in the folder CLIENTS.
 
     Raises errors.BadCluster, BadUsersError, OSError.
     """
     files = read_directory(source, own_key_file) if isinstance(source, Path) else source
     client = await stack.enter_async_context(client_of(files))
     own = Backend(client, timeout_ms)
-    own.limits = limits or own.limits
-    # With sites, the record says NAME.SITE. A user file has the manifest's names, which stay the
-    # same when a cluster gets sites, or is restored without them.
-    by_client = {own.driver.key.name.partition(".")[0]: own}
+    if limits is not None:
+        own.limits = limits
+    # In a cluster of several sites, clients are called NAME.SITE. A user file has only NAME, so
+    # that it stays valid when a cluster gets sites, or is restored without them.
+    own_name, _, _ = own.driver.key.name.partition(".")
+    by_client = {own_name: own}
     key_files = []
     if users is not None and isinstance(source, Path):
         key_files = sorted((source / CLIENTS).glob("*.key"))
@@ -147,7 +152,8 @@ async def open_backends(
     own.presence = Presence(file)
     for backend in (own, *by_client.values()):
         backend.driver.history_guard = own.driver.history_guard
-        backend.presence, backend.limits = own.presence, own.limits
+        backend.presence = own.presence
+        backend.limits = own.limits
         backend.accounts = accounts
         backend.progress_notify_ms = progress_notify_ms
     return Backends(own, by_client)

@@ -1,4 +1,9 @@
-"""Checks whether the gateway can serve, for all its health endpoints. Anybody may ask."""
+"""Checks whether the gateway can serve requests. All its health endpoints use these checks.
+
+A *serializable* check needs only members that answer a read. An *ordered* check also needs a
+leader, and returns the store's alarms. Health endpoints need no login, so concurrent callers share
+one check. Otherwise anybody could put load on the cluster.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ WATCH_GAP_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """Why a request failed, if it did, and the alarms. A serializable check sees no alarms."""
+    """The result of a check. `problem` is None if it passed. Only an ordered check has the rest."""
 
     problem: str | None = None
     alarms: tuple[str, ...] = ()
@@ -47,7 +52,8 @@ class SharedCheck:
 
     async def _run(self) -> Checked:
         await asyncio.sleep(self._due_s - time.monotonic())
-        self._next, self._due_s = None, time.monotonic() + CHECK_GAP_S
+        self._next = None
+        self._due_s = time.monotonic() + CHECK_GAP_S
         return await self._check()
 
 
@@ -62,7 +68,10 @@ class Health:
         self._polled: bool | None = None
 
     async def is_ready(self) -> bool:
-        """True if the cluster executes requests. A full store counts: clients must free space."""
+        """True if the cluster executes requests.
+
+        A full store is still ready, because clients must be able to connect and free some space.
+        """
         checked = await self.ordered.result()
         return checked.problem is None and "CORRUPT" not in checked.alarms
 
@@ -71,18 +80,21 @@ class Health:
         changed = asyncio.Event()
         last = None
         self._watchers.add(changed)
-        self._polling = self._polling or asyncio.create_task(self._poll())
+        if self._polling is None:
+            self._polling = asyncio.create_task(self._poll())
         try:
             while True:
                 changed.clear()
                 if self._polled is not None and self._polled != last:
-                    yield (last := self._polled)
+                    last = self._polled
+                    yield last
                 await changed.wait()
         finally:
             self._watchers.remove(changed)
             if not self._watchers:
                 self._polling.cancel()
-                self._polling = self._polled = None
+                self._polling = None
+                self._polled = None
 
     async def _poll(self) -> None:
         while True:
@@ -108,7 +120,7 @@ async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
             async with asyncio.timeout(timeout_ms / 1000):
                 await store.wait_until_known()
             store.current()
-    except (errors.DWCPError, TimeoutError) as error:  # then no caller gets an answer
+    except (errors.DWCPError, TimeoutError) as error:  # real calls would fail in the same way
         return Checked(str(error) or UNKNOWN)
     try:
         if not serializable:

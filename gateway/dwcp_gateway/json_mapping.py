@@ -22,14 +22,14 @@ from dwcp_gateway.proto.rpc_pb2 import TxnRequest
 Json = dict[str, Any]
 _Message = TypeVar("_Message", bound=Message)
 ITEMS_MAX: Final = 6000
-"""The fields and list items of one request. Each takes about 10 µs to convert.
+"""The limit for the fields and list items of one request. Each takes about 10 µs to convert.
 
 That is enough for the largest transaction without nested ones, even if it names every field.
 """
 TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
-_OUTSIDE: Final = re.compile(rb'[{}"]')
-_BETWEEN: Final = re.compile(rb"\S")
-_INSIDE: Final = re.compile(rb'["\\]')
+_IN_OBJECT: Final = re.compile(rb'[{}"]')
+_BETWEEN_OBJECTS: Final = re.compile(rb"\S")
+_IN_STRING: Final = re.compile(rb'["\\]')
 _PARSE_ERRORS: Final = (
     json_format.ParseError,
     ValueError,
@@ -69,23 +69,33 @@ class ObjectSplitter:
 
     def __init__(self) -> None:
         self.rest = bytearray()
-        self._at = self._depth = 0
+        self._at = 0
+        self._depth = 0
         self._in_string = False
+
+    def _next_mark(self) -> re.Match[bytes] | None:
+        """Find the next byte that can change the state."""
+        if self._in_string:
+            pattern = _IN_STRING
+        elif self._depth:
+            pattern = _IN_OBJECT
+        else:
+            pattern = _BETWEEN_OBJECTS
+        return pattern.search(self.rest, self._at)
 
     def feed(self, part: bytes) -> Iterator[bytes]:
         """Yield the text of each object that this part completes. Raises BadMessageError."""
         rest = self.rest
         rest += part
-        while match := (
-            _INSIDE if self._in_string else _OUTSIDE if self._depth else _BETWEEN
-        ).search(rest, self._at):
-            self._at, mark = match.end(), match[0]
+        while match := self._next_mark():
+            self._at = match.end()
+            mark = match[0]
             if not self._depth and mark != b"{":
                 raise BadMessageError("the body is not a sequence of JSON objects")
             if mark == b'"':
                 self._in_string = not self._in_string
             elif mark == b"\\":
-                self._at += 1
+                self._at += 1  # skip the escaped byte, even if it arrives with the next part
             elif mark == b"{":
                 self._depth += 1
             elif self._depth > 1:
@@ -93,7 +103,8 @@ class ObjectSplitter:
             else:
                 text = bytes(rest[: self._at])
                 del rest[: self._at]
-                self._at = self._depth = 0
+                self._at = 0
+                self._depth = 0
                 yield text
         self._at = max(self._at, len(rest))
 
@@ -102,7 +113,7 @@ def message_of(kind: type[_Message], fields: Json) -> _Message:
     """The message that the JSON describes. Raises BadMessageError."""
     if kind is TxnRequest:
         lists = (fields.get(name) for name in ("compare", "success", "failure"))
-        if any(isinstance(one, list) and len(one) > MAX_TXN_OPERATIONS for one in lists):
+        if any(isinstance(steps, list) and len(steps) > MAX_TXN_OPERATIONS for steps in lists):
             raise BadMessageError(TOO_MANY_OPERATIONS)
     try:
         return json_format.ParseDict(fields, kind(), ignore_unknown_fields=True)

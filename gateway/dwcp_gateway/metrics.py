@@ -1,4 +1,4 @@
-"""The gateway's Prometheus metrics."""
+"""The gateway's Prometheus metrics. Many have etcd's names, so that etcd's alerts keep working."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class CallCounts:
-    """The calls of one method. The library's own metrics would take three locks for each."""
+    """Counts the calls of one method. prometheus_client would take three locks for each call."""
 
     started: int = 0
     codes: list[int] = field(default_factory=lambda: [0] * len(Code))
@@ -61,7 +61,9 @@ class GatewayMetrics(Collector):
     def __init__(self) -> None:
         self.registry = new_registry()
         self.calls: defaultdict[Method, CallCounts] = defaultdict(CallCounts)
-        self._in_bytes = self._out_bytes = self._leader = 0
+        self._in_bytes = 0
+        self._out_bytes = 0
+        self._leader = 0
         self.registry.register(self)
         self.tls = TlsMonitor(self.registry)
         gauge = partial(Gauge, namespace="dwcp_gateway", registry=self.registry)
@@ -94,7 +96,9 @@ class GatewayMetrics(Collector):
         if (failure := code_of(error, is_write=method in WRITES)) is None:
             _log.error("a call failed", exc_info=error)
             return Code.INTERNAL, "internal error: see the gateway's log"
-        (code, text), detail = failure, str(error)
+        code, text = failure
+        # The caller gets only etcd's fixed text, so the real cause goes to the log.
+        detail = str(error)
         if detail != text and self._explained.take(code, 1, time.monotonic() * 1000):
             _log.warning('a call failed with "%s": %s', text, detail.removeprefix(f"{text}: "))
         if detail.endswith(TOO_MANY_LOGINS):
@@ -104,7 +108,7 @@ class GatewayMetrics(Collector):
         return failure
 
     def collect(self) -> Iterator[Metric]:
-        """The calls, with the names and labels that etcd has. It counts JSON calls here, too."""
+        """The metrics of calls, with etcd's names and labels. As in etcd, JSON calls count too."""
         started = CounterMetricFamily("grpc_server_started", "Calls started.", labels=_LABELS)
         received = CounterMetricFamily("grpc_server_msg_received", "Requests.", labels=_LABELS)
         sent = CounterMetricFamily("grpc_server_msg_sent", "Answers.", labels=_LABELS)
@@ -119,7 +123,8 @@ class GatewayMetrics(Collector):
             started.add_metric(labels, calls.started)
             received.add_metric(labels, calls.received)
             sent.add_metric(labels, calls.sent)
-            for code in Code:  # also those without a call, or `rate` would miss the first errors
+            # Report unused codes as 0. Otherwise Prometheus' `rate` would miss the first errors.
+            for code in Code:
                 handled.add_metric((*labels, code.go_name), calls.codes[code])
             buckets = list(zip(_BOUNDS, accumulate(calls.buckets), strict=True))
             seconds.add_metric(labels, buckets, calls.total_s)
@@ -131,12 +136,13 @@ class GatewayMetrics(Collector):
     def update(self, backend: Backend, store: StatusResponse | None) -> None:
         """Update the metrics of the cluster. Without `store`, the sizes keep their last values."""
         client = backend.client
-        (leader, _) = backend.leader()
+        leader, _ = backend.leader()
         self.has_leader.set(not backend.presence.is_lost)
         if store is not None:
             self._changes.inc(leader != self._leader)
             self._leader = leader
-            self._size.set(store.db_size)  # not the files: etcd's alerts compare it with the quota
+            # etcd's alerts compare this with the quota, so it is not the size of the files.
+            self._size.set(store.db_size)
             self._quota.set(store.quota_bytes)
         self.liars.set(len(client.liars))
         self.connected.set(sum(client.connected.values()))

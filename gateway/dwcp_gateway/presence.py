@@ -1,11 +1,15 @@
-"""Whether the gateway is in touch with a working cluster, and which gateways can replace it.
+"""Tracks whether the gateway can reach a working cluster, and which gateways can replace it.
 
-The gateway introduces itself on its connection to each member. The member then says once a second
-whether it has a leader, and which equal gateways are connected to it. The gateway believes what f+1
-members say. Nothing is signed or enters the log: the connections are authenticated.
+The gateway introduces itself to each member of the cluster, and names its *group*. Gateways are in
+the same group if they treat callers alike. Each member then sends a *notice* once a second, which
+says whether it has a leader, and which gateways of that group are connected to it.
 
-The members speak without being asked, because a question would queue behind the gateway's requests
-on a slow link, and an overloaded gateway would then seem to be cut off.
+Up to f members may lie, so the gateway believes only what f+1 of them say. If they confirm no
+leader for several seconds, the cluster counts as *lost*, and callers are sent to other gateways.
+Notices need no signatures, because the connections are authenticated.
+
+The gateway does not poll. On a slow link, a poll would queue behind its other requests, and an
+overloaded gateway would then seem to be cut off.
 """
 
 from __future__ import annotations
@@ -39,9 +43,9 @@ _Answer = TypeVar("_Answer")
 
 
 class Presence:
-    """What the members tell one gateway. Without `run` or `tick`, the cluster is never lost.
+    """One gateway's view of the cluster and of the other gateways. `run` keeps it up to date.
 
-    Time counts in ticks of the event loop, so that the gateway's own stall is not an outage.
+    Time is counted in calls of `tick`, so that a stall of the gateway does not look like an outage.
     """
 
     def __init__(self, file: UserFile | None = None) -> None:
@@ -51,12 +55,14 @@ class Presence:
         self.address = ""
         """The URL at which clients reach the gateway, or "" if it isn't known."""
         self.advertises_dialed = False
+        """True if a caller is told the address that it has dialed, instead of `address`."""
         self.is_lost = False
         """True if the cluster has no leader, or the gateway cannot reach it."""
         self.on_lost: Callable[[], None] = lambda: None
         """Called when the cluster is lost, and every few seconds while it stays so."""
         self._file = file
-        self._tick = self._confirmed_tick = 0
+        self._tick = 0
+        self._confirmed_tick = 0
         self._notices: dict[bytes, tuple[int, frozenset[str]]] = {}
         """By member: the tick and the URLs of its last notice that had a leader."""
         self._others: set[str] = set()
@@ -68,14 +74,18 @@ class Presence:
     async def run(self, driver: Driver, *, needs_certificate: bool = False) -> None:
         """Follow the members' notices, until cancelled. Set `address` first."""
         self._driver = driver
-        driver.on_members, driver.on_notice = self.introduce, self._on_notice
+        driver.on_members = self.introduce
+        driver.on_notice = self._on_notice
+        # A loopback address is useful only to the callers of gateways on the same host.
         host = socket.gethostname() if _LOCAL_URL.search(self.address) else None
         while True:
-            # Only gateways that treat a caller alike may get each other's callers. The hashes in a
-            # user file also keep out somebody who has only the key of the gateway's client.
-            users = self._file and self._file.accounts().users
-            kind = (self.address.partition(":")[0], needs_certificate, host, users)
-            if (group := msgspec.msgpack.encode(kind, order="sorted")) != self._group:
+            # The group includes the user file's password hashes. So an attacker who has only the
+            # key of the gateway's client cannot join the group and attract its callers.
+            users = None if self._file is None else self._file.accounts().users
+            scheme, _, _ = self.address.partition(":")
+            traits = (scheme, needs_certificate, host, users)
+            group = msgspec.msgpack.encode(traits, order="sorted")
+            if group != self._group:
                 self._group = group
                 self._seen = {}
                 self._notices = {}
@@ -83,24 +93,27 @@ class Presence:
             await self.tick()
 
     async def tick(self) -> None:
-        """Wait for a second. The cluster is lost if no leader was confirmed for several."""
+        """Wait a second. Mark the cluster as lost after PATIENCE_TICKS without a leader."""
         await asyncio.sleep(GATEWAY_NOTICE_S)
         self._tick += 1
         if (self._tick - self._confirmed_tick) % PATIENCE_TICKS == 0:
             self.is_lost = True
             self.on_lost()
             while self._streams:
-                self._streams.pop().reschedule(0)
+                timeout = self._streams.pop()
+                timeout.reschedule(0)  # ends the stream that waits in `_next`
 
     def confirm(self) -> None:
-        """Note that there is a leader, for a server that gets no notices."""
+        """Record that there is a leader. A server that gets no notices calls this itself."""
         self._confirmed_tick = self._tick
         self.is_lost = False
 
     def introduce(self) -> None:
         """Tell the members of this gateway. Each answers with a notice at once."""
-        for member in self._driver.record.members if self._group else ():
-            # Each member knows the group by another name, so a liar cannot pass the name on.
+        if not self._group:
+            return
+        for member in self._driver.record.members:
+            # Each member gets a different hash, so a liar cannot use its own to join at the others.
             group = digest("gateway-group", member.identity, self._group)
             self._driver.tell_members(GatewayNote(group, self.address), only=member.identity)
 
@@ -110,7 +123,7 @@ class Presence:
         self._notices[member] = self._tick, notice.urls
         record = self._driver.record
         f = liars(len(record.members), record.trust)
-        known = filter(None, (self._notices.get(one.identity) for one in record.members))
+        known = filter(None, (self._notices.get(sender.identity) for sender in record.members))
         recent = [(tick, urls) for tick, urls in known if self._tick - tick < PATIENCE_TICKS]
         if len(recent) > f:
             self._confirmed_tick = agreed_highest((tick for tick, _ in recent), f, 0)
@@ -118,13 +131,15 @@ class Presence:
             named = (url for _, urls in recent for url in urls if url != self.address)
             self._others = set(agreed_values(named, f))
             self._seen |= dict.fromkeys(self._others, self._tick)
-            self._seen = dict(nlargest(GATEWAYS_LISTED_MAX, self._seen.items(), lambda one: one[1]))
+            latest = nlargest(GATEWAYS_LISTED_MAX, self._seen, key=lambda url: self._seen[url])
+            self._seen = {url: self._seen[url] for url in latest}
 
     def urls(self, dialed: str) -> list[str]:
-        """The gateways for a caller that has dialed this host and port, this one first."""
-        url = f"{self.address.partition(':')[0]}://{dialed}"
+        """The URLs to advertise to a caller that has dialed this HOST:PORT. Our own comes first."""
+        scheme, _, _ = self.address.partition(":")
+        url = f"{scheme}://{dialed}"
         if self.advertises_dialed and _HOST_AND_PORT.fullmatch(dialed) and url != self.address:
-            return [url]  # it is in another network, where the others' addresses mean nothing
+            return [url]  # the caller is in another network, and cannot use the other addresses
         recent = {url for url, tick in self._seen.items() if self._tick - tick < self.listed_ticks}
         return [self.address, *sorted(self._others | recent)] if self.address else []
 
@@ -145,11 +160,12 @@ class Presence:
         async with aclosing(answers):
             while (answer := await self._next(answers)) is not None:
                 yield answer
-                del answer  # or each idle stream would keep its last one
+                del answer  # an idle stream must not keep its last answer in memory
 
     async def _next(self, answers: AsyncGenerator[_Answer, None]) -> _Answer | None:
         self.require_leader()
-        self._streams.add(waiting := asyncio.timeout(None))
+        waiting = asyncio.timeout(None)
+        self._streams.add(waiting)
         try:
             async with waiting:
                 return await anext(answers, None)

@@ -95,12 +95,16 @@ def _run_workers(options: Options, mount: Mount, on_ready: Callable[[str], None]
     """Run worker processes until one of them exits, and return its exit code."""
     host = options.listen[0]
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    # This fails if another gateway has the port. The workers would silently share it.
+    # Bind the port once without sharing it, which fails if another gateway is using it. The
+    # workers would not notice that, and would share the port with the other gateway.
     with socket.create_server(options.listen, family=family) as exclusive:
         listen = (host, exclusive.getsockname()[1])
 
     def work(number: int) -> None:
-        probes = options.probes and (options.probes[0], options.probes[1] + number)
+        probes = None
+        if options.probes is not None:
+            probes_host, first_port = options.probes
+            probes = (probes_host, first_port + number)
         own = replace(options, listen=listen, probes=probes)
         sys.exit(_run_worker(own, mount, on_ready if number == 0 else lambda _url: None))
 
@@ -108,6 +112,7 @@ def _run_workers(options: Options, mount: Mount, on_ready: Callable[[str], None]
     workers = [fork.Process(target=work, args=(number,)) for number in range(options.workers)]
     for worker in workers:
         worker.start()
+    # Ending one worker is enough: the wait below then returns, and the others are ended too.
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: workers[0].terminate())
     ended = multiprocessing.connection.wait([worker.sentinel for worker in workers])
@@ -116,7 +121,9 @@ def _run_workers(options: Options, mount: Mount, on_ready: Callable[[str], None]
     for worker in workers:
         worker.join()
     code = next(worker.exitcode or 0 for worker in workers if worker.sentinel in ended)
-    return code if code >= 0 else _fail(128 - code, f"a worker was killed by signal {-code}")
+    if code < 0:
+        return _fail(128 - code, f"a worker was killed by signal {-code}")
+    return code
 
 
 def _run_worker(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
@@ -162,11 +169,13 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
             )
             stack.push_async_callback(probes.close)
             await probes.start(*options.probes)
-        url = url_of(options.listen[0], port, options.tls)
+        host, _ = options.listen
+        url = url_of(host, port, options.tls)
         presence = backends.presence
         presence.address = options.advertise or url
-        # Without this, a client on another host would be sent to its own localhost.
-        is_nameless = not options.advertise and options.listen[0] in ALL_ADDRESSES
+        # A gateway that listens on all addresses has no URL that works from another host. So it
+        # tells each client the address that the client has dialed.
+        is_nameless = not options.advertise and host in ALL_ADDRESSES
         presence.advertises_dialed = options.advertise_dialed or is_nameless
         needs_certificate = options.tls is not None and options.tls.authority is not None
         following = presence.run(backends.own.driver, needs_certificate=needs_certificate)

@@ -1,6 +1,7 @@
-"""The gateway's servers with a span for each call, which continues the caller's `traceparent`.
+"""Versions of the gateway's servers that record an OpenTelemetry span for each call.
 
-Streams get no span: a watch can last for days.
+The span joins the trace in the caller's `traceparent` header. Streams get no span, because a watch
+can last for days.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ _TRACER: Final = get_tracer()
 class TracedRpcServer(RpcServer):
     """Traces gRPC calls."""
 
-    direct: Mapping[str, Direct] = {}  # a span needs the context of a task
+    # Turn off the shortcut that answers calls without a task. A span needs a task's context.
+    direct: Mapping[str, Direct] = {}
 
     async def _unary(self, stream: Stream, method: Method, call: _Call) -> None:
         with _span(method.name, stream.headers.get(b"traceparent", b"").decode("latin-1")):
@@ -47,7 +49,8 @@ def _span(name: str, traceparent: str) -> Iterator[None]:
     ) as span:
         try:
             yield
-        except Exception as error:  # only its type: the message can quote the request
+        except Exception as error:
+            # Record only the type, because the message can contain data from the request.
             span.set_attribute("error.type", type(error).__name__)
             span.set_status(StatusCode.ERROR)
             raise

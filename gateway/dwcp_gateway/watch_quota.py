@@ -14,10 +14,10 @@ from dwcp.limits import Limit, Owner
 
 QUOTA_BYTES: Final = 192 * 1024 * 1024
 WATCH_BYTES: Final = 6 * 1024
-"""About the memory of a watch and its task, without its keys."""
+"""The estimated memory of a watch and its task, without its keys."""
 
 Evict = Callable[[], None]
-"""Ends a watch. It also identifies that watch."""
+"""A function that ends a watch. The quota also uses it as the watch's identity."""
 
 
 class WatchQuota:
@@ -30,7 +30,7 @@ class WatchQuota:
         self.on_refusal: Callable[[Limit, Owner], None] = lambda _limit, _owner: None
 
     def add(self, caller: Owner, evict: Evict, key_bytes: int) -> bool:
-        """Count a new watch, and end others to make room. False if the caller is at its share."""
+        """Count a new watch, and end others to make room. False if the new watch is refused."""
         size_bytes = WATCH_BYTES + 2 * key_bytes
         held = self._held_bytes
         while self._total_bytes + size_bytes > QUOTA_BYTES:
@@ -39,9 +39,9 @@ class WatchQuota:
                 self.on_refusal("watches", caller)
                 return False
             self.on_refusal("watches", largest)
-            newest = next(reversed(self._watches[largest]))
-            self.remove(largest, newest)
-            newest()
+            evict_newest = next(reversed(self._watches[largest]))
+            self.remove(largest, evict_newest)
+            evict_newest()
         self._watches.setdefault(caller, {})[evict] = size_bytes
         held[caller] += size_bytes
         self._total_bytes += size_bytes
@@ -53,4 +53,5 @@ class WatchQuota:
             self._held_bytes[caller] -= size_bytes
             self._total_bytes -= size_bytes
             if not self._watches[caller]:
-                del self._watches[caller], self._held_bytes[caller]
+                del self._watches[caller]
+                del self._held_bytes[caller]

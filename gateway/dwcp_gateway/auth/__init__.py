@@ -1,1 +1,1 @@
-"""Who a caller is, and what the caller may do."""
+"""Authenticates the gateway's callers, and checks their permissions."""

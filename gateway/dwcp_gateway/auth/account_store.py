@@ -1,15 +1,15 @@
 """A gateway's copy of the accounts: the cluster's users and roles.
 
-The accounts are not stored in a key (dwcp.wire.accounts), so they cannot be watched. A gateway asks
-for their version once a second, with a read that skips the log. If it gets no answer, its copy
-expires, and it answers no caller until it has read them again.
+The gateway checks every caller against this copy. It gets the copy in one of three ways:
 
-Only an administrator can change the accounts, and from its first policy on, a cluster of sites has
-none. So a copy that was read after that is final: it never expires, and the gateway stops asking.
-
-A gateway with a user file fills its copy from that file, and seeds the stored accounts with the
-file's users. It never fills its copy from the cluster. So it does not depend on seeding, which may
-be late or not allowed, and nothing that another gateway stores can let a caller in here.
+- Usually it polls the cluster once a second. The accounts are not stored in a key, so they cannot
+  be watched. If the cluster does not answer, the copy expires, and the gateway serves no caller
+  until it has read the accounts again.
+- In a cluster that several sites run together, no client is an administrator, so nobody can change
+  the accounts. There the copy is *final*: it never expires, and the gateway stops polling.
+- A gateway with a user file takes its copy only from that file. So nothing that another gateway
+  stores can let a caller in. It also *seeds* the cluster, which means that it stores the file's
+  users there. The gateway works even if seeding is late or not allowed.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from dwcp_gateway.limits import GatewayLimits
 from dwcp_runtime.waiting import until_next_s, wait_at_most
 
 READ_GAP_S_MIN: Final = 0.02
-"""Logins cause additional reads, and anyone can try to log in."""
+"""The shortest pause between reads. Each login asks for a read, and anyone can try to log in."""
 TRIES: Final = 20
 UNKNOWN: Final = "the cluster's users can't be read: check `dwcp status`"
 NOT_ENABLED: Final = "authentication is not enabled"
@@ -82,7 +82,9 @@ class AccountStore:
         """Why the users and roles are unknown, although the cluster answers. Usually empty."""
         self._valid_until_s = -math.inf if file is None else math.inf
         self._is_final = False
-        self._reads_begun = self._last_read = 0
+        # Reads are numbered, so that `refresh` can wait for one that begins after its call.
+        self._reads_begun = 0
+        self._last_read = 0
         self._wanted = asyncio.Event()
         self._read_ended = asyncio.Event()
         self._secret_of = lru_cache(1)(partial(_token_secret, client.genesis.hash()))
@@ -90,12 +92,13 @@ class AccountStore:
 
     @property
     def token_key(self) -> bytes:
-        """The public key of the gateway's client. All tokens end when it changes."""
+        """The public key of the gateway's client. All tokens become invalid when it changes."""
         return self._driver.public_key
 
     def _secret(self) -> bytes:
         key = self._driver.key
-        # A thief of the old key could forge a token, and its calls would wait for the new key.
+        # Accept no token while our key is outdated. Somebody who has stolen that key could forge a
+        # token, and the forged calls would be executed as soon as we have the new key.
         if key.is_rotated:
             raise errors.TimedOut(key.problem())
         return self._secret_of(key.signer)
@@ -116,7 +119,7 @@ class AccountStore:
         return time.monotonic() < self._valid_until_s
 
     def is_disabled(self) -> bool:
-        """True if authentication is known to be disabled. This is the shortcut of the hot path."""
+        """True if authentication is known to be disabled. Most calls need only this check."""
         return not self._accounts.enabled and time.monotonic() < self._valid_until_s
 
     def version(self) -> object | None:
@@ -172,12 +175,15 @@ class AccountStore:
             raise errors.TimedOut(UNKNOWN) from None
 
     async def run(self) -> None:
-        """Follow the stored accounts, or seed them from the user file, while they can change."""
-        await (self._follow_cluster() if self._file is None else self._seed_cluster(self._file))
+        """Keep polling the cluster's accounts. With a user file, keep seeding them instead."""
+        if self._file is None:
+            await self._follow_cluster()
+        else:
+            await self._seed_cluster(self._file)
 
     async def _seed_cluster(self, file: UserFile) -> None:
-        # Only once for each version of the file. Gateways with different files, as during the
-        # update of a Secret, would otherwise overwrite each other forever.
+        # Seed only once for each version of the file. Otherwise gateways with different files
+        # would overwrite each other forever, for example while a Secret is being updated.
         seeded = None
         while True:
             if (accounts := file.accounts()) is not seeded:
@@ -193,7 +199,7 @@ class AccountStore:
         """Store a file's users, if our client may. Raises errors.DWCPError, also on a conflict."""
         _, stored = await self._driver.ask(AccountsGetRequest(), AccountsResponse, self._timeout_ms)
         before, problem = _decode(stored)
-        # The line for everybody else is no user, and applies only to this gateway.
+        # The file's `*` line is not a real user, and applies only to this gateway.
         after = before.seed({name: user for name, user in users.items() if name != ANYBODY})
         if problem:
             reason = "its client is no administrator" if problem == NO_ADMIN else problem
@@ -226,7 +232,7 @@ class AccountStore:
             await wait_at_most(until_next_s(self._limits.accounts_read_s), self._wanted.wait())
 
     async def authenticate(self, name: str, password: str, address: str, lifetime_s: int) -> str:
-        """Check a password, and return a token that ends with the accounts' version.
+        """Check a password, and return a token with the accounts' version as its suffix.
 
         Old accounts are safe during an outage, because a token is checked again when it is used.
         Raises errors.DWCPError.
@@ -241,7 +247,8 @@ class AccountStore:
 
     def is_behind(self, token: str) -> bool:
         """True if a token claims to come from a gateway that has newer accounts."""
-        version = token.rpartition(".")[2][:20]
+        _, _, suffix = token.rpartition(".")
+        version = suffix[:20]  # `int` refuses very long numbers
         return version.isdecimal() and int(version) > self._accounts.revision
 
     def user_of(self, caller: Caller, *, may_be_expired: bool = False) -> str | None:
@@ -253,19 +260,20 @@ class AccountStore:
         if not accounts.enabled:
             return None
         if caller.token:
-            signed = caller.token.removeprefix("Bearer ").rpartition(".")[0]
+            signed, _, _ = caller.token.removeprefix("Bearer ").rpartition(".")
             return self.tokens.holder(signed, may_be_expired=may_be_expired)
         user = accounts.users.get(caller.common_name)
-        # A user file vouches only for the certificates of its own gateway's authority.
+        # A user that another gateway has seeded cannot log in here with a certificate, because
+        # the two gateways may trust different CAs.
         if user is not None and (self._file is not None or not user.client):
             return caller.common_name
-        # A stored user can have this name too, and must not open the gateway to strangers.
+        # `*` admits everybody only in a user file. In the cluster, it is an ordinary user name.
         if self._file is not None and ANYBODY in accounts.users:
             return ANYBODY
         raise errors.Refused(Code.INVALID_ARGUMENT, NO_NAME)
 
     def client_of(self, name: str | None) -> str:
-        """Like Accounts.client_of, in the accounts that `user_of` has just used."""
+        """The client that a user acts as, or "". Call this right after `user_of`."""
         return self._accounts.client_of(name)
 
     async def change(self, change: Change, by: Owner | None = None) -> int:
@@ -301,19 +309,21 @@ class AccountStore:
         return "" if user is None else user.password
 
     def _request(self, *, serializable: bool) -> AccountsGetRequest:
-        return AccountsGetRequest(0 if self._problem else self._accounts.revision, serializable)
+        known_version = 0 if self._problem else self._accounts.revision
+        return AccountsGetRequest(known_version, serializable)
 
     async def _poll(self) -> None:
+        """Try a cheap serializable read first. If its answer may be stale, read linearizably."""
         if self._driver.record.has_sites:
             await self._read_final()
             return
         seen = self._newest()
         answer: asyncio.Future[Answered] = asyncio.Future()
-        # unlike `ask`, this starts no trace
+        # `ask` would start a trace for each poll. `submit` does not.
         self._driver.submit((self._request(serializable=True),), answer, self._timeout_ms)
         answered = await answer
         (response,) = answered.results
-        # A liar and a member that is cut off could confirm old accounts forever.
+        # A lying member and a disconnected one could together confirm old accounts forever.
         is_recent = answered.revision >= seen
         if not (is_recent and isinstance(response, AccountsResponse) and self._accept(response)):
             await self._read_newest()
@@ -322,7 +332,7 @@ class AccountStore:
         start_index = self._driver.record.start_index
         asked = self._request(serializable=False)
         header, response = await self._driver.ask(asked, AccountsResponse, self._timeout_ms)
-        # An answer from before this epoch could lack the last administrator's last change.
+        # An answer from before the current configuration could lack the last change of accounts.
         if self._accept(response) and header.index >= start_index:
             self._is_final = True
             self._valid_until_s = math.inf
@@ -355,7 +365,7 @@ def _token_secret(genesis_hash: bytes, signer: Signer) -> bytes:
 
 
 def _decode(response: AccountsResponse) -> tuple[Accounts, str]:
-    """The users and roles of an answer, or why there are none."""
+    """Return the accounts in an answer and "", or empty accounts and the reason."""
     if response.data is None:
         return Accounts(), NO_ADMIN
     try:
@@ -365,7 +375,7 @@ def _decode(response: AccountsResponse) -> tuple[Accounts, str]:
 
 
 async def read_accounts(client: Client, timeout_ms: int) -> tuple[Accounts, str]:
-    """The cluster's users and roles, or why there are none. Raises errors.DWCPError."""
+    """Return the cluster's accounts and "", or empty ones and the reason. Raises DWCPError."""
     _, stored = await driver_of(client).ask(AccountsGetRequest(), AccountsResponse, timeout_ms)
     accounts, problem = _decode(stored)
     return msgspec.structs.replace(accounts, enabled=stored.enabled), problem

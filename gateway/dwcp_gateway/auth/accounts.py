@@ -34,7 +34,7 @@ _FOR_USERS: Final = (
     | wire.LeaseLeasesRequest
     | wire.StatusRequest
 )
-"""All other operations need root. The keys of a lease are checked separately (rights.py)."""
+"""The operations that users other than root may send. rights.py also checks a lease's keys."""
 
 
 class User(Struct, frozen=True):
@@ -50,9 +50,12 @@ class User(Struct, frozen=True):
 
 def _differences(kind: str, old: Mapping[str, object], new: Mapping[str, object]) -> Iterable[str]:
     for name in sorted({*old, *new}):
-        if old.get(name) != new.get(name):
-            verb = "added" if name not in old else "changed" if name in new else "deleted"
-            yield f"{verb} {kind} {name}"
+        if name not in old:
+            yield f"added {kind} {name}"
+        elif name not in new:
+            yield f"deleted {kind} {name}"
+        elif old[name] != new[name]:
+            yield f"changed {kind} {name}"
 
 
 class Accounts(Struct, frozen=True):
@@ -71,17 +74,17 @@ class Accounts(Struct, frozen=True):
         users = _differences("user", before.users, self.users)
         roles = _differences("role", before.roles, self.roles)
         text = ", ".join((*roles, *users))
-        return (
-            text
-            if len(text) <= ACCOUNTS_SUMMARY_LENGTH_MAX
-            else text[: ACCOUNTS_SUMMARY_LENGTH_MAX - 3] + "..."
-        )
+        if len(text) <= ACCOUNTS_SUMMARY_LENGTH_MAX:
+            return text
+        return text[: ACCOUNTS_SUMMARY_LENGTH_MAX - 3] + "..."
 
     # --- users -----------------------------------------------------------------------------------
 
     def user(self, name: str) -> User:
         """Return an existing user."""
-        return self.users[name] if name in self.users else refuse("user name not found")
+        if name not in self.users:
+            refuse("user name not found")
+        return self.users[name]
 
     def add_user(self, name: str, password: str) -> Accounts:
         """Add a user without roles."""
@@ -99,14 +102,16 @@ class Accounts(Struct, frozen=True):
         """Delete a user. Root cannot be deleted while authentication is enabled."""
         if self.enabled and name == ROOT:
             refuse("invalid auth management", Code.INVALID_ARGUMENT)
-        self.user(name)
-        return self._changed(users={n: user for n, user in self.users.items() if n != name})
+        self.user(name)  # refuses an unknown user
+        return self._changed(
+            users={other: user for other, user in self.users.items() if other != name}
+        )
 
     def grant_role(self, name: str, role: str) -> Accounts:
         """Grant a role to a user. The role must exist, unless it is root."""
         user = self._changeable(name)
         if role != ROOT:
-            self.role(role)
+            self.role(role)  # refuses an unknown role
         return self._with_user(name, replace(user, roles=tuple(sorted({*user.roles, role}))))
 
     def revoke_role(self, name: str, role: str) -> Accounts:
@@ -132,7 +137,9 @@ class Accounts(Struct, frozen=True):
 
     def role(self, name: str) -> tuple[Grant, ...]:
         """Return the permissions of an existing role."""
-        return self.roles[name] if name in self.roles else refuse("role name not found")
+        if name not in self.roles:
+            refuse("role name not found")
+        return self.roles[name]
 
     def add_role(self, name: str) -> Accounts:
         """Add a role without permissions."""
@@ -146,20 +153,25 @@ class Accounts(Struct, frozen=True):
         """Delete a role, and revoke it from its users."""
         if self.enabled and name == ROOT:
             refuse("invalid auth management", Code.INVALID_ARGUMENT)
-        self.role(name)
-        users = {n: replace(u, roles=_without(u.roles, name)) for n, u in self.users.items()}
-        roles = {n: permissions for n, permissions in self.roles.items() if n != name}
+        self.role(name)  # refuses an unknown role
+        users = {
+            user_name: replace(user, roles=_without(user.roles, name))
+            for user_name, user in self.users.items()
+        }
+        roles = {other: permissions for other, permissions in self.roles.items() if other != name}
         return self._changed(users=users, roles=roles)
 
     def grant(self, role: str, permission: Grant) -> Accounts:
         """Add a permission. It replaces any permission for the same interval."""
-        held = {(one.key, one.range_end): one for one in (*self.role(role), permission)}
-        return self._with_role(role, tuple(sorted(held.values(), key=lambda one: one.key)))
+        held = {(grant.key, grant.range_end): grant for grant in (*self.role(role), permission)}
+        return self._with_role(role, tuple(sorted(held.values(), key=lambda grant: grant.key)))
 
     def revoke(self, role: str, key: bytes, range_end: bytes) -> Accounts:
         """Remove the permission for exactly this interval."""
         permissions = self.role(role)
-        left = tuple(one for one in permissions if (one.key, one.range_end) != (key, range_end))
+        left = tuple(
+            grant for grant in permissions if (grant.key, grant.range_end) != (key, range_end)
+        )
         if len(left) == len(permissions):
             refuse("permission is not granted to the role")
         return self._with_role(role, left)
@@ -193,7 +205,8 @@ class Accounts(Struct, frozen=True):
             return False
         if self.is_root(name):
             return True
-        held = KeyRights(one for role in self.users[name].roles for one in self.roles.get(role, ()))
+        grants = (grant for role in self.users[name].roles for grant in self.roles.get(role, ()))
+        held = KeyRights(grants)
         return isinstance(operation, _FOR_USERS) and all(
             held.covers(key, range_end, write=write)
             for key, range_end, write in intervals_used(operation)
@@ -202,7 +215,8 @@ class Accounts(Struct, frozen=True):
     # --- helpers ---------------------------------------------------------------------------------
 
     def _changeable(self, name: str) -> User:
-        # Whoever could set the password would get the rights of the user's client.
+        """Return a user that may be changed through the API."""
+        # Somebody who could set the password of a file's user would gain its client's rights.
         if self.user(name).client:
             refuse(f"user {name} comes from a user file: change that file, or delete the user")
         return self.users[name]
@@ -226,4 +240,4 @@ def refuse(text: str, code: int = Code.FAILED_PRECONDITION) -> NoReturn:
 
 
 def _without(names: tuple[str, ...], name: str) -> tuple[str, ...]:
-    return tuple(one for one in names if one != name)
+    return tuple(other for other in names if other != name)

@@ -19,7 +19,10 @@ from typing import Final
 
 SALT_BYTES: Final = 16
 HASH_BYTES: Final = 32
-N, R, P = 16_384, 8, 1
+# scrypt's cost, block size and parallelism
+N: Final = 16_384
+R: Final = 8
+P: Final = 1
 MEMORY_BYTES_MAX: Final = 268_435_456
 
 _FORM: Final = re.compile(
@@ -34,7 +37,8 @@ class BadHashError(ValueError):
 def hash_password(password: str) -> str:
     """Hash a password with a random salt."""
     salt = secrets.token_bytes(SALT_BYTES)
-    return f"scrypt${N}${R}${P}${_text(salt)}${_text(_scrypt(password, salt, N, R, P))}"
+    hashed = _scrypt(password, salt, N, R, P)
+    return f"scrypt${N}${R}${P}${_text(salt)}${_text(hashed)}"
 
 
 def check_hash(stored: str) -> None:
@@ -47,10 +51,12 @@ def matches(password: str, stored: str) -> bool:
     parts = _FORM.fullmatch(stored)
     if parts is None:
         raise BadHashError("is not a password hash: create one with `dwcp gateway user`")
-    n, r, p = (int(number) for number in parts.groups()[:3])
+    n, r, p, salt_text, hash_text = parts.groups()
     try:
-        salt, wanted = _bytes(parts[4]), _bytes(parts[5])
-        return hmac.compare_digest(_scrypt(password, salt, n, r, p), wanted)
+        salt = _bytes(salt_text)
+        expected = _bytes(hash_text)
+        actual = _scrypt(password, salt, int(n), int(r), int(p))
+        return hmac.compare_digest(actual, expected)
     except (ValueError, binascii.Error) as error:
         raise BadHashError(f"is not a password hash: {error}") from None
 

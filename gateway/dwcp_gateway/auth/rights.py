@@ -1,13 +1,13 @@
 """The one place that decides what a caller may do, over gRPC, JSON, WebSocket and in the console.
 
-There are two checks, and both refuse what they don't know:
+There are two checks. A method without a rule is refused, and an operation without one needs root.
 
 - Each call names a method. `NEEDS` says who may call it.
 - Each operation that a call sends to the cluster, and each event that a watch delivers, is checked
-  against the caller's rights at that moment. So an open stream keeps no right that its user loses.
+  against the caller's rights at that moment. So a revoked right also ends for open streams.
 
-As in etcd, the expiry of a token doesn't end a running watch. But its stream can create no more
-watches, and renew no leases.
+As in etcd, a running watch continues after its token has expired. But a stream with an expired
+token cannot create watches or renew leases.
 """
 
 from __future__ import annotations
@@ -52,13 +52,18 @@ class Need(Enum):
 
     ANYONE = auto()
     LAST_KNOWN_USER = auto()
-    """A user, even while the accounts cannot be read. For pages about an outage, without keys."""
+    """Like USER, but outdated accounts suffice. Pages that explain an outage need this."""
     USER = auto()
     ROOT = auto()
 
 
 def _methods(need: Need, **services: str) -> dict[str, Need]:
-    return {f"{name}.{one}": need for name, some in services.items() for one in some.split()}
+    """Give methods the same need. Each keyword is a service, with its methods in one string."""
+    return {
+        f"{service}.{method}": need
+        for service, methods in services.items()
+        for method in methods.split()
+    }
 
 
 NEEDS: Final = {
@@ -93,7 +98,9 @@ NEEDS: Final = {
 
 def need_of(method: str) -> Need:
     """Who may call a method (Service.Method). Raises errors.Refused if it is unknown."""
-    return NEEDS.get(method) or deny()
+    if method not in NEEDS:
+        deny()
+    return NEEDS[method]
 
 
 def deny() -> NoReturn:
@@ -102,14 +109,16 @@ def deny() -> NoReturn:
 
 
 class Rights:
-    """The rights of a caller without accounts. Only the replicas limit what its client may do.
+    """The rights of a caller on a server that has no users. This base class permits everything.
+
+    The replicas still limit what the server's own client may do.
 
     All methods raise errors.Refused, and errors.TimedOut if they cannot decide.
     """
 
     caller = Caller()
     owner: Owner | None = None
-    """Whose turn the caller's operations use, as of the last check of its rights."""
+    """The user or address under which the caller's operations wait in the client's fair queue."""
     client_name = ""
     """The client that the caller acts as, if the caller is a user from a user file."""
 
@@ -118,10 +127,10 @@ class Rights:
         return None
 
     def use_token(self) -> None:
-        """For a new request on an open stream: extend the token, or refuse an expired one."""
+        """Extend the token, or refuse it if it has expired. Streams call this for each request."""
 
     def version(self) -> object | None:
-        """An object that is replaced whenever users or roles change. None while in doubt."""
+        """An object that is replaced whenever users or roles change. None if they are unknown."""
         return self
 
     async def is_root(self) -> bool:
@@ -133,7 +142,7 @@ class Rights:
         need = need_of(method)
         if need is not Need.ANYONE:
             await self._wait_for_users()
-            self.user()
+            self.user()  # refuses a caller who is not authenticated
             if need is Need.ROOT and not await self.is_root():
                 deny()
 
@@ -156,7 +165,7 @@ class Rights:
         return type(result)(tuple(compress(result.leases, shown)))
 
     async def sees_lease(self, _lease: int) -> bool:
-        """For a caller other than root: True if a lease has keys, and the caller may read all."""
+        """True if a lease has keys, and the caller may read all of them. Not called for root."""
         return False
 
     async def _wait_for_users(self) -> None:
@@ -164,10 +173,10 @@ class Rights:
 
 
 class AccountRights(Rights):
-    """The rights of a caller under the accounts.
+    """The rights of a caller on a server that has users and roles.
 
-    `client` sends the caller's operations. For a user from a user file, the replicas check them,
-    and roles don't apply.
+    `client` sends the caller's operations. A user from a user file has no roles. That user acts as
+    the client `client_name`, whose rights the replicas enforce.
 
     As in etcd, no user owns a lease: any user who may write all its keys may use it.
     """
@@ -193,11 +202,11 @@ class AccountRights(Rights):
         """See Rights."""
         accounts = self._store.current()
         if accounts.enabled and self._has_outdated_token:
-            # Not a refusal: after this error, etcd's clients log in and resume their streams.
+            # After this error, unlike after a refusal, etcd's clients log in and resume streams.
             raise errors.NotExecuted("the gateway's key was rotated: log in again")
         if accounts is not self._accounts:
             user = self._store.user_of(self.caller, may_be_expired=True)
-            # An open stream would keep the rights of the user's former client.
+            # If the user now maps to another client, an open stream must not keep the old one.
             if user is not None and self._store.client_of(user) != self.client_name:
                 raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
             self._user = user
@@ -266,12 +275,15 @@ class AccountRights(Rights):
     async def _keys_of(self, lease: int) -> tuple[bytes, ...]:
         ask = driver_of(self._client).ask
         request = LeaseTimeToLiveRequest(lease, keys=True)
-        return (await ask(request, LeaseTimeToLiveResponse, self._timeout_ms, self.owner))[1].keys
+        _, response = await ask(request, LeaseTimeToLiveResponse, self._timeout_ms, self.owner)
+        return response.keys
 
     def _limited_user(self) -> str | None:
-        """The caller's name if its roles limit it, and else None."""
+        """The caller's name, or None if no roles have to be checked for this caller."""
         user = self.user()
-        return None if user is None or self.client_name or self._accounts.is_root(user) else user
+        if user is None or self.client_name or self._accounts.is_root(user):
+            return None
+        return user
 
     def _check(self, operation: Operation) -> None:
         if (user := self._limited_user()) is not None:
@@ -282,7 +294,7 @@ class AccountRights(Rights):
 
 
 class WatchRights:
-    """The Guard of a running watch: checks it again whenever users or roles have changed."""
+    """Checks the permission for a running watch again whenever users or roles have changed."""
 
     def __init__(self, rights: Rights, watched: RangeRequest) -> None:
         self._rights = rights
@@ -292,11 +304,11 @@ class WatchRights:
             raise errors.TimedOut(UNKNOWN)
 
     def permits_now(self) -> bool:
-        """See Guard."""
+        """True if nothing has changed since the last check. Otherwise call `permit`."""
         return self._checked is not None and self._rights.version() is self._checked
 
     async def permit(self) -> None:
-        """See Guard."""
+        """Refuse the watch if the caller may no longer read its keys."""
         version = self._rights.version()
         await self._rights.permit(self._watched)
         self._checked = version

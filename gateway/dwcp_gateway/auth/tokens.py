@@ -1,9 +1,11 @@
 """Authenticates callers: checks passwords, and issues signed tokens.
 
 Tokens are signed, not stored, so all gateways with the same key accept them. A token expires when
-that key or its user's password changes, or when it has not been used for TOKEN_S. Like a member of
-etcd, a process knows only of the uses that it has seen. The time is the cluster's agreed time,
-because wall clocks can jump, and differ between gateways.
+that key or its user's password changes, or when it has not been used for TOKEN_S. As in etcd, using
+a token extends it only in the process that has seen the use.
+
+Expiry uses the "agreed time", a clock that the cluster's members maintain together. Wall clocks
+would not do, because they can jump, and differ between gateways.
 """
 
 from __future__ import annotations
@@ -32,18 +34,21 @@ TOKEN_S: Final = 420
 SESSION_S: Final = 3600
 """How long a person stays signed in to the console."""
 EXTENDED_MAX: Final = 16_384
-"""The last use is remembered for this many tokens. Others count from their login."""
+"""The last use is remembered for this many tokens. Other tokens keep their original expiry."""
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 TOO_MANY_LOGINS: Final = "too many logins are waiting: try again, or use client certificates"
 WAITING_MAX: Final = 64
 """The limit for one address's queued password checks. They are expensive, and open to anyone."""
 WAITING_SHARED: Final = 1024
-"""That limit applies once this many wait in all. Clients behind a proxy share an address, and all
-log in when another gateway fails. Go's client gives up its watches if that login is refused."""
+"""WAITING_MAX applies only once this many checks are queued in total.
+
+Clients behind a proxy share an address, and all of them log in at once when another gateway fails.
+etcd's Go client gives up its watches if that login is refused.
+"""
 ADDRESSES_MAX: Final = 256
 THREADS: Final = 2
 DIALED_LENGTH_MAX: Final = 260
-"""A DNS name and a port."""
+"""Enough characters for a DNS name and a port."""
 
 NO_NAME: Final = "etcdserver: user name is empty"
 WRONG_PASSWORD: Final = "etcdserver: authentication failed, invalid user ID or password"  # noqa: S105
@@ -125,7 +130,9 @@ class Tokens:
         expected = self._token(name, stored, expires_s).encode()
         # Constant time, so that a signature cannot be guessed byte by byte.
         equal = hmac.compare_digest(expected, token.encode(errors="replace"))
-        if not (stored and equal and (may_be_expired or self._try_to_extend(token, expires_s))):
+        if not stored or not equal:
+            raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
+        if not may_be_expired and not self._try_to_extend(token, expires_s):
             raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
         return name
 
@@ -143,13 +150,14 @@ class Tokens:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, address: str, work: Callable[..., T], *arguments: str) -> T:
-        """Addresses take turns, so that a flood of logins from one doesn't lock the others out."""
+        """Run `work` in a thread. Addresses take turns, so that a flood locks nobody else out."""
         lines = self._waiting.lines
         is_full = address not in lines and len(lines) >= ADDRESSES_MAX
         has_share = len(lines.get(address, ())) >= WAITING_MAX
         if is_full or (has_share and len(self._waiting) >= WAITING_SHARED):
             raise errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS, TOO_MANY_LOGINS)
-        self._waiting.put(address, turn := asyncio.Event())
+        turn = asyncio.Event()
+        self._waiting.put(address, turn)
         try:
             self._start_next()
             await turn.wait()
@@ -164,7 +172,8 @@ class Tokens:
     def _start_next(self) -> None:
         if self._waiting and self._running < THREADS:
             self._running += 1
-            self._waiting.pop()[1].set()
+            _, turn = self._waiting.pop()
+            turn.set()
 
     def _token(self, name: str, stored: str, expires_s: int) -> str:
         encoded_name = base64.urlsafe_b64encode(name.encode()).decode()

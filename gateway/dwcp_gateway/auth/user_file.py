@@ -1,6 +1,7 @@
-"""Reads the user file, from which a gateway seeds the accounts (account_store.py).
+"""Reads the file of `dwcp gateway --users`, which lists who may use the gateway.
 
 Each user acts as one of the cluster's clients, and the replicas enforce that client's rights.
+A line has the form NAME:CLIENT:PASSWORD_HASH. These examples show how each user logs in:
 
     ann:web:scrypt$16384$8$1$...    by password, or by a certificate whose common name is ann
     ci:deploy:                      by certificate only
@@ -46,8 +47,10 @@ def read_users(text: str, clients: Collection[str]) -> dict[str, User]:
             raise BadUsersError(f"line {number} is not NAME:CLIENT:HASH")
         name, client, password_hash = line.strip().split(":")
         user = User(password_hash, client=client)
-        problem = "is listed twice: keep one line" if name in users else None
-        if problem := _problem(name, user, clients) or problem:
+        problem = _problem(name, user, clients)
+        if problem is None and name in users:
+            problem = "is listed twice: keep one line"
+        if problem is not None:
             raise BadUsersError(f"line {number}: {name!r} {problem}")
         users[name] = user
     return users

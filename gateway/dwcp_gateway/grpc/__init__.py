@@ -1,1 +1,1 @@
-"""gRPC, and as much of HTTP/2 as it needs."""
+"""The gateway's gRPC server, with its own implementation of HTTP/2."""

@@ -1,7 +1,10 @@
-"""gRPC's framing of messages, gzip, and the header with a call's deadline.
+"""Frames and compresses the gateway's gRPC messages, and parses the deadline of a call.
 
 A message is a flag (compressed or not), its length in 4 bytes, and protobuf. The errors have the
 codes and texts of Go's gRPC, which etcd uses.
+
+gzip is expensive, and all connections share one event loop. So it waits for the connection's turn
+(`port.turn`), and reports the time that it took (`port.charge`).
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ def message_end(body: bytearray, bytes_max: int = REQUEST_BYTES_MAX) -> int | No
     flag, size = PREFIX.unpack_from(body)
     if flag > 1:
         raise errors.Refused(Code.INTERNAL, f"grpc: received unexpected payload format {flag}")
-    check_size(size, bytes_max)  # by the announced size, before the message is buffered
+    check_size(size, bytes_max)  # refuse a large message before it is buffered
     end: int = PREFIX.size + size
     return None if len(body) < end else end
 
@@ -91,7 +94,7 @@ async def compressed(message: bytes, port: Accepted) -> bytes:
 
 
 def compression_bytes(message: bytes) -> int:
-    """About the memory that `compressed` holds while it waits for its turns."""
+    """Estimate the memory that `compressed` holds while it works on a message."""
     return len(message) + (_COMPRESSOR_BYTES if len(message) > _SLICE_BYTES else 0)
 
 

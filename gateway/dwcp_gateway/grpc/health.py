@@ -1,4 +1,7 @@
-"""gRPC's standard health service. As in etcd, it needs no login, and knows only the service ""."""
+"""gRPC's standard health service.
+
+As in etcd, it needs no login. It accepts only the empty service name, which means the whole server.
+"""
 
 from __future__ import annotations
 

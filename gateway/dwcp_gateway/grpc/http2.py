@@ -383,12 +383,8 @@ class Http2Connection(asyncio.Protocol):
             self.close(error.code, str(error))
             return
         self._rest = data[at:]
-        # This visits all streams, so it runs once here instead of for each SETTINGS frame.
         if self._have_windows_changed:
-            self._have_windows_changed = False
-            for stream in self._streams.values():
-                if stream.unsent:
-                    self._turns[stream.number] = stream
+            self._requeue_streams()
         self._push()
         if self._received >= CONNECTION_WINDOW // 2:
             self.extend_window(0, self._received)
@@ -664,6 +660,16 @@ class Http2Connection(asyncio.Protocol):
             self._pushed_bytes += size
             if self._pushed_bytes >= _BUFFER_BYTES:
                 self._flush()  # only a write shows whether the client still reads
+
+    def _requeue_streams(self) -> None:
+        """Give each stream with unsent data a turn, because the client has changed all windows.
+
+        This visits all streams, so it runs once for each read instead of for each SETTINGS frame.
+        """
+        self._have_windows_changed = False
+        for number, stream in self._streams.items():
+            if stream.unsent:
+                self._turns[number] = stream
 
     def _count_unsent(self, stream: Stream, change: int) -> None:
         before = min(stream.unsent_bytes, ANSWER_BYTES_MAX)

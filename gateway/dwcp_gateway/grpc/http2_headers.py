@@ -1,4 +1,4 @@
-"""Encodes frames, and encodes and decodes the header blocks of HTTP/2 (RFC 7541)."""
+"""Encodes HTTP/2 frames, and converts header fields to and from HPACK blocks (RFC 7541)."""
 
 from __future__ import annotations
 
@@ -14,15 +14,30 @@ HEADERS_BYTES_MAX: Final = 80 * 1024
 """A URL of the web console can contain two keys of 16 KiB, in hexadecimal digits."""
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes that a client sends."""
-DATA, HEADERS, STREAM_PRIORITY, RST_STREAM, SETTINGS = range(5)
-END_STREAM, ACK, END_HEADERS, PADDED, PRIORITY = 0x1, 0x1, 0x4, 0x8, 0x20
+
+# Frame types (RFC 9113, section 6). The others are in http2.py.
+DATA: Final = 0
+HEADERS: Final = 1
+STREAM_PRIORITY: Final = 2
+RST_STREAM: Final = 3
+SETTINGS: Final = 4
+
+# Frame flags. Their meaning depends on the frame's type.
+END_STREAM: Final = 0x1
+ACK: Final = 0x1
+END_HEADERS: Final = 0x4
+PADDED: Final = 0x8
+PRIORITY: Final = 0x20
+
 FRAME: Final = struct.Struct(">HBBBL")
-"""Length in 16 and 8 bits, type, flags, stream."""
+"""A frame's header: the high 16 and low 8 bits of its length, its type, flags and stream."""
 _CONFIGURATION: Final = ngh2.Configuration(
     max_inbound_header_list_size=HEADERS_BYTES_MAX,
     max_inbound_header_count=FIELDS_MAX,
-    stream_reset_rate_limit=(2**32, 0),  # the resets are our own
-    glitch_rate_limit=(2**32, 0),  # the port limits a connection's time
+    # Turn off nghttp2's flood protection. HeaderDecoder itself resets every stream, and the
+    # listener already limits a connection's processor time.
+    stream_reset_rate_limit=(2**32, 0),
+    glitch_rate_limit=(2**32, 0),
 )
 _REPAIRED_BYTES_MAX: Final = 8192
 """A larger block could keep `hpack` busy for too long."""
@@ -40,19 +55,23 @@ class Http2Error(Exception):
 class HeaderDecoder:
     """Decompresses and checks the header blocks that one connection receives, with nghttp2.
 
-    The library's public API takes only frames. So each block gets a stream of its own in a session
-    that sees nothing else, and whose output is dropped. We reset that stream at once.
+    nghttp2's API takes whole frames, not bare blocks. So we keep a private nghttp2 session, which
+    is not connected to the network. We pass it each block as the HEADERS frame of a new stream,
+    and reset that stream at once.
 
     nghttp2 refuses an empty or invalid `:authority`, which some of etcd's clients send (etcd's
-    issue 13192). If it refuses a client's first block, the slower `hpack` repairs all its blocks.
+    issue 13192). If a connection's first block is refused, all its blocks are first repaired with
+    the slower library `hpack`.
     """
 
     def __init__(self, *, is_client: bool) -> None:
         self._is_client = is_client
         self._number = -1
         self._lenient: hpack.Decoder | None = None
-        role, preface = (ngh2.Role.CLIENT, b"") if is_client else (ngh2.Role.SERVER, PREFACE)
-        self._session = session = ngh2.Connection(role, _CONFIGURATION)
+        role = ngh2.Role.CLIENT if is_client else ngh2.Role.SERVER
+        preface = b"" if is_client else PREFACE
+        session = ngh2.Connection(role, _CONFIGURATION)
+        self._session = session
         session.initiate_connection({ngh2.Setting.MAX_FRAME_SIZE: HEADERS_BYTES_MAX})
         session.data_to_send()
         session.receive_data(preface + frame(SETTINGS, 0, 0) + frame(SETTINGS, ACK, 0))
@@ -63,34 +82,38 @@ class HeaderDecoder:
         session = self._session
         flags = END_HEADERS
         pack = FRAME.pack
-        self._number = number = self._number + 2
+        self._number += 2
+        number = self._number
         if self._lenient is not None:
             block = _repaired(block, self._lenient)
-        if self._is_client:
+        if self._is_client:  # nghttp2 accepts a response only after a request
             session.send_request(_REQUEST)
             session.data_to_send()
-        if is_trailers:  # they need headers before them, and these leave the table as it is
+        if is_trailers:
+            # nghttp2 accepts trailers only after headers. These made-up headers are uncompressed,
+            # so they don't change the compression table.
             first = header_block(*([(b":status", b"200")] if self._is_client else _REQUEST))
             session.receive_data(frame(HEADERS, flags, number, first))
             session.events()
             flags |= END_STREAM
         head = pack(len(block) >> 8, len(block) & 255, HEADERS, flags, number)
+        reset = pack(0, 4, RST_STREAM, 0, number)
         try:
-            session.receive_data(
-                b"%b%b%b\0\0\0\0" % (head, block, pack(0, 4, RST_STREAM, 0, number))
-            )
+            session.receive_data(b"%b%b%b\0\0\0\0" % (head, block, reset))  # 0 is the error code
         except ngh2.DenialOfServiceError as error:
             raise Http2Error(ngh2.ErrorCode.ENHANCE_YOUR_CALM, str(error)) from None
         events: list[Any] = session.events()
         if events and hasattr(events[0], "headers"):
-            headers = dict(fields := events[0].headers)
-            if b"cookie" in headers:  # browsers send each in a field of its own
+            fields = events[0].headers
+            headers = dict(fields)
+            if b"cookie" in headers:  # browsers send each cookie in a separate field
                 headers[b"cookie"] = b"; ".join(text for name, text in fields if name == b"cookie")
             return headers
-        session.data_to_send()  # it reports the end only after its own GOAWAY
+        session.data_to_send()  # nghttp2 reports a fatal error only after it has sent its GOAWAY
         if any(type(event) is ngh2.ConnectionClosed for event in session.events()):
             raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded")
-        if number == 1 and not self._is_client:  # its table began empty, like a new decoder's
+        # `hpack` can take over only at the first block, which needs no earlier compression state.
+        if number == 1 and not self._is_client:
             self._lenient = hpack.Decoder(_REPAIRED_BYTES_MAX)
             return self.decode(block, is_trailers=is_trailers)
         return None
@@ -101,7 +124,9 @@ def _repaired(block: bytes, decoder: hpack.Decoder) -> bytes:
     with suppress(hpack.HPACKError):
         if len(block) <= _REPAIRED_BYTES_MAX:
             fields: Any = decoder.decode(block, raw=True)
-            return header_block(*((n, b"etcd" if n == b":authority" else v) for n, v in fields))
+            return header_block(
+                *((name, b"etcd" if name == b":authority" else value) for name, value in fields)
+            )
     raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers are invalid, or too large")
 
 
@@ -112,7 +137,7 @@ def frame(kind: int, flags: int, number: int, payload: bytes | memoryview = b"")
 
 
 def header_block(*fields: tuple[bytes, bytes]) -> bytes:
-    """Fields without compression (RFC 7541, section 6.2.2): the same bytes on every connection."""
+    """Encode fields without compression, so any connection can send them (RFC 7541, 6.2.2)."""
     block = bytearray()
     for field in fields:
         block.append(0)
@@ -122,7 +147,7 @@ def header_block(*fields: tuple[bytes, bytes]) -> bytes:
 
 
 def _length(size: int) -> bytes:
-    """RFC 7541, section 5.1, with a prefix of 7 bits."""
+    """Encode a length as an integer with a prefix of 7 bits (RFC 7541, section 5.1)."""
     if size < 127:
         return bytes((size,))
     encoded = bytearray((127,))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 from dwcp_gateway.grpc.http2 import CANCEL, FRAME_BYTES_MAX, NO_TRAILERS, REFUSED_STREAM, Stream
 from dwcp_gateway.grpc.http2_headers import header_block
@@ -16,8 +16,9 @@ from dwcp_runtime.listener import STRANGERS, Accepted
 
 Http1 = Callable[[], asyncio.Protocol]
 """Creates aiohttp's protocol for a connection."""
-_HANDLER_BYTES, _HANDLER_S = 32 * 1024, 0.0002
-"""About the memory and the processor time for aiohttp's parser, task and request."""
+# The estimated memory and processor time of aiohttp's parser, task and request.
+_HANDLER_BYTES: Final = 32 * 1024
+_HANDLER_S: Final = 0.0002
 
 
 class HttpBridge(asyncio.Transport):
@@ -28,25 +29,29 @@ class HttpBridge(asyncio.Transport):
         self._stream = stream
         self._port = port
         self._is_paused = False
-        stream.reserve(_HANDLER_BYTES + 2 * stream.held_bytes)  # it copies the headers
-        # A refused request can be repeated. The port would close the whole connection.
+        stream.reserve(_HANDLER_BYTES + 2 * stream.held_bytes)  # aiohttp copies the headers
+        # Refuse this request before an unauthenticated connection reaches the port's memory limit.
+        # The client can repeat the request, whereas the port would close the whole connection.
         if not port.is_trusted and stream.connection.requests_bytes > STRANGERS.held_bytes // 8:
             stream.connection.reset(stream.number, REFUSED_STREAM)
             return
         port.charge(_HANDLER_S)
-        self._task = stream.work = asyncio.create_task(self._serve(http1))
+        self._task = asyncio.create_task(self._serve(http1))
+        stream.work = self._task
 
     async def _serve(self, http1: Http1) -> None:
+        """Feed the request to aiohttp, with its body in chunks, until this task is cancelled."""
         stream = self._stream
         has_ended = False
         await self._port.turn()
-        self._protocol = protocol = http1()
+        protocol = http1()
+        self._protocol = protocol
         protocol.connection_made(self)
         try:
             protocol.data_received(_request_head(stream.headers))
             while True:
                 if data := stream.take(len(stream.body)):
-                    stream.reserve(len(data))  # we cannot tell when the handler has dropped it
+                    stream.reserve(len(data))  # the handler may keep the data until the end
                     protocol.data_received(b"%x\r\n%b\r\n" % (len(data), data))
                 if stream.ended and not has_ended:
                     has_ended = True
@@ -54,7 +59,7 @@ class HttpBridge(asyncio.Transport):
                 if self._is_paused and not stream.is_full:
                     self._is_paused = False
                     protocol.resume_writing()
-                await stream.wait_for_data()  # sending wakes it, too
+                await stream.wait_for_data()  # also returns when a part of the answer was sent
         finally:
             protocol.connection_lost(None)
 
@@ -65,7 +70,7 @@ class HttpBridge(asyncio.Transport):
         if not self._stream.begun:
             head, _, data = data.partition(b"\r\n\r\n")
             block = _answer_head(*head.split(b"\r\n"))
-        if len(block) > FRAME_BYTES_MAX:  # a redirect repeats the query
+        if len(block) > FRAME_BYTES_MAX:  # this can happen if a redirect repeats a long query
             self._stream.connection.reset(self._stream.number, CANCEL)
         self._stream.answer(block, data, b"")
         if self._stream.is_full and not self._is_paused:
@@ -92,7 +97,11 @@ class HttpBridge(asyncio.Transport):
 
 
 def _request_head(headers: dict[bytes, bytes]) -> bytes:
-    """The decoder has refused line breaks, spaces in the path, and headers for the connection."""
+    """Convert HTTP/2 headers to the head of an HTTP/1.0 request.
+
+    Nothing needs escaping: the HTTP/2 decoder has already refused line breaks, spaces in the path,
+    and connection-specific headers.
+    """
     lines = [b"%b %b HTTP/1.0" % (headers[b":method"], headers.get(b":path", b"/"))]
     host = headers.get(b":authority") or headers[b"host"]
     for name, value in (headers | {b"host": host}).items():
@@ -102,5 +111,11 @@ def _request_head(headers: dict[bytes, bytes]) -> bytes:
 
 
 def _answer_head(status: bytes, *lines: bytes) -> bytes:
-    fields = (line.split(b": ", 1) for line in lines if not line.startswith(b"Connection:"))
-    return header_block((b":status", status.split()[1]), *((n.lower(), v) for n, v in fields))
+    """Convert the status line and header lines of an HTTP/1.0 answer to an HTTP/2 header block."""
+    code = status.split()[1]
+    fields = [(b":status", code)]
+    for line in lines:
+        if not line.startswith(b"Connection:"):  # HTTP/2 forbids this header
+            name, value = line.split(b": ", 1)
+            fields.append((name.lower(), value))
+    return header_block(*fields)

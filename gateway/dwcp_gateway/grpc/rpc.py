@@ -1,7 +1,15 @@
 """gRPC for the gateway: etcd's services under etcd's names, so that its clients work unchanged.
 
-An answer ends with trailers that hold the status: a number, and a text when it isn't 0.
-(The page "gRPC over HTTP2" of the gRPC project.)
+Each HTTP/2 stream is one call. Its answer ends with trailers that hold a status code and, for an
+error, a text. (See "gRPC over HTTP2" of the gRPC project.) A call takes one of three paths:
+
+- A *direct* call, such as a Put, is a single operation. It is handed straight to the cluster's
+  client, and answered from a callback.
+- Any other unary call runs its handler in a task. So does a direct call that has to wait first.
+- A streaming call runs in a task that passes requests to its handler, and sends the answers.
+
+The `port` of a stream is its connection's handle in the listener, which shares processor time and
+memory among all connections. It gives a connection wider limits after `trust`.
 """
 
 from __future__ import annotations
@@ -50,7 +58,7 @@ from dwcp_runtime.listener import Accepted
 
 SHUTDOWN_S: Final = 2.0
 _STATUS_200: Final = b"\x88"
-"""RFC 7541, appendix A, entry 8."""
+"""The compressed header `:status: 200` (RFC 7541, appendix A, entry 8)."""
 _HEAD: Final = _STATUS_200 + header_block((b"content-type", b"application/grpc"))
 _GZIP_HEAD: Final = _HEAD + header_block((b"grpc-encoding", b"gzip"))
 _OK: Final = header_block((b"grpc-status", b"%d" % Code.OK))
@@ -59,13 +67,17 @@ _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 """Characters that need no escaping, besides letters and digits: all printable ones except `%`."""
 
 _CALL_BYTES: Final = 8192
-"""About the memory of the tasks and queues of a call that streams."""
+"""The estimated memory of the tasks and queues of a streaming call."""
 _LARGE_BYTES: Final = 48 * 1024
-"""More than a part of a snapshot, whose stream must wait so that it can be cancelled."""
+"""Larger messages are not joined into one buffer, and are dropped on a closing connection.
+
+The parts of a snapshot must be smaller. If they were dropped, their stream would never wait, and
+so could not be cancelled.
+"""
 _TASK_S: Final = 0.0001
-"""About the processor time for a call's task, or for one message of a stream."""
+"""The estimated processor time for a call's task, or for one message of a stream."""
 _AFTER_DEADLINE_MS: Final = 20
-"""The loop's clock is coarse, and the client must not give up before the call's deadline."""
+"""Added to an operation's timeout, so that a coarse clock cannot end it before the deadline."""
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 
@@ -89,7 +101,7 @@ class RpcServer:
         self._connections: set[_RpcConnection] = set()
 
     def connection(self, http1: Http1) -> Http2Connection:
-        """Create the protocol object for a new connection. `http1` serves what is not gRPC."""
+        """Create the protocol object for a new connection. `http1` serves all other requests."""
         connection = _RpcConnection(partial(self._accept, http1), self._connections)
         connection.limits = self.limits
         connection.on_refusal = self.metrics.refusals.count
@@ -120,7 +132,8 @@ class RpcServer:
         if (method := self._methods.get(path)) is None:
             _refuse(stream, Code.UNIMPLEMENTED, f"unknown method {path.decode('utf-8', 'replace')}")
             return
-        call = stream.work = _Call(self.metrics, stream, method)
+        call = _Call(self.metrics, stream, method)
+        stream.work = call
         try:
             if (encoding := headers.get(b"grpc-encoding")) is not None:
                 check_encoding(encoding)
@@ -137,7 +150,7 @@ class RpcServer:
             stream.on_ready = partial(self._call, stream, method, call)
 
     def _call(self, stream: Stream, method: Method, call: _Call) -> None:
-        """Start a unary call whose request has arrived, or is too large to wait for."""
+        """Start a unary call. A large request may be incomplete, so its caller is checked early."""
         try:
             if not (stream.ended and self._call_directly(stream, method, call)):
                 call.start(partial(self._unary, stream, method, call))
@@ -152,8 +165,9 @@ class RpcServer:
         backend = self._backends.choose_now(method.name, _caller(stream))
         if backend is None or self._presence.is_lost:
             return False
-        _port(stream).trust()  # only now: strangers must keep their small share of the port
-        if method.name == "KV.Txn":  # converting it costs much more than refusing it
+        _port(stream).trust()  # the caller is authenticated now
+        # Under overload, refuse a transaction before the expensive work of converting it.
+        if method.name == "KV.Txn":
             backend.driver.check_room(backend.rights.owner)
         operation = direct.operation_of(call.decode(_only_message(stream)))
         if not backend.rights.permits_now(operation):
@@ -165,7 +179,7 @@ class RpcServer:
         return True
 
     async def _choose(self, stream: Stream, method: Method) -> Backend:
-        """The caller's backend, by its headers alone. Raises errors.Refused."""
+        """Authenticate the caller by its headers, and return its backend. Raises errors.Refused."""
         if _requires_leader(stream):
             self._presence.require_leader()
         backend = await self._backends.choose(method.name, _caller(stream))
@@ -179,17 +193,19 @@ class RpcServer:
         if message_end(stream.body, bytes_max) is None or not stream.ended:
             while not stream.ended and len(stream.body) <= bytes_max + PREFIX.size:
                 await stream.wait_for_data()
-                message_end(stream.body, bytes_max)
+                message_end(stream.body, bytes_max)  # raises if the announced size is too large
             await _port(stream).turn(len(stream.body))
             backend = await self._choose(stream, method)  # the caller may have lost its rights
         data = _only_message(stream)
-        if stream.body[0]:
+        is_compressed = stream.body[0]
+        if is_compressed:
             data = await _decompress(stream, method, data)
         request = call.decode(data)
         if method is health.CHECK:
             answer: Message = await health.check(self._backends.health, request)
         else:
-            answer = await self.unary[method.name][0](backend, request)
+            handler, _ = self.unary[method.name]
+            answer = await handler(backend, request)
         await _send(stream, call.encode(answer), _OK)
 
     async def _stream(self, stream: Stream, method: Method, call: _Call) -> None:
@@ -198,21 +214,23 @@ class RpcServer:
         if method is health.WATCH:
             answers = health.watch(self._backends.health, requests)
         else:
-            answers = self.streams[method.name][0](backend, requests)
+            handler, _ = self.streams[method.name]
+            answers = handler(backend, requests)
         if _requires_leader(stream):
             answers = self._presence.while_led(answers)
         async with aclosing(answers):
             async for answer in answers:
                 await _send(stream, call.encode(answer), b"")
-                del answer  # or each idle stream would keep its last one
+                del answer  # an idle stream must not keep its last answer in memory
         stream.answer(b"" if stream.begun else _HEAD, b"", _OK)
 
 
 class _Call:
-    """A call from its headers to its status. It runs in a task, unless it is one operation.
+    """One call, from its headers to its status.
 
-    Then the client passes the outcome to it (Waiter), and also watches its deadline. A task and a
-    timer would take longer than the rest of such a call.
+    `start` runs the call in a task. A direct call uses `submit` instead, because a task and a timer
+    would cost more than the rest of its work. The cluster's client then enforces the deadline, and
+    treats this object like a future: it calls `set_result` or `set_exception`.
     """
 
     def __init__(self, metrics: GatewayMetrics, stream: Stream, method: Method) -> None:
@@ -252,7 +270,8 @@ class _Call:
 
     def start(self, work: _Work) -> None:
         """Run the call in a task. `work` sends the answer."""
-        if (left_s := self._began_s + self.timeout_s - time.monotonic()) < math.inf:
+        left_s = self._began_s + self.timeout_s - time.monotonic()
+        if left_s < math.inf:
             self._stream.deadline = self._stream.connection.loop.call_later(left_s, self._expire)
         _port(self._stream).charge(_TASK_S)
         self._stop = asyncio.create_task(self._run(work)).cancel
@@ -266,7 +285,8 @@ class _Call:
 
     def cancel(self, code: int = Code.CANCELLED) -> None:
         """Stop working, because the caller does not wait any longer."""
-        stop, self._stop = self._stop, None  # a cancelled task refers to the call
+        stop = self._stop
+        self._stop = None  # breaks the reference cycle between the call and its task
         if stop is not None:
             stop()
         self._count(code)
@@ -284,11 +304,11 @@ class _Call:
             self._metrics.calls[self._method].handled(code, self._began_s)
 
     def done(self) -> bool:
-        """See Waiter. A cancelled call is withdrawn at once."""
+        """Always False, because `cancel` withdraws the operation from the client at once."""
         return False
 
     def set_result(self, answered: Answered) -> None:
-        """See Waiter."""
+        """Send the answer of a direct call."""
         backend = self._backend
         direct = self._direct
         result = answered.results[0]
@@ -306,18 +326,18 @@ class _Call:
     def set_exception(self, error: Exception) -> None:
         """End the call with an error."""
         stream = self._stream
-        failure = self._metrics.failed(error, self._method.name)
+        code, text = self._metrics.failed(error, self._method.name)
         if time.monotonic() >= self._began_s + self.timeout_s:
             self._expire()
         else:
-            _refuse(stream, *failure)
-        self._count(failure[0])
+            _refuse(stream, code, text)
+        self._count(code)
 
     def _handle_failure(self, result: object) -> None:
         asked = self._operation
         if not isinstance(result, Failure):
-            what = f"{asked!r:.100} was answered by {result!r:.100}"
-            self.set_exception(errors.BrokenAnswer(what))
+            problem = f"{asked!r:.100} was answered by {result!r:.100}"
+            self.set_exception(errors.BrokenAnswer(problem))
         elif isinstance(asked, RangeRequest) and result.code == Code.RESOURCE_EXHAUSTED:
             self.start(partial(self._read_pages, asked))
         else:
@@ -332,7 +352,8 @@ class _Call:
         """Answer with the encoded pages as they are, without copying them into one message."""
         stream = self._stream
         parts = await read_list(backend, asked)
-        parts.insert(0, prefix_of(size_bytes := sum(map(len, parts))))
+        size_bytes = sum(map(len, parts))
+        parts.insert(0, prefix_of(size_bytes))
         self._metrics.sent(self._method, size_bytes)
         if size_bytes <= _LARGE_BYTES:
             return stream.answer(_HEAD, b"".join(parts), _OK)
@@ -352,7 +373,8 @@ class _RpcConnection(Http2Connection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         assert isinstance(transport, Accepted), "only a Listener makes these connections"
-        self.port, self.hold = transport, transport.hold
+        self.port = transport
+        self.hold = transport.hold
         self._connections.add(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -380,7 +402,7 @@ def _bytes_max(method: Method) -> int:
 async def _requests(stream: Stream, method: Method, call: _Call) -> AsyncGenerator[Message, None]:
     """Yield the client's messages until it ends the stream.
 
-    A message counts against the connection until the next one, because handlers keep their last.
+    A handler keeps each message until it gets the next, so the message's memory counts that long.
     """
     port = _port(stream)
     data = b""
@@ -424,9 +446,10 @@ async def _decompress(stream: Stream, method: Method, data: bytes) -> bytes:
 
 
 async def _send(stream: Stream, message: bytes, trailers: bytes) -> None:
-    """Send an answer, compressed if the request was. Without trailers, wait for room for more."""
+    """Send an answer, compressed if the request was. If more follows, wait for buffer space."""
     connection = stream.connection
-    # One event wakes thousands of streams at once. They all run before the port can cancel them.
+    # One event can wake thousands of streams at once. If the port closes the connection to free
+    # memory, they all still run before they are cancelled, and must not queue more data.
     if len(message) > _LARGE_BYTES and connection.transport.is_closing():
         return
     if not _uses_gzip(stream):
@@ -442,7 +465,7 @@ async def _send(stream: Stream, message: bytes, trailers: bytes) -> None:
 
 
 def _refuse(stream: Stream, code: int, message: str) -> None:
-    """End a call with an error. Headers are sent again only if none were."""
+    """End a call with an error. If no headers have been sent yet, they go with the trailers."""
     text = quote(message[:1000], safe=_MESSAGE_SAFE).encode()  # it must fit into a frame
     trailers = header_block((b"grpc-status", b"%d" % code), (b"grpc-message", text))
     stream.answer(b"", b"", trailers if stream.begun else _HEAD + trailers)
@@ -453,10 +476,13 @@ def _caller(stream: Stream) -> Caller:
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
-    # A proxy's callers share a connection. One must not choose the address that the others get.
+    # Callers behind a proxy share a connection. So the cached caller is reused only for the same
+    # `:authority`. Otherwise one caller could choose the address that is advertised to the others.
     dialed = headers.get(b":authority", b"").decode("utf-8", "replace")
-    if (peer := stream.connection.without_token) is None or peer.dialed != dialed:
-        peer = stream.connection.without_token = caller_of("", stream.connection.port, dialed)
+    peer = stream.connection.without_token
+    if peer is None or peer.dialed != dialed:
+        peer = caller_of("", stream.connection.port, dialed)
+        stream.connection.without_token = peer
     if not token:
         return peer
     return Caller(token.decode("utf-8", "replace"), peer.common_name, peer.address, peer.dialed)

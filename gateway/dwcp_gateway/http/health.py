@@ -31,13 +31,14 @@ CHECKS: Final = {
     "livez": ("serializable_read",),
     "readyz": ("data_corruption", "serializable_read", "linearizable_read", "non_learner"),
 }
-"""The checks that etcd's paths consist of. Each also has a path of its own below them."""
+"""The checks behind etcd's /livez and /readyz. Each has its own path, as in /readyz/non_learner."""
 
 
 async def why_unhealthy(health: Health, request: web.Request) -> str | None:
     """The reason that etcd's /health gives, or None."""
     is_serializable = request.query.get("serializable") == "true"
-    checked = await (health.serializable if is_serializable else health.ordered).result()
+    check = health.serializable if is_serializable else health.ordered
+    checked = await check.result()
     excluded = request.query.getall("exclude", ())
     alarms = (f"ALARM {alarm}" for alarm in checked.alarms if alarm not in excluded)
     return checked.problem or next(alarms, None)
@@ -45,10 +46,13 @@ async def why_unhealthy(health: Health, request: web.Request) -> str | None:
 
 async def run_checks(health: Health, metrics: GatewayMetrics, request: web.Request) -> web.Response:
     """Answer etcd's /livez or /readyz, or one of their checks."""
-    _, kind, *only = request.path.split("/")
-    names = only or [one for one in CHECKS[kind] if one not in request.query.getall("exclude", ())]
+    _, kind, *names = request.path.split("/")
+    if not names:
+        excluded = request.query.getall("exclude", ())
+        names = [name for name in CHECKS[kind] if name not in excluded]
     problems: dict[str, str | None] = {}
-    if kind == "readyz":  # liveness needs no cluster: restarting a gateway would not repair one
+    # Liveness ignores the cluster, because restarting the gateway would not repair the cluster.
+    if kind == "readyz":
         if "serializable_read" in names:
             reading = await health.serializable.result()
             problems["serializable_read"] = metrics.tls.problem() or reading.problem
@@ -67,7 +71,7 @@ async def run_checks(health: Health, metrics: GatewayMetrics, request: web.Reque
 
 
 async def show_metrics(backend: Backend, health: Health, metrics: GatewayMetrics) -> web.Response:
-    """Serve the metrics for Prometheus, also if the cluster does not answer."""
+    """Serve the metrics for Prometheus, even if the cluster does not answer."""
     checked = await wait_at_most(SCRAPE_WAIT_S, health.ordered.result())
     metrics.update(backend, checked.store if checked else None)
     return metrics_response(metrics.registry)
@@ -83,7 +87,10 @@ def probes_runner(
         return web.Response(text="ok\n")
 
     async def why_not() -> str | None:
-        return metrics.tls.problem() or (await health.serializable.result()).problem
+        if problem := metrics.tls.problem():
+            return problem
+        checked = await health.serializable.result()
+        return checked.problem
 
     async def readyz(request: web.Request) -> web.Response:
         reason = await (kubelet.answer(why_not) if QUERY in request.query else why_not())

@@ -1,4 +1,4 @@
-"""The OpenAPI document of the gateway's JSON, generated from the protobuf descriptors."""
+"""Generates the OpenAPI document of the gateway's JSON API from the protobuf descriptors."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _ERROR: Final[Json] = {
 
 @cache
 def document() -> Json:
-    """OpenAPI 3.0. Methods that stream are described by their first request and answers."""
+    """The document in OpenAPI 3.0. For a streaming method, it shows one request and one answer."""
     schemas: Json = {"Error": _ERROR}
     paths: Json = {
         path: {"post": _operation(path, name, schemas)} for path, name in sorted(PATHS.items())
@@ -75,7 +75,7 @@ def _answer(schema: Json) -> Json:
 def _add_schema(message: Any, schemas: Json) -> Json:
     """Add a message's schema and all schemas that it uses, and return a reference to it."""
     if message.name not in schemas:
-        schemas[message.name] = {}  # a transaction refers to itself
+        schemas[message.name] = {}  # ends the recursion, because transactions can be nested
         properties = {field.name: _field(field, schemas) for field in message.fields}
         schemas[message.name] = {"type": "object", "properties": properties}
     return _reference(message.name)
@@ -83,12 +83,12 @@ def _add_schema(message: Any, schemas: Json) -> Json:
 
 def _field(field: FieldDescriptor, schemas: Json) -> Json:
     if field.message_type is not None:
-        one = _add_schema(field.message_type, schemas)
+        schema = _add_schema(field.message_type, schemas)
     elif field.enum_type is not None:
-        one = {"type": "string", "enum": [value.name for value in field.enum_type.values]}
+        schema = {"type": "string", "enum": [value.name for value in field.enum_type.values]}
     else:
-        one = _TYPES[field.type]
-    return {"type": "array", "items": one} if field.is_repeated else one
+        schema = _TYPES[field.type]
+    return {"type": "array", "items": schema} if field.is_repeated else schema
 
 
 def _reference(name: str) -> Json:

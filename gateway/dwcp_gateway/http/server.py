@@ -4,7 +4,8 @@
     GET  the paths of methods that stream                 the same over a WebSocket
     GET  /health, /livez, /readyz, /version, /metrics, /openapi.json
 
-Each request is one operation of the client, which batches waiting operations into signed envelopes.
+The handlers are the same as for gRPC. This module converts their requests and answers to JSON.
+
 Web pages from other origins are refused, and no CORS header is sent: otherwise any page could write
 here on behalf of the person who opens it.
 """
@@ -50,12 +51,14 @@ from dwcp_runtime.http_server import (
 )
 
 BODY_BYTES_MAX: Final = 2 * MAX_ENVELOPE_BYTES
-"""Enough for a full envelope in base64, plus field names."""
+"""Enough for the largest request that the cluster accepts, in base64 and with field names."""
 SHUTDOWN_S: Final = 2.0
-_PART_BYTES, _PART_BYTE_S = 16_384, 2e-7
-"""A stream's body is parsed in parts of this size, and about how long each byte takes."""
+_PART_BYTES: Final = 16_384
+"""A stream's body is parsed in parts of this size, so that other connections get their turns."""
+_PART_BYTE_S: Final = 2e-7
+"""The estimated processor time to parse one byte."""
 _MESSAGE_S: Final = 0.0002
-"""About the processor time for one message of a stream."""
+"""The estimated processor time for one message of a stream."""
 HTTP_STATUS: Final[dict[int, int]] = {
     Code.CANCELLED: 499,
     Code.UNKNOWN: 500,
@@ -76,7 +79,7 @@ HTTP_STATUS: Final[dict[int, int]] = {
 }
 """HTTP's status for each gRPC code, as etcd's gateway maps them."""
 _PATHS: Final = PATHS | {path.replace("/v3/", "/v3beta/"): name for path, name in PATHS.items()}
-"""Clients that were written for etcd 3.3 use the second prefix."""
+"""The method of each path. Clients that were written for etcd 3.3 use /v3beta/."""
 
 _CALLERS_FAULTS: Final = (ConnectionResetError, HttpProcessingError)
 _METRICS: Final = web.AppKey("metrics", GatewayMetrics)
@@ -134,19 +137,21 @@ class JsonServer:
     async def _call(self, request: web.Request) -> web.Response:
         """Handle a unary method."""
         name = _PATHS[request.path]
-        await self._choose(request)  # before the body, so that strangers cannot make us buffer it
+        await self._choose(request)  # authenticate first, so that strangers cannot fill our memory
         if name in PUBLIC_METHODS:
             request = request.clone(client_max_size=SMALL_REQUEST_BYTES_MAX)
         body = await request.read()
         await take_turn(request, len(body))
         backend = await self._choose(request)  # the caller may have lost its rights meanwhile
-        answer = await self.unary[name][0](backend, _request_of(request, body))
+        handler, _ = self.unary[name]
+        answer = await handler(backend, _request_of(request, body))
         return _json(_answer_of(request, answer))
 
     async def _stream(self, request: web.Request) -> web.StreamResponse:
         """Handle a streaming method: one JSON line per answer, until the caller disconnects."""
         backend = await self._choose(request)
         async with aclosing(self._answers(request, backend, _messages(request))) as answers:
+            # Wait for the first answer, so that an early error can still set the HTTP status.
             first = await anext(answers, None)
             response = web.StreamResponse(headers={"Content-Type": "application/json"})
             await response.prepare(request)
@@ -154,7 +159,7 @@ class JsonServer:
                 await response.write(_result(request, first))
                 async for line in _lines(request, answers, response):
                     await response.write(line)
-                    del line
+                    del line  # an idle stream must not keep its last answer in memory
             await response.write_eof()
         return response
 
@@ -194,11 +199,12 @@ class JsonServer:
     def _answers(
         self, request: web.Request, backend: Backend, messages: AsyncIterator[Message]
     ) -> AsyncGenerator[Message, None]:
-        answers = self.streams[_PATHS[request.path]][0](backend, messages)
+        handler, _ = self.streams[_PATHS[request.path]]
+        answers = handler(backend, messages)
         return self._backends.presence.while_led(answers) if _requires_leader(request) else answers
 
     async def _choose(self, request: web.Request) -> Backend:
-        """The caller's backend, by its headers alone. Raises errors.Refused."""
+        """Authenticate the caller by its headers, and return its backend. Raises errors.Refused."""
         name = _PATHS[request.path]
         if _requires_leader(request):
             self._backends.presence.require_leader()
@@ -261,8 +267,8 @@ def _requires_leader(request: web.Request) -> bool:
 def _is_cross_origin(request: web.Request) -> bool:
     """True for a request from a web page that this gateway didn't serve.
 
-    A page's origin names the host it was loaded from. A host's name proves nothing, since its owner
-    may point it at any address (DNS rebinding): only a plain address and localhost count.
+    The origin must match the request's host, and must be an IP address or localhost. A DNS name
+    proves nothing, because an attacker can point their own name at this gateway (DNS rebinding).
     """
     origin = request.headers.get("Origin")
     if origin is None:
@@ -274,7 +280,8 @@ def _is_cross_origin(request: web.Request) -> bool:
 def _request_of(request: web.Request, data: bytes) -> Message:
     """Decode a request, with gRPC's limit. Raises BadMessageError, errors.Refused."""
     message = message_of(method_of(request).request, decode_json(data))
-    check_size(size_bytes := message.ByteSize())
+    size_bytes = message.ByteSize()
+    check_size(size_bytes)
     request.app[_METRICS].received(method_of(request), size_bytes)
     return message
 
@@ -285,11 +292,11 @@ async def _messages(request: web.Request) -> AsyncGenerator[Message, None]:
     empty = True
     while part := await request.content.read(_PART_BYTES):
         await take_turn(request, len(part), len(part) * _PART_BYTE_S)
-        for one in objects.feed(part):
+        for text in objects.feed(part):
             empty = False
-            release(request, len(one))
-            await take_turn(request, len(one), _MESSAGE_S)
-            yield _request_of(request, one)
+            release(request, len(text))
+            await take_turn(request, len(text), _MESSAGE_S)
+            yield _request_of(request, text)
         if len(objects.rest) > BODY_BYTES_MAX:
             raise errors.Refused(Code.INVALID_ARGUMENT, TOO_LARGE)
     if empty or objects.rest.strip():
@@ -317,7 +324,7 @@ async def _lines(
     try:
         async for answer in answers:
             yield _result(request, answer)
-            del answer  # or each idle stream would keep its last one
+            del answer  # an idle stream must not keep its last answer in memory
     except _CALLERS_FAULTS:
         raise
     except Exception as error:  # noqa: BLE001 the caller gets the error

@@ -29,7 +29,7 @@ def _store(backend: Backend) -> AccountStore:
 
 
 async def _change(backend: Backend, change: Change) -> int:
-    """Change the newest accounts, if the caller is root in these too."""
+    """Apply a change to the newest accounts, if the caller is still root. Returns the revision."""
 
     def checked(newest: Accounts) -> Accounts:
         # The call was admitted with accounts that may be old by now. Without this check, a former
@@ -37,9 +37,11 @@ async def _change(backend: Backend, change: Change) -> int:
         user = backend.rights.user()
         if user is None or newest.is_root(user):
             return change(newest)
-        # A user from a user file is root through its client, whose write the replicas check.
+        # A user from a user file has no roles. The replicas check that its client may write.
         client = backend.rights.client_name
-        return change(newest) if client and newest.client_of(user) == client else deny()
+        if not client or newest.client_of(user) != client:
+            deny()
+        return change(newest)
 
     return await _store(backend).change(checked, backend.rights.owner)
 
@@ -47,11 +49,11 @@ async def _change(backend: Backend, change: Change) -> int:
 def _changing(
     answer: Callable[..., Message], change: Callable[..., Accounts], *fields: str
 ) -> Callable[[Backend, Message], Awaitable[Message]]:
-    """A method that calls `change` with the accounts, and with these fields of its request."""
+    """Create a handler that calls `change` with the accounts and these fields of its request."""
 
-    async def handle(backend: Backend, m: Message) -> Message:
-        values = [getattr(m, name) for name in fields]
-        revision = await _change(backend, lambda now: change(now, *values))
+    async def handle(backend: Backend, request: Message) -> Message:
+        values = [getattr(request, name) for name in fields]
+        revision = await _change(backend, lambda accounts: change(accounts, *values))
         return answer(header=backend.header(revision))
 
     return handle
@@ -69,7 +71,7 @@ role_revoke = _changing(
 )
 
 
-async def status(backend: Backend, _m: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+async def status(backend: Backend, _request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
     """Auth.AuthStatus."""
     header = backend.header(backend.newest)
     if backend.accounts is None:
@@ -81,16 +83,19 @@ async def status(backend: Backend, _m: pb.AuthStatusRequest) -> pb.AuthStatusRes
     )
 
 
-async def authenticate(backend: Backend, m: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+async def authenticate(
+    backend: Backend, request: pb.AuthenticateRequest
+) -> pb.AuthenticateResponse:
     """Auth.Authenticate: a token for a name and its password."""
-    # A gateway that is cut off knows only an old time. Its token must outlast the jump to the new.
+    # A gateway that has lost the cluster has an outdated cluster time, which jumps forward when it
+    # reconnects. A longer lifetime keeps the token from expiring in that jump.
     lifetime_s = SESSION_S if backend.presence.is_lost else TOKEN_S
-    token = await log_in(backend, m.name, m.password, lifetime_s)
+    token = await log_in(backend, request.name, request.password, lifetime_s)
     return pb.AuthenticateResponse(header=backend.header(backend.newest), token=token)
 
 
 async def log_in(backend: Backend, name: str, password: str, lifetime_s: int) -> str:
-    """A token that lasts this long if it is not used. Raises errors.DWCPError."""
+    """Return a token that expires after `lifetime_s`, unless it is used. Raises DWCPError."""
     address = backend.rights.caller.address
     if backend.accounts is None:
         refuse(NOT_ENABLED)
@@ -100,38 +105,45 @@ async def log_in(backend: Backend, name: str, password: str, lifetime_s: int) ->
 # --- users -----------------------------------------------------------------------------------
 
 
-async def user_add(backend: Backend, m: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
+async def user_add(backend: Backend, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
     """Auth.UserAdd."""
-    password = "" if m.options.no_password else await _hash(backend, m.password, m.hashedPassword)
-    revision = await _change(backend, lambda now: now.add_user(m.name, password))
+    password = (
+        ""
+        if request.options.no_password
+        else await _hash(backend, request.password, request.hashedPassword)
+    )
+    revision = await _change(backend, lambda accounts: accounts.add_user(request.name, password))
     return pb.AuthUserAddResponse(header=backend.header(revision))
 
 
-async def user_get(backend: Backend, m: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+async def user_get(backend: Backend, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Auth.UserGet."""
-    if backend.rights.user() != m.name and not await backend.rights.is_root():
+    if backend.rights.user() != request.name and not await backend.rights.is_root():
         deny()
     accounts = await _store(backend).read()
     return pb.AuthUserGetResponse(
-        header=backend.header(backend.newest), roles=accounts.user(m.name).roles
+        header=backend.header(backend.newest), roles=accounts.user(request.name).roles
     )
 
 
-async def user_list(backend: Backend, _m: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+async def user_list(backend: Backend, _request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
     """Auth.UserList."""
     users = (await _store(backend).read()).users
+    # The `*` line of a user file is not a user.
     names = sorted(name for name, user in users.items() if name != ANYBODY or not user.client)
     return pb.AuthUserListResponse(header=backend.header(backend.newest), users=names)
 
 
 async def user_password(
-    backend: Backend, m: pb.AuthUserChangePasswordRequest
+    backend: Backend, request: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
     """Auth.UserChangePassword."""
     # As in etcd, an empty password removes the old one, and does not let anyone log in.
-    is_given = m.password or m.hashedPassword
-    password = await _hash(backend, m.password, m.hashedPassword) if is_given else ""
-    revision = await _change(backend, lambda now: now.change_password(m.name, password))
+    is_given = request.password or request.hashedPassword
+    password = await _hash(backend, request.password, request.hashedPassword) if is_given else ""
+    revision = await _change(
+        backend, lambda accounts: accounts.change_password(request.name, password)
+    )
     return pb.AuthUserChangePasswordResponse(header=backend.header(revision))
 
 
@@ -145,33 +157,37 @@ async def _hash(backend: Backend, password: str, hashed: str) -> str:
 # --- roles -----------------------------------------------------------------------------------
 
 
-async def role_get(backend: Backend, m: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+async def role_get(backend: Backend, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Auth.RoleGet."""
-    if not await backend.rights.is_root() and m.role not in _own_roles(backend):
+    if not await backend.rights.is_root() and request.role not in _own_roles(backend):
         deny()
     accounts = await _store(backend).read()
-    held = accounts.role(m.role)
-    permissions = [EVERYTHING] if m.role == ROOT else map(_message, held)
+    held = accounts.role(request.role)
+    permissions = [EVERYTHING] if request.role == ROOT else map(_message, held)
     return pb.AuthRoleGetResponse(header=backend.header(backend.newest), perm=permissions)
 
 
-async def role_list(backend: Backend, _m: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+async def role_list(backend: Backend, _request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
     """Auth.RoleList."""
     names = sorted((await _store(backend).read()).roles)
     return pb.AuthRoleListResponse(header=backend.header(backend.newest), roles=names)
 
 
 async def role_grant(
-    backend: Backend, m: pb.AuthRoleGrantPermissionRequest
+    backend: Backend, request: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
     """Auth.RoleGrantPermission."""
-    if not m.HasField("perm"):
+    if not request.HasField("perm"):
         refuse("permission not given", Code.INVALID_ARGUMENT)
-    if not m.perm.key or (m.perm.range_end not in (b"", END) and m.perm.range_end <= m.perm.key):
+    if not request.perm.key or (
+        request.perm.range_end not in (b"", END) and request.perm.range_end <= request.perm.key
+    ):
         refuse("invalid auth management", Code.INVALID_ARGUMENT)
-    kind = enum_name(("READ", "WRITE", "READWRITE"), m.perm.permType, "permType")
-    permission = Grant(m.perm.key, m.perm.range_end, kind != "WRITE", kind != "READ")
-    revision = await _change(backend, lambda now: now.grant(m.name, permission))
+    kind = enum_name(("READ", "WRITE", "READWRITE"), request.perm.permType, "permType")
+    permission = Grant(
+        request.perm.key, request.perm.range_end, read=kind != "WRITE", write=kind != "READ"
+    )
+    revision = await _change(backend, lambda accounts: accounts.grant(request.name, permission))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(revision))
 
 
@@ -181,8 +197,8 @@ def _own_roles(backend: Backend) -> tuple[str, ...]:
     return _store(backend).current().user(name).roles
 
 
-def _message(one: Grant) -> Permission:
-    kind = Permission.READ if one.read else Permission.WRITE
-    if one.read and one.write:
+def _message(grant: Grant) -> Permission:
+    kind = Permission.READ if grant.read else Permission.WRITE
+    if grant.read and grant.write:
         kind = Permission.READWRITE
-    return Permission(permType=kind, key=one.key, range_end=one.range_end)
+    return Permission(permType=kind, key=grant.key, range_end=grant.range_end)

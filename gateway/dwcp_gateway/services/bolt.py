@@ -1,20 +1,32 @@
 """Writes a bbolt database, etcd's storage format, from sorted key-value pairs.
 
-A file of pages of 4096 bytes: two metas, an empty free list, and a B+ tree for each bucket, whose
-roots are stored in one leaf. A leaf that holds a large value overflows into the following pages.
-Numbers are little-endian. (bbolt's page.go, bucket.go and meta.go, format version 2.)
+The gateway needs this for snapshots that etcd can restore. The file consists of 4096-byte pages:
+
+    pages 0, 1    two meta pages, which point to the root
+    page 2        the list of free pages, which is empty
+    pages 3...    a B+ tree for each bucket (a named table), then a root that lists the buckets
+
+A leaf that holds a large value overflows into the following pages. Numbers are little-endian.
+See bbolt's page.go, bucket.go and meta.go for version 2 of the format.
 """
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import IO, Final, TypeVar
+from typing import IO, Final, NamedTuple, TypeVar
 
 PAGE_BYTES: Final = 4096
 _MAGIC: Final = 0xED0CDAED
 _VERSION: Final = 2
-_BRANCH, _LEAF, _META, _FREE_LIST = 0x01, 0x02, 0x04, 0x10
+_FREE_LIST_PAGE: Final = 2
+# Types of pages
+_BRANCH: Final = 0x01
+_LEAF: Final = 0x02
+_META: Final = 0x04
+_FREE_LIST: Final = 0x10
+
 _BUCKET: Final = 0x01
 """Flag of a leaf's element whose value is a bucket."""
 _HEADER: Final = struct.Struct("<QHHI")
@@ -26,6 +38,13 @@ _ELEMENT_BYTES: Final = 16
 
 _T = TypeVar("_T")
 Pair = tuple[bytes, bytes]
+
+
+class _Child(NamedTuple):
+    """A written page, as its parent refers to it."""
+
+    first_key: bytes
+    page: int
 
 
 def write_database(file: IO[bytes], buckets: Sequence[tuple[bytes, Iterable[Pair]]]) -> None:
@@ -46,25 +65,35 @@ class _Writer:
         file.seek(self._next * PAGE_BYTES)
 
     def write_tree(self, pairs: Iterable[Pair], flags: int) -> int:
-        """Write a B+ tree, and return its root page."""
-        leaves = _by_page(pairs, lambda pair: len(pair[0]) + len(pair[1]), count_min=1)
-        level = [(leaf[0][0] if leaf else b"", self._leaf(leaf, flags)) for leaf in leaves]
+        """Write a B+ tree from the leaves up, and return its root page."""
+        level = []
+        for leaf in _by_page(pairs, lambda pair: sum(map(len, pair)), count_min=1):
+            first_key, _ = leaf[0] if leaf else (b"", b"")
+            level.append(_Child(first_key, self._leaf(leaf, flags)))
         while len(level) > 1:
             # With one child per branch, the tree would grow forever.
-            branches = _by_page(level, lambda child: len(child[0]), count_min=2)
-            level = [(children[0][0], self._branch(children)) for children in branches]
-        return level[0][1]
+            branches = _by_page(level, lambda child: len(child.first_key), count_min=2)
+            level = [_Child(children[0].first_key, self._branch(children)) for children in branches]
+        return level[0].page
 
     def finish(self, root: int) -> None:
-        """Write the free list and the metas."""
-        pages = self._next
-        self._file.seek(2 * PAGE_BYTES)
-        self._file.write(_HEADER.pack(2, _FREE_LIST, 0, 0).ljust(PAGE_BYTES, b"\0"))
+        """Write the free list and the meta pages."""
+        page_count = self._next
+        self._file.seek(_FREE_LIST_PAGE * PAGE_BYTES)
+        self._file.write(_HEADER.pack(_FREE_LIST_PAGE, _FREE_LIST, 0, 0).ljust(PAGE_BYTES, b"\0"))
         self._file.seek(0)
         for number in (0, 1):
             body = _META_BODY.pack(
-                _MAGIC, _VERSION, PAGE_BYTES, 0, root, 0, 2, pages, number
-            )  # the root, its sequence, the free list, the pages in use, the transaction
+                _MAGIC,
+                _VERSION,
+                PAGE_BYTES,
+                0,  # flags
+                root,
+                0,  # the root bucket's sequence number
+                _FREE_LIST_PAGE,
+                page_count,
+                number,  # the transaction id
+            )
             meta = _HEADER.pack(number, _META, 0, 0) + body + struct.pack("<Q", _fnv64a(body))
             self._file.write(meta.ljust(PAGE_BYTES, b"\0"))
 
@@ -72,40 +101,43 @@ class _Writer:
         elements = bytearray()
         data = bytearray()
         for at, (key, value) in enumerate(pairs):
-            place = (len(pairs) - at) * _ELEMENT_BYTES + len(data)
-            elements += _LEAF_ELEMENT.pack(flags, place, len(key), len(value))
+            # The data follows all elements. An offset counts from the start of its own element.
+            offset = (len(pairs) - at) * _ELEMENT_BYTES + len(data)
+            elements += _LEAF_ELEMENT.pack(flags, offset, len(key), len(value))
             data += key + value
         return self._page(_LEAF, len(pairs), elements + data)
 
-    def _branch(self, children: list[tuple[bytes, int]]) -> int:
+    def _branch(self, children: list[_Child]) -> int:
         elements = bytearray()
         data = bytearray()
         for at, (key, page) in enumerate(children):
-            place = (len(children) - at) * _ELEMENT_BYTES + len(data)
-            elements += _BRANCH_ELEMENT.pack(place, len(key), page)
+            offset = (len(children) - at) * _ELEMENT_BYTES + len(data)
+            elements += _BRANCH_ELEMENT.pack(offset, len(key), page)
             data += key
         return self._page(_BRANCH, len(children), elements + data)
 
     def _page(self, kind: int, count: int, body: bytes | bytearray) -> int:
         number = self._next
-        pages = -(-(_HEADER.size + len(body)) // PAGE_BYTES)
+        pages = math.ceil((_HEADER.size + len(body)) / PAGE_BYTES)
         data = _HEADER.pack(number, kind, count, pages - 1) + body
         self._file.write(data.ljust(pages * PAGE_BYTES, b"\0"))
         self._next += pages
         return number
 
 
-def _by_page(items: Iterable[_T], size: Callable[[_T], int], count_min: int) -> Iterator[list[_T]]:
+def _by_page(
+    elements: Iterable[_T], size: Callable[[_T], int], count_min: int
+) -> Iterator[list[_T]]:
     """Split elements into as few pages as possible. Without any, there is one empty page."""
     page: list[_T] = []
     used = _HEADER.size
-    for item in items:
-        if len(page) >= count_min and used + _ELEMENT_BYTES + size(item) > PAGE_BYTES:
+    for element in elements:
+        if len(page) >= count_min and used + _ELEMENT_BYTES + size(element) > PAGE_BYTES:
             yield page
             page = []
             used = _HEADER.size
-        page.append(item)
-        used += _ELEMENT_BYTES + size(item)
+        page.append(element)
+        used += _ELEMENT_BYTES + size(element)
     yield page
 
 

@@ -39,7 +39,7 @@ EMPTY_BUCKETS: Final = (
 
 
 async def snapshot_file(backend: Backend) -> IO[bytes]:
-    """The file with all keys of the newest revision. Raises errors.DWCPError."""
+    """Write a snapshot to a temporary file, which the caller must close. Raises DWCPError."""
     header, whole = await read_range(backend, RangeRequest(b"\0", b"\0"))
     revision = header.revision
     kvs = whole.kvs
@@ -49,7 +49,6 @@ async def snapshot_file(backend: Backend) -> IO[bytes]:
         # For etcd, a remaining time of 0 means the full TTL.
         lease = Lease(ID=number, TTL=lifetime.granted_ttl, RemainingTTL=max(lifetime.ttl, 1))
         leases[number.to_bytes(8, "big", signed=True)] = lease.SerializeToString()
-    # the caller closes it
     file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115
     meta = {
         b"consistent_index": (1).to_bytes(8, "big"),
@@ -63,6 +62,7 @@ async def snapshot_file(backend: Backend) -> IO[bytes]:
         b"meta": iter(sorted(meta.items())),
     }
     write_database(file, sorted(buckets.items()))
+    # etcd expects the SHA-256 of the database at the end of a snapshot.
     file.seek(0)
     hashed = hashlib.sha256()
     while part := file.read(_HASHED_AT_ONCE):
@@ -72,7 +72,7 @@ async def snapshot_file(backend: Backend) -> IO[bytes]:
 
 
 def _history(kvs: Sequence[KeyValue]) -> Iterator[tuple[bytes, bytes]]:
-    """The keys sorted by revision, as in etcd's bucket."""
+    """The entries of etcd's bucket "key", by revision. `sub` numbers the keys of one revision."""
     last = 0
     sub = 0
     for kv in sorted(kvs, key=lambda kv: (kv.mod_revision, kv.key)):

@@ -1,4 +1,8 @@
-"""etcd's KV and Lease services."""
+"""The gateway's handlers for etcd's KV and Lease services.
+
+Each handler converts a protobuf request to an operation, has the cluster execute it, and converts
+the result back.
+"""
 
 from __future__ import annotations
 
@@ -33,55 +37,57 @@ from dwcp_gateway.services.pipeline import pipelined
 from dwcp_gateway.services.ranges import is_list, read_list, read_range
 
 WAITS_PER_TTL: Final = 40
+"""A lease renewal may be delayed by its TTL divided by this number (see `keep_alive`)."""
 REMEMBERED_LEASES_MAX: Final = 131_072
 
 
-async def get(backend: Backend, m: pb.RangeRequest) -> pb.RangeResponse:
+async def get(backend: Backend, request: pb.RangeRequest) -> pb.RangeResponse:
     """KV.Range."""
-    asked = messages.range_of(m)
+    asked = messages.range_of(request)
     if is_list(asked):
         return pb.RangeResponse.FromString(b"".join(await read_list(backend, asked)))
     header, result = await read_range(backend, asked)
     return messages.range_response(result, backend.header(header.revision))
 
 
-async def put(backend: Backend, m: pb.PutRequest) -> pb.PutResponse:
+async def put(backend: Backend, request: pb.PutRequest) -> pb.PutResponse:
     """KV.Put."""
-    header, result = await backend.ask(messages.put_of(m), PutResponse)
+    header, result = await backend.ask(messages.put_of(request), PutResponse)
     return messages.put_response(result, backend.header(header.revision))
 
 
-async def delete(backend: Backend, m: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
+async def delete(backend: Backend, request: pb.DeleteRangeRequest) -> pb.DeleteRangeResponse:
     """KV.DeleteRange."""
-    header, result = await backend.ask(messages.delete_of(m), DeleteRangeResponse)
+    header, result = await backend.ask(messages.delete_of(request), DeleteRangeResponse)
     return messages.delete_response(result, backend.header(header.revision))
 
 
-async def txn(backend: Backend, m: pb.TxnRequest) -> pb.TxnResponse:
+async def txn(backend: Backend, request: pb.TxnRequest) -> pb.TxnResponse:
     """KV.Txn."""
-    header, result = await backend.ask(messages.txn_of(m), TxnResponse)
+    header, result = await backend.ask(messages.txn_of(request), TxnResponse)
     return messages.txn_response(result, backend.header(header.revision))
 
 
-async def compact(backend: Backend, m: pb.CompactionRequest) -> pb.CompactionResponse:
+async def compact(backend: Backend, request: pb.CompactionRequest) -> pb.CompactionResponse:
     """KV.Compact."""
-    header, _ = await backend.ask(CompactionRequest(m.revision), CompactionResponse)
-    if m.physical:
-        await wait_for_status(backend, lambda status: status.freed_revision >= m.revision)
+    header, _ = await backend.ask(CompactionRequest(request.revision), CompactionResponse)
+    if request.physical:
+        await wait_for_status(backend, lambda status: status.freed_revision >= request.revision)
     return pb.CompactionResponse(header=backend.header(header.revision))
 
 
 def random_lease_id() -> int:
-    """An id that other users cannot guess. Whoever knows it can use a lease that has no keys."""
+    """An id that other users cannot guess. A lease without keys is protected only by its id."""
     return 1 + secrets.randbelow(2**63 - 1)
 
 
-async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
+async def grant(backend: Backend, request: pb.LeaseGrantRequest) -> pb.LeaseGrantResponse:
     """Lease.LeaseGrant."""
     now_s = time.monotonic()
-    request = LeaseGrantRequest(m.TTL, m.ID or random_lease_id())
-    header, result = await backend.ask(request, LeaseGrantResponse)
-    # Its stream does not know the TTL yet.
+    operation = LeaseGrantRequest(request.TTL, request.ID or random_lease_id())
+    header, result = await backend.ask(operation, LeaseGrantResponse)
+    # The stream that sends the first renewal does not know this TTL. So that renewal may be delayed
+    # only if the TTL allows even the longest delay.
     is_long = result.ttl / WAITS_PER_TTL >= backend.limits.renewal_wait_s_max
     _note_renewal(backend, result.id, now_s, result.ttl if is_long else 0)
     return pb.LeaseGrantResponse(
@@ -89,9 +95,9 @@ async def grant(backend: Backend, m: pb.LeaseGrantRequest) -> pb.LeaseGrantRespo
     )
 
 
-async def revoke(backend: Backend, m: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
+async def revoke(backend: Backend, request: pb.LeaseRevokeRequest) -> pb.LeaseRevokeResponse:
     """Lease.LeaseRevoke."""
-    header, _ = await backend.ask(LeaseRevokeRequest(m.ID), LeaseRevokeResponse)
+    header, _ = await backend.ask(LeaseRevokeRequest(request.ID), LeaseRevokeResponse)
     return pb.LeaseRevokeResponse(header=backend.header(header.revision))
 
 
@@ -100,28 +106,37 @@ def keep_alive(
 ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
     """Lease.LeaseKeepAlive: an answer for each request. Clients renew all leases on one stream.
 
-    A log entry costs as much as dozens of renewals, so a renewal may wait for others. It waits:
+    A log entry costs as much as dozens of renewals, so a renewal may be delayed to share an entry
+    with others. The delay has three limits:
 
-    - only while its lease is known to have half of its TTL left.
-    - no longer than the caller has paused since its last answer. So a caller that renews one lease
-      after another does not wait, and neither does one that opens a stream for each renewal.
-    - for at most a small part of the TTL.
-
-    A stream's shortest TTL counts for all its leases, since the caller may renew that one next.
+    - It ends when half of the lease's TTL is used up. If that time is unknown, there is no delay.
+    - It is no longer than the caller has paused since its last answer. So a caller is not slowed
+      down if it renews one lease after another, or opens a new stream for each renewal.
+    - It is a small fraction of the shortest TTL on the stream, because the caller may be waiting
+      to renew the lease with that TTL next.
     """
-    answered_s = ttl_s = inf
+    answered_s = inf
+    shortest_ttl_s = inf
 
-    async def renew(m: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
-        nonlocal answered_s, ttl_s
+    async def renew(request: pb.LeaseKeepAliveRequest) -> pb.LeaseKeepAliveResponse:
+        nonlocal answered_s, shortest_ttl_s
         backend.rights.use_token()
         now_s = time.monotonic()
-        request = LeaseKeepAliveRequest(m.ID)
-        spare_s = min(backend.halfway_s.get(m.ID, 0) - now_s, now_s - answered_s)
-        wait_s = min(spare_s, ttl_s / WAITS_PER_TTL, backend.limits.renewal_wait_s_max)
+        operation = LeaseKeepAliveRequest(request.ID)
+        until_halfway_s = backend.halfway_s.get(request.ID, 0) - now_s
+        paused_s = now_s - answered_s
+        wait_s = min(
+            until_halfway_s,
+            paused_s,
+            shortest_ttl_s / WAITS_PER_TTL,
+            backend.limits.renewal_wait_s_max,
+        )
         wait_ms = int(1000 * max(0, wait_s))
-        header, result = await backend.ask(request, LeaseKeepAliveResponse, wait_ms)
-        answered_s, ttl_s = time.monotonic(), min(ttl_s, result.ttl or inf)
-        _note_renewal(backend, m.ID, now_s, min(ttl_s, result.ttl))
+        header, result = await backend.ask(operation, LeaseKeepAliveResponse, wait_ms)
+        answered_s = time.monotonic()
+        if result.ttl:  # 0 means that the lease does not exist
+            shortest_ttl_s = min(shortest_ttl_s, result.ttl)
+        _note_renewal(backend, request.ID, now_s, min(shortest_ttl_s, result.ttl))
         return pb.LeaseKeepAliveResponse(
             header=backend.header(header.revision), ID=result.id, TTL=result.ttl
         )
@@ -131,15 +146,15 @@ def keep_alive(
 
 def _note_renewal(backend: Backend, lease: int, sent_s: float, ttl_s: float) -> None:
     if len(backend.halfway_s) >= REMEMBERED_LEASES_MAX:
-        backend.halfway_s.clear()  # each lease's next renewal then leaves at once
+        backend.halfway_s.clear()  # this is safe: the renewal of an unknown lease is not delayed
     backend.halfway_s[lease] = sent_s + ttl_s / 2
 
 
 async def time_to_live(
-    backend: Backend, m: pb.LeaseTimeToLiveRequest
+    backend: Backend, request: pb.LeaseTimeToLiveRequest
 ) -> pb.LeaseTimeToLiveResponse:
     """Lease.LeaseTimeToLive."""
-    asked = LeaseTimeToLiveRequest(m.ID, m.keys)
+    asked = LeaseTimeToLiveRequest(request.ID, request.keys)
     header, result = await backend.ask(asked, LeaseTimeToLiveResponse)
     return pb.LeaseTimeToLiveResponse(
         header=backend.header(header.revision),
@@ -150,7 +165,7 @@ async def time_to_live(
     )
 
 
-async def leases(backend: Backend, _m: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
+async def leases(backend: Backend, _request: pb.LeaseLeasesRequest) -> pb.LeaseLeasesResponse:
     """Lease.LeaseLeases."""
     header, result = await backend.ask(LeaseLeasesRequest(), LeaseLeasesResponse)
     return pb.LeaseLeasesResponse(

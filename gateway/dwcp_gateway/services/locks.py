@@ -1,4 +1,9 @@
-"""etcd's Lock and Election services, on the queue that the Python client uses, too."""
+"""The gateway's handlers for etcd's Lock and Election services.
+
+Both work as a queue. Each caller creates a key under the lock's name, attached to its lease. The
+caller with the oldest key holds the lock or leads the election. Every other caller watches the key
+just before its own. DWCP's Python client uses the same queue (dwcp.recipes.lock_queue).
+"""
 
 from __future__ import annotations
 
@@ -33,7 +38,7 @@ NO_LEADER: Final = "election: no leader"
 NO_LEADER_KEY: Final = '"leader" field must be provided'
 SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
-"""The TTL of the lease that a caller without one gets, as in etcd. It is never renewed."""
+"""As in etcd, a caller that names no lease gets a new one with this TTL. It is never renewed."""
 
 _In = TypeVar("_In")
 _Out = TypeVar("_Out")
@@ -41,12 +46,15 @@ _Handler = Callable[[Backend, _In], Coroutine[Any, Any, _Out]]
 
 
 def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int:
-    """How long an operation may wait for others: only if it joins the queue of etcd's `Mutex`.
+    """How long an operation may be delayed, so that it shares a log entry with a lock's release.
 
-    If another caller of this gateway waits for that lock, its release comes first in any case.
-    Sharing a log entry with it halves the entries of a busy lock.
+    Only the transaction with which etcd's `Mutex` joins a queue is delayed, and only if another
+    caller of this gateway already waits for that lock. The newcomer then has to wait for a release
+    anyway. Batching the two halves the log entries of a busy lock.
     """
-    match type(operation) is TxnRequest and operation.success:
+    if type(operation) is not TxnRequest:
+        return 0
+    match operation.success:
         case PutRequest(), RangeRequest(key=prefix, sort_target="CREATE", limit=1):
             wait_ms = min(backend.limits.join_wait_ms, timeout_ms // 10)
             return wait_ms if backend.driver.has_waiter(prefix) else 0
@@ -54,12 +62,12 @@ def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int
 
 
 def _with_unknown_code(handler: _Handler[_In, _Out]) -> _Handler[_In, _Out]:
-    """In etcd these services are clients of KV, and lose the codes of its errors."""
+    """Report a handler's refusals with the code UNKNOWN, as etcd does for these services."""
 
     @wraps(handler)
-    async def handle(backend: Backend, m: _In) -> _Out:
+    async def handle(backend: Backend, request: _In) -> _Out:
         try:
-            return await handler(backend, m)
+            return await handler(backend, request)
         except errors.Refused as refused:
             if refused.code == Code.INTERNAL or isinstance(refused, errors.TooLarge):
                 raise
@@ -69,52 +77,58 @@ def _with_unknown_code(handler: _Handler[_In, _Out]) -> _Handler[_In, _Out]:
 
 
 @_with_unknown_code
-async def acquire(backend: Backend, m: lock.LockRequest) -> lock.LockResponse:
+async def acquire(backend: Backend, request: lock.LockRequest) -> lock.LockResponse:
     """Lock.Lock: waits until this lease holds the lock."""
-    key, _, revision = await _acquire(backend, m.name, m.lease or await _new_lease(backend), b"")
+    lease = request.lease or await _new_lease(backend)
+    key, _, revision = await _acquire(backend, request.name, lease, b"")
     return lock.LockResponse(header=backend.header(revision), key=key)
 
 
 @_with_unknown_code
-async def release(backend: Backend, m: lock.UnlockRequest) -> lock.UnlockResponse:
+async def release(backend: Backend, request: lock.UnlockRequest) -> lock.UnlockResponse:
     """Lock.Unlock."""
-    header, _ = await backend.ask(DeleteRangeRequest(m.key), DeleteRangeResponse)
+    header, _ = await backend.ask(DeleteRangeRequest(request.key), DeleteRangeResponse)
     return lock.UnlockResponse(header=backend.header(header.revision))
 
 
 @_with_unknown_code
-async def campaign(backend: Backend, m: election.CampaignRequest) -> election.CampaignResponse:
+async def campaign(
+    backend: Backend, request: election.CampaignRequest
+) -> election.CampaignResponse:
     """Election.Campaign: waits until this lease's candidate is elected."""
-    lease = m.lease or await _new_lease(backend)
-    key, created, revision = await _acquire(backend, m.name, lease, m.value)
-    leader = election.LeaderKey(name=m.name, key=key, rev=created, lease=lease)
+    lease = request.lease or await _new_lease(backend)
+    key, created, revision = await _acquire(backend, request.name, lease, request.value)
+    leader = election.LeaderKey(name=request.name, key=key, rev=created, lease=lease)
     return election.CampaignResponse(header=backend.header(revision), leader=leader)
 
 
 @_with_unknown_code
-async def proclaim(backend: Backend, m: election.ProclaimRequest) -> election.ProclaimResponse:
+async def proclaim(
+    backend: Backend, request: election.ProclaimRequest
+) -> election.ProclaimResponse:
     """Election.Proclaim: updates the leader's value."""
-    _check_leader(m)
-    # without any lease, the leader would stay forever
-    put = PutRequest(m.leader.key, m.value, m.leader.lease or await _new_lease(backend))
-    header, done = await _if_leader(backend, m.leader, put)
+    _check_leader(request)
+    # A put without a lease would make the leader's key permanent.
+    lease = request.leader.lease or await _new_lease(backend)
+    put = PutRequest(request.leader.key, request.value, lease)
+    header, done = await _if_leader(backend, request.leader, put)
     if not done.succeeded:
         raise errors.Refused(Code.UNKNOWN, NOT_LEADER)
     return election.ProclaimResponse(header=backend.header(header.revision))
 
 
 @_with_unknown_code
-async def resign(backend: Backend, m: election.ResignRequest) -> election.ResignResponse:
+async def resign(backend: Backend, request: election.ResignRequest) -> election.ResignResponse:
     """Election.Resign: deletes the candidate's key if it still exists."""
-    _check_leader(m)
-    header, _ = await _if_leader(backend, m.leader, DeleteRangeRequest(m.leader.key))
+    _check_leader(request)
+    header, _ = await _if_leader(backend, request.leader, DeleteRangeRequest(request.leader.key))
     return election.ResignResponse(header=backend.header(header.revision))
 
 
 @_with_unknown_code
-async def leader(backend: Backend, m: election.LeaderRequest) -> election.LeaderResponse:
+async def leader(backend: Backend, request: election.LeaderRequest) -> election.LeaderResponse:
     """Election.Leader: returns the current leader."""
-    revision, oldest = await lock_queue.first(backend, m.name)
+    revision, oldest = await lock_queue.first(backend, request.name)
     if oldest is None:
         raise errors.Refused(Code.UNKNOWN, NO_LEADER)
     return election.LeaderResponse(header=backend.header(revision), kv=key_value(oldest))
@@ -124,14 +138,14 @@ async def observe(
     backend: Backend, requests: AsyncIterator[election.LeaderRequest]
 ) -> AsyncGenerator[election.LeaderResponse, None]:
     """Election.Observe: streams changes of the leader and its value."""
-    async for m in requests:
-        async for revision, oldest in lock_queue.observe(backend, m.name):
+    async for request in requests:
+        async for revision, oldest in lock_queue.observe(backend, request.name):
             if oldest is not None:
                 yield election.LeaderResponse(header=backend.header(revision), kv=key_value(oldest))
 
 
-def _check_leader(m: election.ProclaimRequest | election.ResignRequest) -> None:
-    if not m.HasField("leader"):
+def _check_leader(request: election.ProclaimRequest | election.ResignRequest) -> None:
+    if not request.HasField("leader"):
         raise errors.Refused(Code.UNKNOWN, NO_LEADER_KEY)
 
 
@@ -143,7 +157,7 @@ async def _if_leader(
 
 
 async def _new_lease(backend: Backend) -> int:
-    """Create a lease. Leases identify callers: without one, all would hold the lock at once."""
+    """Create a lease for a caller. Callers without leases would all share one key in the queue."""
     request = LeaseGrantRequest(SESSION_TTL_S, random_lease_id())
     _, granted = await backend.ask(request, LeaseGrantResponse)
     return granted.id

@@ -1,4 +1,7 @@
-"""The parts of etcd's Maintenance and Cluster services that apply to DWCP."""
+"""The gateway's handlers for etcd's Maintenance and Cluster services.
+
+Methods that do not apply to DWCP, such as adding a member, fail with an explanation.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ CHECKSUM_BYTES: Final = 32
 """As in etcd, a snapshot's checksum follows in a message of its own."""
 
 
-async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
+async def status(backend: Backend, _request: pb.StatusRequest) -> pb.StatusResponse:
     """Maintenance.Status: the store's status, and the leader."""
     read, result = await backend.ask(StatusRequest(), StatusResponse)
     header = backend.header(read.revision)
@@ -62,49 +65,53 @@ async def status(backend: Backend, _m: pb.StatusRequest) -> pb.StatusResponse:
     )
 
 
-async def alarm(backend: Backend, m: pb.AlarmRequest) -> pb.AlarmResponse:
+async def alarm(backend: Backend, request: pb.AlarmRequest) -> pb.AlarmResponse:
     """Maintenance.Alarm: alarms belong to the store, not to a member."""
     asked = AlarmRequest(
-        enum_name(_ACTIONS, m.action, "action"), enum_name(_ALARMS, m.alarm, "alarm")
+        enum_name(_ACTIONS, request.action, "action"), enum_name(_ALARMS, request.alarm, "alarm")
     )
     if asked.action == "GET" or asked.alarm == "NONE":
-        # `etcdctl endpoint health` lists the alarms, and only the status is open to every client.
+        # Read the alarms from the status, which every client may see. `etcdctl endpoint health`
+        # lists the alarms, and must work without special rights.
         header, store = await backend.ask(StatusRequest(), StatusResponse)
         active = store.alarms if asked.action == "GET" else ()
         names = tuple(name for name in active if asked.alarm in ("NONE", name))
     else:
         header, result = await backend.ask(asked, AlarmResponse)
         names = result.alarms
-    member = backend.leader()[0] if asked.action == "GET" else m.memberID
+    member = _leader_id(backend) if asked.action == "GET" else request.memberID
     alarms = [pb.AlarmMember(memberID=member, alarm=name) for name in names]
     return pb.AlarmResponse(header=backend.header(header.revision), alarms=alarms)
 
 
 async def wait_for_status(backend: Backend, is_done: Callable[[StatusResponse], bool]) -> None:
-    """Read the store's status until it shows a change, which no event announces."""
-    while not is_done((await backend.ask(StatusRequest(), StatusResponse))[1]):  # noqa: ASYNC110
+    """Poll the store's status until `is_done` accepts it. The status cannot be watched."""
+    while True:
+        _, current = await backend.ask(StatusRequest(), StatusResponse)
+        if is_done(current):
+            return
         await asyncio.sleep(POLL_S)
 
 
-async def defragment(backend: Backend, _m: pb.DefragmentRequest) -> pb.DefragmentResponse:
+async def defragment(backend: Backend, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
     """Maintenance.Defragment: waits until a quorum of the members has given unused space back.
 
-    etcd's answer has no header either.
+    As in etcd, the answer has no header.
     """
     await backend.ask(DefragmentRequest(), DefragmentResponse)
     await wait_for_status(backend, lambda status: not status.is_defragmenting)
     return pb.DefragmentResponse()
 
 
-async def hash_all(backend: Backend, _m: pb.HashRequest) -> pb.HashResponse:
+async def hash_all(backend: Backend, _request: pb.HashRequest) -> pb.HashResponse:
     """Maintenance.Hash: the first 32 bits of the hash of the whole history."""
     header, result = await backend.ask(HashKVRequest(), HashKVResponse)
     return pb.HashResponse(header=backend.header(header.revision), hash=_first_32_bits(result.hash))
 
 
-async def hash_kv(backend: Backend, m: pb.HashKVRequest) -> pb.HashKVResponse:
+async def hash_kv(backend: Backend, request: pb.HashKVRequest) -> pb.HashKVResponse:
     """Maintenance.HashKV: the first 32 bits of the hash up to a revision."""
-    header, result = await backend.ask(HashKVRequest(m.revision), HashKVResponse)
+    header, result = await backend.ask(HashKVRequest(request.revision), HashKVResponse)
     return pb.HashKVResponse(
         header=backend.header(header.revision),
         hash=_first_32_bits(result.hash),
@@ -128,50 +135,60 @@ async def snapshot(
         return
 
 
-async def move_leader(backend: Backend, m: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
-    """Maintenance.MoveLeader: waits until the member leads. etcd's answer has no header either."""
-    await backend.ask(StatusRequest(), StatusResponse)  # its replies name the current term
-    if backend.leader()[0] == m.targetID:
+async def move_leader(backend: Backend, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
+    """Maintenance.MoveLeader: waits until the member leads. As in etcd, it returns no header."""
+    await backend.ask(StatusRequest(), StatusResponse)  # the replies tell us the current leader
+    if _leader_id(backend) == request.targetID:
         return pb.MoveLeaderResponse()
     known = {member_id_of(member.identity): member for member in backend.client.record.members}
-    if (target := known.get(m.targetID)) is None:
+    if (target := known.get(request.targetID)) is None:
         raise errors.Refused(Code.FAILED_PRECONDITION, BAD_TARGET)
     if not backend.driver.connected.get(target.name):
         raise errors.Refused(Code.FAILED_PRECONDITION, BAD_TARGET, f"{target.name} is down")
     await backend.ask(HandOverRequest(target.identity), HandOverResponse)
     try:
         async with asyncio.timeout(backend.timeout_ms / 1000):
-            await wait_for_status(backend, lambda _: backend.leader()[0] == m.targetID)
+            await wait_for_status(backend, lambda _: _leader_id(backend) == request.targetID)
     except TimeoutError:
         raise errors.Refused(Code.UNKNOWN, NOT_MOVED) from None
     return pb.MoveLeaderResponse()
 
 
-async def refuse_downgrade(_backend: Backend, _m: pb.DowngradeRequest) -> pb.DowngradeResponse:
+async def refuse_downgrade(
+    _backend: Backend, _request: pb.DowngradeRequest
+) -> pb.DowngradeResponse:
     """Maintenance.Downgrade."""
     raise Unsupported("the cluster version never goes down")
 
 
-async def members(backend: Backend, m: pb.MemberListRequest) -> pb.MemberListResponse:
+async def members(backend: Backend, request: pb.MemberListRequest) -> pb.MemberListResponse:
     """Cluster.MemberList: lists the members, with the gateways' URLs as the leader's client URLs.
 
-    Members accept only signed envelopes, so etcd's clients must use gateways. If all members had
-    their URLs, tools that visit each endpoint would see the same one several times.
+    etcd's clients cannot talk to members, so they get the URLs of gateways. Only the leader lists
+    those URLs. Otherwise a tool that visits every endpoint would see each gateway several times.
     """
-    if m.linearizable:
-        backend.presence.introduce()  # the members' notices arrive before their replies
+    if request.linearizable:
+        # Ask the members for their lists of gateways. Those arrive before the status does.
+        backend.presence.introduce()
         await backend.ask(StatusRequest(), StatusResponse)
     answer = pb.MemberListResponse(header=backend.header(0))  # without a revision, as in etcd
-    for one in backend.client.record.members:
-        row = answer.members.add(ID=member_id_of(one.identity), name=one.name, peerURLs=[one.peer])
+    for member in backend.client.record.members:
+        row = answer.members.add(
+            ID=member_id_of(member.identity), name=member.name, peerURLs=[member.peer]
+        )
         if answer.header.member_id == row.ID:
             row.clientURLs.extend(backend.presence.urls(backend.rights.caller.dialed))
     return answer
 
 
-async def refuse_member_change(_backend: Backend, _m: object) -> NoReturn:
+async def refuse_member_change(_backend: Backend, _request: object) -> NoReturn:
     """Cluster.MemberAdd, MemberRemove, MemberUpdate and MemberPromote."""
     raise Unsupported("members are changed in the cluster's manifest, not through etcd's API")
+
+
+def _leader_id(backend: Backend) -> int:
+    member_id, _ = backend.leader()
+    return member_id
 
 
 def _first_32_bits(whole: bytes) -> int:

@@ -1,4 +1,4 @@
-"""Pure conversions from etcd's protobuf messages to operations, and from results to messages."""
+"""Converts etcd's protobuf requests to DWCP's operations, and their results back to protobuf."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ _RESULTS: Final[tuple[_Result, ...]] = get_args(_Result)
 _TARGETS: Final[tuple[_Target, ...]] = get_args(_Target)
 _T = TypeVar("_T")
 ITEMS_MAX: Final = 20_000
-"""The comparisons and operations of one transaction, including nested ones."""
+"""The limit for the comparisons and operations of one transaction, including nested ones."""
 
 
 def enum_name(names: tuple[_T, ...], number: int, where: str) -> _T:
-    """The name of an enum value. Protobuf accepts unknown numbers; this raises BadMessageError."""
+    """The name of an enum value. Raises BadMessageError if the number is unknown."""
     if not 0 <= number < len(names):
         raise BadMessageError(f"{where} is not one of {', '.join(map(str, names))}")
     return names[number]
@@ -49,88 +49,97 @@ def enum_name(names: tuple[_T, ...], number: int, where: str) -> _T:
 # --- requests ----------------------------------------------------------------------------------
 
 
-def range_of(m: pb.RangeRequest) -> RangeRequest:
+def range_of(request: pb.RangeRequest) -> RangeRequest:
     """Convert a range request. Raises BadMessageError."""
-    order = m.sort_order
-    target = m.sort_target
+    order = request.sort_order
+    target = request.sort_target
     if not (0 <= order < len(_ORDERS) and 0 <= target < len(_SORT_TARGETS)):
         raise BadMessageError("etcdserver: invalid sort option")
     return RangeRequest(
-        m.key,
-        m.range_end,
-        m.limit,
-        m.revision,
+        request.key,
+        request.range_end,
+        request.limit,
+        request.revision,
         _ORDERS[order],
         _SORT_TARGETS[target],
-        m.serializable,
-        m.keys_only,
-        m.count_only,
-        m.min_mod_revision,
-        m.max_mod_revision,
-        m.min_create_revision,
-        m.max_create_revision,
+        request.serializable,
+        request.keys_only,
+        request.count_only,
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
     )
 
 
-def put_of(m: pb.PutRequest) -> PutRequest:
+def put_of(request: pb.PutRequest) -> PutRequest:
     """Convert a put request."""
-    return PutRequest(m.key, m.value, m.lease, m.prev_kv, m.ignore_value, m.ignore_lease)
+    return PutRequest(
+        request.key,
+        request.value,
+        request.lease,
+        request.prev_kv,
+        request.ignore_value,
+        request.ignore_lease,
+    )
 
 
-def delete_of(m: pb.DeleteRangeRequest) -> DeleteRangeRequest:
+def delete_of(request: pb.DeleteRangeRequest) -> DeleteRangeRequest:
     """Convert a delete request."""
-    return DeleteRangeRequest(m.key, m.range_end, m.prev_kv)
+    return DeleteRangeRequest(request.key, request.range_end, request.prev_kv)
 
 
-def txn_of(m: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
+def txn_of(request: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
     """Convert a transaction. Raises BadMessageError.
 
-    `left` holds how many more items the outer transaction may have. A million items fit into one
-    request, and converting them would stall all other callers.
+    `left` is a counter that nested transactions share: a list with the number of comparisons and
+    operations that are still allowed. A million of them would fit into one request, and converting
+    them would stall all other callers.
     """
-    compare = m.compare
-    success = m.success
-    failure = m.failure
-    left = left or [ITEMS_MAX]
+    compare = request.compare
+    success = request.success
+    failure = request.failure
+    if left is None:
+        left = [ITEMS_MAX]
     left[0] -= len(compare) + len(success) + len(failure)
     if left[0] < 0 or max(len(compare), len(success), len(failure)) > MAX_TXN_OPERATIONS:
         raise BadMessageError(TOO_MANY_OPERATIONS)
     # slices are lists, which are faster to iterate over than protobuf's containers
     return TxnRequest(
         tuple(map(_compare, compare[:])),
-        tuple([_operation(one, left) for one in success[:]]),
-        tuple([_operation(one, left) for one in failure[:]]),
+        tuple([_operation(step, left) for step in success[:]]),
+        tuple([_operation(step, left) for step in failure[:]]),
     )
 
 
-def _compare(m: pb.Compare) -> Compare:
-    target = enum_name(_TARGETS, m.target, "compare.target")
-    result = enum_name(_RESULTS, m.result, "compare.result")
+def _compare(compare: pb.Compare) -> Compare:
+    target = enum_name(_TARGETS, compare.target, "compare.target")
+    result = enum_name(_RESULTS, compare.result, "compare.result")
     return Compare(
-        m.key,
+        compare.key,
         target,
         result,
-        m.version,
-        m.create_revision,
-        m.mod_revision,
-        m.value,
-        m.lease,
-        m.range_end,
+        compare.version,
+        compare.create_revision,
+        compare.mod_revision,
+        compare.value,
+        compare.lease,
+        compare.range_end,
     )
 
 
-def _operation(m: pb.RequestOp, left: list[int]) -> TxnOperation:
-    match m.WhichOneof("request"):
+def _operation(request: pb.RequestOp, left: list[int]) -> TxnOperation:
+    match request.WhichOneof("request"):
         case "request_range":
-            return range_of(m.request_range)
+            return range_of(request.request_range)
         case "request_put":
-            return put_of(m.request_put)
+            return put_of(request.request_put)
         case "request_delete_range":
-            return delete_of(m.request_delete_range)
+            return delete_of(request.request_delete_range)
         case "request_txn":
-            return txn_of(m.request_txn, left)
+            return txn_of(request.request_txn, left)
         case _:
-            raise BadMessageError("etcdserver: key not found")  # an empty operation
+            raise BadMessageError("etcdserver: key not found")  # etcd's text for an empty operation
 
 
 # --- responses ---------------------------------------------------------------------------------
@@ -139,7 +148,7 @@ def _operation(m: pb.RequestOp, left: list[int]) -> TxnOperation:
 def key_value(
     kv: KeyValue, make: Callable[..., KeyValueMessage] = KeyValueMessage
 ) -> KeyValueMessage:
-    """Convert a stored key. `make` can be a list's `add`, which saves a copy."""
+    """Convert a stored key. Pass a repeated field's `add` as `make` to avoid a copy."""
     return make(
         key=kv.key,
         create_revision=kv.create_revision,
@@ -171,11 +180,12 @@ def txn_response(result: TxnResponse, header: pb.ResponseHeader) -> pb.TxnRespon
     """etcd's answer to a transaction. The inner answers' headers contain only a revision."""
     answer = pb.TxnResponse(header=header)
     revision = header.revision
-    _fill_txn(answer, result, revision, revision - writes(result))
+    previous_revision = revision - writes(result)
+    _fill_txn(answer, result, revision, previous_revision)
     return answer
 
 
-# Messages are filled in place: a message that is passed to another one is copied, at each level.
+# These functions fill messages in place. Protobuf would copy a message at each level of nesting.
 
 
 def _fill_put(answer: pb.PutResponse, result: PutResponse) -> pb.PutResponse:
@@ -185,7 +195,8 @@ def _fill_put(answer: pb.PutResponse, result: PutResponse) -> pb.PutResponse:
 
 
 def _fill_range(answer: pb.RangeResponse, result: RangeResponse) -> pb.RangeResponse:
-    answer.more, answer.count = result.more, result.count
+    answer.more = result.more
+    answer.count = result.count
     for kv in result.kvs:
         key_value(kv, answer.kvs.add)
     return answer
@@ -201,24 +212,26 @@ def _fill_delete(
 
 
 def _fill_txn(answer: pb.TxnResponse, result: TxnResponse, revision: int, reached: int) -> int:
-    """Add a transaction's answers, and return the revision that they have reached.
+    """Add the answers of a transaction's steps, and return the revision after the last step.
 
-    Before the first write, this is the previous transaction's revision. etcd reports none for a
-    nested transaction.
+    As in etcd, steps before the first write report the old revision, `reached`. All later steps
+    report the new `revision`. The header of a nested transaction stays empty.
     """
     answer.succeeded = result.succeeded
-    for one in result.responses:
+    for response in result.responses:
         step = answer.responses.add()
-        if isinstance(one, TxnResponse):
+        if isinstance(response, TxnResponse):
             step.response_txn.header.SetInParent()
-            reached = _fill_txn(step.response_txn, one, revision, reached)
-        elif isinstance(one, RangeResponse):
-            _fill_range(step.response_range, one).header.revision = reached
-        elif isinstance(one, PutResponse):
-            _fill_put(step.response_put, one).header.revision = reached = revision
+            reached = _fill_txn(step.response_txn, response, revision, reached)
+        elif isinstance(response, RangeResponse):
+            _fill_range(step.response_range, response).header.revision = reached
+        elif isinstance(response, PutResponse):
+            reached = revision
+            _fill_put(step.response_put, response).header.revision = reached
         else:
-            reached = revision if one.deleted else reached
-            _fill_delete(step.response_delete_range, one).header.revision = reached
+            if response.deleted:
+                reached = revision
+            _fill_delete(step.response_delete_range, response).header.revision = reached
     return reached
 
 

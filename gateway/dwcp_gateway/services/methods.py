@@ -85,18 +85,18 @@ _UNARY: Final[dict[str, tuple[Unary, str]]] = {
 """Each method's function, and its JSON paths under /v3/."""
 
 
-def _checked(name: str, answer: Unary) -> Unary:
-    """Check the caller's rights again: they may have changed while the request was arriving."""
+def _checked(name: str, handler: Unary) -> Unary:
+    """Make a handler check the rights again, which may have changed while the request arrived."""
 
-    @wraps(answer)
+    @wraps(handler)
     async def checked(backend: Backend, request: Message) -> Message:
         await backend.rights.permit_method(name)
-        return await answer(backend, request)
+        return await handler(backend, request)
 
     return checked
 
 
-UNARY: Final = {name: (_checked(name, one), paths) for name, (one, paths) in _UNARY.items()}
+UNARY: Final = {name: (_checked(name, handler), paths) for name, (handler, paths) in _UNARY.items()}
 STREAMS: Final[dict[str, tuple[Stream, str]]] = {
     "Watch.Watch": (watches.watch, "watch"),
     "Lease.LeaseKeepAlive": (keys.keep_alive, "lease/keepalive"),
@@ -107,7 +107,10 @@ STREAMS: Final[dict[str, tuple[Stream, str]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Direct:
-    """A method that is one operation. The answer for the result `empty` has only a header."""
+    """The conversions for a method that maps to exactly one operation of the cluster.
+
+    If the result equals `empty`, the answer has only a header, and `answer_of` can be skipped.
+    """
 
     operation_of: Callable[[Any], Operation]
     answer_of: Callable[[Any, rpc_pb2.ResponseHeader], Message]
@@ -120,7 +123,7 @@ DIRECT: Final = {
     "KV.DeleteRange": Direct(messages.delete_of, messages.delete_response, DeleteRangeResponse()),
     "KV.Txn": Direct(messages.txn_of, messages.txn_response, TxnResponse()),
 }
-"""The most frequent methods. gRPC answers them like those of UNARY, but without a task."""
+"""The most frequent methods. To save time, the gRPC server answers them without starting a task."""
 WRITES: Final = {
     "KV.Put",
     "KV.DeleteRange",
@@ -140,6 +143,7 @@ PATHS: Final = {
 }
 """The method of each JSON path."""
 _KINDS: Final = ("unary", "server_stream", "bidi_stream")
+"""Indexed by the number of sides that stream. etcd has no method where only the client streams."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -12,16 +12,20 @@ from google.protobuf.message import Message
 from dwcp_gateway.auth.rights import Rights
 
 AHEAD_MAX: Final = 500
-"""More than a full envelope, so renewals that wait for others never stop a stream's reading."""
+"""The limit for the running requests of one stream.
+
+It is more than one batch to the replicas holds, so a stream can always fill a batch.
+"""
 SMALL_BYTES_MAX: Final = 2048
-"""Nothing is read behind a larger request until it is done. This limits a stream's memory."""
+"""After a larger request, reading stops until it is answered. This limits a stream's memory."""
 CALLER_AHEAD_MAX: Final = 8192
-"""For all streams of a user or an address. Beyond it, each handles one request at a time."""
+"""The limit for all streams of one caller. Above it, each stream runs one request at a time."""
 
 _Request = TypeVar("_Request", bound=Message)
 _Result = TypeVar("_Result")
 _Start = Callable[[_Request], Coroutine[Any, Any, _Result]]
 _ahead = WeakValueDictionary[str, set[asyncio.Task[Any]]]()
+"""The running requests of each caller, by user name or address."""
 
 
 async def pipelined(
@@ -38,12 +42,14 @@ async def pipelined(
     async def read() -> None:
         async for request in requests:
             await room.acquire()
-            running.put_nowait(task := asyncio.create_task(start(request)))
+            task = asyncio.create_task(start(request))
+            running.put_nowait(task)
             ahead.add(task)
             if request.ByteSize() > SMALL_BYTES_MAX or len(ahead) >= CALLER_AHEAD_MAX:
                 await running.join()
 
     reading = asyncio.create_task(read())
+    # The finished reader queues itself behind all requests, which marks the end of the stream.
     reading.add_done_callback(running.put_nowait)
     try:
         while (task := await running.get()) is not reading:
@@ -55,6 +61,7 @@ async def pipelined(
     finally:
         reading.cancel()
         while not running.empty():
-            ahead.discard(task := running.get_nowait())
+            task = running.get_nowait()
+            ahead.discard(task)
             task.cancel()
         await asyncio.gather(reading, return_exceptions=True)

@@ -1,7 +1,8 @@
-"""Reads ranges of any size, in pages at one revision.
+"""Answers etcd's Range requests of any size, although the cluster limits the size of an answer.
 
-The first page is small, and is read as the caller has asked: usually linearizably. For most ranges
-it is the only one. The others are large, and f+1 members confirm each (dwcp._session.reads).
+A large range is read in pages, all at the same revision. The first page is small, and is usually
+the only one. It has the consistency that the caller asked for, and fixes the revision. Later pages
+are large. They only need enough matching answers to include an honest member (dwcp._session.reads).
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _Part = TypeVar("_Part")
 
 
 class _Uncopied(Struct, array_like=True, gc=False):
-    """A KeyValue whose value is still in its page."""
+    """A KeyValue whose value is a view into the page's bytes, which avoids a copy."""
 
     key: bytes
     create_revision: int
@@ -53,7 +54,7 @@ class _Pages(Generic[_Part]):
 
 
 def is_list(asked: RangeRequest) -> bool:
-    """True for a range whose answer is its first keys in ascending order."""
+    """True for a plain list: a range of keys in ascending order, without filters."""
     if not asked.range_end or asked.count_only or is_filtered(asked):
         return False
     return asked.sort_target == "KEY" and asked.sort_order != "DESCEND"
@@ -102,8 +103,13 @@ async def read_large_range(backend: Backend, asked: RangeRequest) -> tuple[Heade
 async def _read_pages(
     backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
 ) -> _Pages[_Part]:
-    """Read the first keys of a range. In etcd, a read of the newest revision is never compacted."""
-    for _ in range(RESTARTS_MAX if asked.revision <= 0 else 0):
+    """Read a range up to its limit.
+
+    A read of the newest revision starts again if a compaction interrupts it. In etcd such a read
+    cannot fail as compacted, so callers do not expect that error.
+    """
+    restarts = RESTARTS_MAX if asked.revision <= 0 else 0
+    for _ in range(restarts):
         try:
             return await _try_pages(backend, asked, convert)
         except errors.Refused as refused:
@@ -115,27 +121,33 @@ async def _read_pages(
 async def _try_pages(
     backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
 ) -> _Pages[_Part]:
-    # etcd counts the whole rest of the range for each call. At a fixed revision that number follows
-    # from the previous call's, so the members count only once for a list.
+    # Each answer must say how many keys the whole range has, even beyond the limit. When a caller
+    # paginates, that number follows from its previous call. So the members count only once.
     known = backend.counts.get(_rest_of(asked.key, asked.range_end, asked.revision))
     request = replace(first_page(asked), count=known is None)
     header, page = await backend.ask(request, PageResponse)
     pages = _Pages(header, [convert(page.kvs)])
     revision = asked.revision if asked.revision > 0 else header.revision
     before = 0
-    while page.next_key and not 0 < request.limit == page.length:
+    while page.next_key:
+        has_reached_limit = request.limit > 0 and page.length == request.limit
+        if has_reached_limit:
+            break
         before += page.length
         request = next_page(request, page, revision)
         _, page = await backend.ask(request, PageResponse)
         pages.parts.append(convert(page.kvs))
     pages.count = before + page.length
     if page.next_key:
-        pages.more, length = True, pages.count
+        pages.more = True
+        returned_count = pages.count
         pages.count = before + page.count if known is None else known
-        after = _decode_uncopied(page.kvs)[-1].key + b"\0"
-        backend.counts[_rest_of(after, asked.range_end, revision)] = pages.count - length
+        last_key = _decode_uncopied(page.kvs)[-1].key
+        rest = _rest_of(last_key + b"\0", asked.range_end, revision)
+        backend.counts[rest] = pages.count - returned_count
         if len(backend.counts) > backend.limits.counts_max:
-            del backend.counts[next(iter(backend.counts))]
+            oldest = next(iter(backend.counts))
+            del backend.counts[oldest]
     return pages
 
 
@@ -154,7 +166,9 @@ def _protobuf_of(data: bytes) -> bytes:
     for kv in _decode_uncopied(data):
         key = kv.key
         value = kv.value
-        head = b"\n%b%b\x10%b\x18%b\x20%b" % (
+        # Protobuf's tags: 0a key, 10 create_revision, 18 mod_revision, 20 version, 2a value,
+        # 30 lease, and 12 for the whole entry of `kvs`.
+        head = b"\x0a%b%b\x10%b\x18%b\x20%b" % (
             varint[len(key)],
             key,
             varint[kv.create_revision],
@@ -169,10 +183,14 @@ def _protobuf_of(data: bytes) -> bytes:
 
 
 class _Varints(dict[int, bytes]):
-    """Protobuf's encodings of int64 numbers. In a page, most numbers or their high bits repeat."""
+    """A cache of protobuf's encodings of int64 numbers. In a page, many numbers repeat."""
 
     def __missing__(self, number: int) -> bytes:
         high = (number & (2**64 - 1)) >> 7
-        encoded = _BYTES[number & 127 | 128] + self[high] if high else _BYTES[number]
+        if high:
+            low_byte = _BYTES[number & 127 | 128]  # the top bit says that more bytes follow
+            encoded = low_byte + self[high]
+        else:
+            encoded = _BYTES[number]
         self[number] = encoded
         return encoded

@@ -1,11 +1,17 @@
-"""etcd's Watch service: several watches on one stream, in order, each event once.
+"""The gateway's handler for etcd's Watch service.
 
-A watch delivers only events on which f+1 replicas agree. A progress request is answered with
-a revision once every watch of the stream has received all events up to it. That revision is at
-least that of every answer which the gateway had given before the request.
+A caller creates and cancels many watches on one stream. Each watch is a subscription of the
+gateway's client, which delivers verified events in order, each once. A task for each watch puts
+them into the stream's queue, from which they are sent:
 
-The client shares its subscriptions among all streams, and reports progress whenever it learns of
-some. A caller gets only the notifications that its own stream has asked for.
+    subscription --> _deliver (or _deliver_now, for small updates) --> queue --> caller
+
+A caller can also send a *progress request*. Its answer is a revision up to which all watches of the
+stream have received their events. That revision is at least as high as in any answer that the
+gateway gave before the request.
+
+Subscriptions are shared among streams, so they also report progress that another stream asked for.
+Such reports are not passed on.
 """
 
 from __future__ import annotations
@@ -39,7 +45,7 @@ FRAGMENT_BYTES: Final = REQUEST_BYTES_MAX
 """As in etcd, responses of this size are split into fragments if the client asked for that."""
 _EVENT_FRAMING_BYTES: Final = 5
 PROGRESS_TRIES: Final = 50
-"""As in etcd, a progress request gets no answer if some watch stays behind another's events."""
+"""A progress request gets no answer if a watch still lags after this many tries, as in etcd."""
 COMPACTED_IDS_MAX: Final = 128
 EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
@@ -63,7 +69,7 @@ async def watch(
         while True:
             for response in await stream.next():
                 yield response
-                del response  # or each idle stream would keep its own copy of the last event
+                del response  # an idle stream must not keep its last response in memory
     finally:
         await stream.close()
 
@@ -105,7 +111,7 @@ class _Entry:
         self.start_revision = request.start_revision
         self.wants_progress = request.progress_notify
         self.is_idle = True
-        """It has had no events in this interval of `progress_notify`."""
+        """True if the watch has had no events in the current interval of `progress_notify`."""
         self.is_progress_due = False
         self.wants_fragments = request.fragment
         self.revision = watch.revision
@@ -126,7 +132,9 @@ class WatchCall:
         self._responses = asyncio.Queue[_Queued](backend.limits.responses_waiting_max)
         self._open: list[pb.WatchResponse] | None = None
         """The last item of the queue, while small responses may be added to it."""
-        self._open_bytes = self._putting = 0
+        self._open_bytes = 0
+        self._putting = 0
+        """The number of tasks that wait for room in the queue."""
         self._watches: dict[int, _Entry] = {}
         self._compacted: deque[int] = deque(maxlen=COMPACTED_IDS_MAX)
         """As in etcd, a watch that a compaction has ended keeps its id until it is cancelled."""
@@ -138,7 +146,10 @@ class WatchCall:
         self._progress: asyncio.Task[None] | None = None
         self._is_progress_asked = False
         self._announcing = asyncio.Lock()
-        """Progress counts for each watch whose creation is queued before it, so they take turns."""
+        """Keeps a watch's creation and a progress report from being queued at the same time.
+
+        The caller applies a report to every watch whose creation it has seen before the report.
+        """
         self._notifying: asyncio.Task[None] | None = None
         self._history: tuple[int, int] | None = None
         """The store's revision and last compaction, read once for each batch of requests."""
@@ -169,7 +180,10 @@ class WatchCall:
         return task
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
-        """Handle the caller's requests in order. Those that have waited together are a batch."""
+        """Handle the caller's requests in order.
+
+        Requests that are already waiting form a batch, and share one read of the store's revision.
+        """
         batch = 0
 
         async def numbered(request: pb.WatchRequest) -> tuple[int, pb.WatchRequest]:
@@ -196,7 +210,7 @@ class WatchCall:
                     self._progress = self.start(self._answer_progress_requests())
 
     async def _put(self, item: _Queued) -> None:
-        """Wait for room. Until the item is queued, `_deliver_now` lets nothing overtake it."""
+        """Queue an item when there is room. Meanwhile, `_deliver_now` lets nothing overtake it."""
         self._putting += 1
         try:
             await self._responses.put(item)
@@ -252,10 +266,11 @@ class WatchCall:
         return None
 
     def _evict(self, entry: _Entry) -> None:
-        """End a watch to make room for another caller's, even if its own caller reads nothing."""
+        """End a watch to free memory for another caller. This works even if the queue is full."""
         if entry.task is None or self._closing:
             return
-        asyncio.get_running_loop().call_soon(entry.task.cancel)  # not before it starts, see close
+        # Let the task start before it is cancelled. Otherwise it would leak its watch.
+        asyncio.get_running_loop().call_soon(entry.task.cancel)
         self._evicted.append(entry.number)
         if len(self._evicted) == 1:
             self.start(self._report_evicted())
@@ -263,7 +278,7 @@ class WatchCall:
 
     async def _report_evicted(self) -> None:
         while self._evicted:
-            await asyncio.sleep(0)  # the watch must have ended
+            await asyncio.sleep(0)  # let the watch end first
             await self._put(self._over_quota(self._evicted[0]))
             del self._evicted[0]
 
@@ -271,9 +286,11 @@ class WatchCall:
         return self._ended(number, errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY))
 
     async def _read_history(self, start_revision: int) -> tuple[int, int | None]:
-        # Locks and caches watch from the answer that they just got. That needs no second read,
-        # because the members report a later compaction themselves.
-        if 1 < (newest := self._backend.newest) <= start_revision <= newest + 1:
+        """Return the store's revision, and its last compaction if that had to be read."""
+        # Locks and caches watch from the revision of an answer that they just got. That needs no
+        # second read, because the members report a later compaction themselves.
+        newest = self._backend.newest
+        if newest > 1 and newest <= start_revision <= newest + 1:
             return newest, None
         if self._history is None:
             header, status = await self._backend.ask(StatusRequest(), StatusResponse)
@@ -305,7 +322,7 @@ class WatchCall:
         if not self._is_taken(number):
             return
         if (entry := self._watches.get(number)) is not None and entry.task is not None:
-            await asyncio.sleep(0)  # as in close
+            await asyncio.sleep(0)  # a task that is cancelled before it starts would leak its watch
             entry.task.cancel()
             await asyncio.wait([entry.task])
         if number in self._compacted:
@@ -317,14 +334,15 @@ class WatchCall:
         """Queue a watch's events until it ends."""
         try:
             async for update in entry.watch:
-                is_wanted, sent = self._is_wanted(entry, update), asyncio.Event()
+                is_wanted = self._is_wanted(entry, update)
+                sent = asyncio.Event()
                 if is_wanted:
                     await self._put(self._lazy_responses(entry, update, sent))
                 self._advance(entry, update)
                 if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
                     await sent.wait()
         except errors.Refused as refused:
-            if refused.reason == REVISION_TOO_LARGE:  # members count the others
+            if refused.reason == REVISION_TOO_LARGE:  # the members count all other refusals
                 self._backend.watch_quota.on_refusal("too-large", self._caller)
             if isinstance(refused, errors.Compacted):
                 self._compacted.append(entry.number)
@@ -354,8 +372,8 @@ class WatchCall:
         return True
 
     def _is_wanted(self, entry: _Entry, update: WatchResponse) -> bool:
-        """True if the caller gets a response for this update. It then counts as sent."""
-        # until a watch begins, its progress is a revision that may not exist yet
+        """Decide whether the caller gets this update. If so, record the update as sent."""
+        # A watch that starts in the future can report a revision that does not exist yet.
         if update.revision > self._backend.newest:
             if update.revision < entry.start_revision:
                 return False
@@ -371,9 +389,10 @@ class WatchCall:
     def _lazy_responses(
         self, entry: _Entry, update: WatchResponse, sent: asyncio.Event
     ) -> Iterator[pb.WatchResponse]:
-        """A response or its fragments, as one item of the queue: clients expect nothing between.
+        """Build an update's response only when it is sent, and then set `sent`.
 
-        They are built only when they are sent. All watches share the update, but not the responses.
+        That saves memory, because watches share an update but each needs its own response. All
+        fragments form one item of the queue, because clients expect nothing between them.
         """
         yield from self._responses_of(entry, update)
         sent.set()
@@ -391,8 +410,9 @@ class WatchCall:
             header = backend.header(update.revision)
             events = event_messages(update.events)
             shared.last_watch_response = (update, pb.WatchResponse(header=header, events=events))
+        _, template = shared.last_watch_response
         whole = pb.WatchResponse()
-        whole.CopyFrom(shared.last_watch_response[1])
+        whole.CopyFrom(template)
         whole.watch_id = entry.number
         return _fragments(whole) if entry.wants_fragments else [whole]
 
@@ -428,7 +448,7 @@ class WatchCall:
             await self._report_progress()
 
     async def _report_progress(self) -> None:
-        """Report the revision that all watches have reached, never one below a sent event."""
+        """Report the revision that all watches have reached, once no sent event is newer."""
         for _ in range(PROGRESS_TRIES):
             wanted = self._backend.newest
             before = {entry: entry.updates for entry in self._watches.values()}
@@ -444,7 +464,7 @@ class WatchCall:
                 entries = self._watches.values()
                 newest = self._backend.newest
                 # After a reconnect, Go's client resumes all watches after the reported revision.
-                # One that starts in the future would then get events that it has not asked for.
+                # A watch that starts in the future would then get events from before its start.
                 if any(entry.start_revision > newest + 1 for entry in entries):
                     return
                 revision = min([newest, *(entry.revision for entry in entries)])
