@@ -1,7 +1,8 @@
 """`dwcp migrate`: move from etcd to DWCP while clients keep working.
 
-One store leads and orders all writes; the other follows it by a watch. At first etcd leads. At the
-cut-over the two change roles, and at a roll-back they change again.
+One store, the *leader*, executes all writes. The other store, the *follower*, gets a copy of each
+change through a watch. At first etcd leads. At the *cut-over* the two swap roles, and a *roll-back*
+swaps them again. Clients connect to a proxy in front of both stores.
 
 | module | what it does |
 |---|---|

@@ -1,7 +1,8 @@
-"""Keeps a migration from dropping authentication.
+"""Keeps a migration between etcd and DWCP from dropping authentication.
 
-Users cannot be copied: neither store shows its passwords. So each step that gives keys or clients
-to the other store first checks that this store refuses strangers too.
+Users cannot be copied, because neither store reveals its passwords. So before keys or clients move
+from the store in use (the leader) to the other store (the follower), the migration checks that the
+follower also requires a login.
 """
 
 from __future__ import annotations
@@ -15,7 +16,10 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.services.methods import METHODS
 
 _READS: Final = ("Authenticate", "AuthStatus", "Get", "List")
-CHANGES: Final = {one for one in METHODS if one.startswith("Auth.") and not one.endswith(_READS)}
+CHANGES: Final = {
+    name for name in METHODS if name.startswith("Auth.") and not name.endswith(_READS)
+}
+"""The methods that change users or roles."""
 NOT_COPIED: Final = (
     "a roll-back would undo this change of users or roles: make it in etcd and in DWCP directly, "
     "or run `dwcp migrate finish` first"
@@ -31,7 +35,7 @@ _HOW: Final = {
 
 
 async def check_protected(leader: EtcdApi, follower: EtcdApi) -> None:
-    """Refuse a follower that is open while the leader isn't. Raises MigrationError, DWCPError."""
+    """Raise MigrationError if only the leader requires a login. May also raise DWCPError."""
     if await _needs_login(leader) and not await _needs_login(follower):
         raise MigrationError(
             f"{leader.name} has authentication and {follower.name} doesn't, so anyone could read "
@@ -41,7 +45,7 @@ async def check_protected(leader: EtcdApi, follower: EtcdApi) -> None:
 
 async def check_cut_over(etcd: EtcdApi, dwcp: EtcdApi) -> None:
     """Refuse unless DWCP lets in the same users as etcd. Raises MigrationError, DWCPError."""
-    in_dwcp = await _users(dwcp)  # first, because this makes a gateway read its users again
+    in_dwcp = await _users(dwcp)  # this comes first, because it refreshes a gateway's cached users
     await check_protected(etcd, dwcp)
     if not await _needs_login(dwcp):
         return
@@ -50,7 +54,11 @@ async def check_cut_over(etcd: EtcdApi, dwcp: EtcdApi) -> None:
             "DWCP has authentication and etcd doesn't, so your programs would be locked out. Run "
             "`etcdctl auth disable` on a gateway, and enable it after `dwcp migrate finish`."
         )
-    if in_dwcp is not None and (missing := (await _users(etcd) or set()) - in_dwcp):
+    if in_dwcp is None:
+        return
+    in_etcd = await _users(etcd) or set()
+    missing = in_etcd - in_dwcp
+    if missing:
         raise MigrationError(
             f"these users of etcd don't exist in DWCP: {', '.join(sorted(missing))}. Point etcdctl "
             f"at a gateway, and create them with {_COMMANDS}. Then try again."
@@ -58,13 +66,18 @@ async def check_cut_over(etcd: EtcdApi, dwcp: EtcdApi) -> None:
 
 
 async def _needs_login(store: EtcdApi) -> bool:
-    """Try a read without a token. Auth.AuthStatus needs root, and ignores a user file's `*`."""
+    """True if the store refuses a read without a token.
+
+    Auth.AuthStatus would not do. It needs root, and it reports authentication as enabled even if a
+    gateway's user file admits everybody.
+    """
     try:
         await store.call("KV.Range", pb.RangeRequest(key=FIRST_KEY, count_only=True), "")
     except errors.Refused as refused:
         if refused.code in (Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED):
             return True
-        if refused.code != Code.PERMISSION_DENIED:  # the stranger got in, with other keys
+        # PERMISSION_DENIED means that the caller was admitted, but may read only other keys.
+        if refused.code != Code.PERMISSION_DENIED:
             raise
     return False
 
@@ -72,6 +85,7 @@ async def _needs_login(store: EtcdApi) -> bool:
 async def _users(store: EtcdApi) -> set[str] | None:
     """The names of a store's users, or None if the migration may not list them."""
     try:
-        return set((await store.call("Auth.UserList", pb.AuthUserListRequest())).users)
+        answer = await store.call("Auth.UserList", pb.AuthUserListRequest())
     except errors.Refused:
         return None
+    return set(answer.users)

@@ -1,7 +1,8 @@
-"""Calls of etcd's API over gRPC: the client's side of an HTTP/2 connection.
+"""A small gRPC client, with which `dwcp migrate` calls etcd or a DWCP gateway.
 
-It shares the frames, the flow control and the header compression with the gateway's server.
-With grpcio, the proxy cannot keep up with 1,000 writes a second (docs/design/dependencies.md).
+It reuses the frames, flow control and header compression of the gateway's HTTP/2 server. With
+grpcio, the migration's proxy cannot keep up with 1,000 writes a second
+(docs/design/dependencies.md).
 """
 
 from __future__ import annotations
@@ -39,13 +40,13 @@ CONNECT_S: Final = 2.0
 CALLS_MAX: Final = 2**29
 """The number of calls before a new connection is opened, because stream ids are limited."""
 INVALID_TOKEN: Final = "nobody"  # noqa: S105 no store accepts it
-"""A store without authentication ignores it."""
+"""A token that fails authentication. A store without authentication ignores it."""
 
 
 def tls_context(
     authority: Path | None = None, certificate: Path | None = None, key: Path | None = None
 ) -> ssl.SSLContext:
-    """A context from PEM files. Without `authority`, the system's are trusted. Raises OSError."""
+    """A client context from PEM files. By default it trusts the system's CAs. Raises OSError."""
     context = ssl.create_default_context(cafile=authority)
     if certificate is not None:
         context.load_cert_chain(certificate, key)
@@ -107,7 +108,8 @@ class ClientConnection(Http2Connection):
         system.keep_alive(transport)
         self._is_connected = True
         self.transport.write(PREFACE)
-        self._flush()  # if connecting is cancelled now, uvloop closes the transport without notice
+        # Flush now. If connecting is cancelled, uvloop closes the transport without telling us.
+        self._flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail all calls."""
@@ -126,7 +128,7 @@ class ClientConnection(Http2Connection):
 
     def open(self, head: bytes) -> Call:
         """Begin a call."""
-        self._last += 2 if self._last else 1
+        self._last += 2 if self._last else 1  # a client's streams are numbered 1, 3, 5, ...
         call = Call(self, self._last, {})
         self._streams[call.number] = call
         self._send(frame(HEADERS, END_HEADERS, call.number, head))
@@ -146,7 +148,8 @@ class ClientConnection(Http2Connection):
 
     def _on_block(self, number: int, block: bytes, *, ended: bool) -> None:
         stream = self._streams.get(number)
-        headers = self._decoder.decode(block, is_trailers=bool(stream.headers) if stream else ended)
+        is_trailers = ended if stream is None else bool(stream.headers)
+        headers = self._decoder.decode(block, is_trailers=is_trailers)
         if stream is None:
             return
         if headers is not None:
@@ -163,7 +166,7 @@ class ClientConnection(Http2Connection):
 
 
 class GrpcChannel:
-    """Calls to the first of several endpoints that can be reached.
+    """Sends calls to the first of several endpoints that can be reached.
 
     `endpoints` are URLs or HOST:PORT. `timeout_s` limits a call with one answer. `tls` is called
     for each connection, so that renewed files take effect.

@@ -1,4 +1,7 @@
-"""How to reach the two stores of a migration, and its proxy. This module is quick to import."""
+"""The addresses of a migration's two stores, and the client for its proxy's control port.
+
+The commands of `dwcp migrate` import this module when they start, so it avoids slow imports.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ from typing import Any, Final
 from dwcp_runtime.addresses import join_address
 
 TIMEOUT_S: Final = 600.0
-"""A comparison can take minutes."""
+"""How long to wait for the proxy's answer. Comparing all keys can take minutes."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,13 +1,14 @@
-"""Applies the leader's changes to the follower, in order, each exactly once.
+"""Keeps one store of a migration (the follower) equal to the store in use (the leader).
+
+It first copies all keys at one revision. Then it watches the leader, and applies each change in
+order.
 
 A key in the follower, POSITION, holds the leader's revision up to which the follower has all
-changes. It is written in the same transaction as the keys. After a crash of this program, of the
-leader or of the follower, it says where to continue. A file couldn't: it may be older or newer than
-the keys.
+changes. After any crash, copying continues from there. The key is written in the same transaction
+as the changes. A separate file could end up older or newer than the data.
 
-Nobody else may write to the follower. If the follower's revision shows that somebody did, or that
-keys were deleted because their lease ended while this program was stopped, all keys are compared
-and corrected before the changes continue.
+Nobody else may change the follower. Its revision shows if that has happened anyway, for example
+because a lease expired while this program was stopped. All keys are then compared and corrected.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ from dwcp_gateway.proto.kv_pb2 import Event
 POSITION: Final = OWN_KEYS + b"position"
 RETRY_S: Final = 0.5
 HISTORY_S: Final = 300.0
-"""Comparisons and reads need the follower's history for as long as they take."""
+"""How long the follower's history is kept. Running comparisons and reads still need it."""
 BYTES_WAITING_MAX: Final = 16 * 1024 * 1024
 _PERMANENT: Final = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _log = logging.getLogger(__name__)
@@ -51,13 +52,13 @@ _Changes = ResponseQueue[pb.WatchResponse | Exception]
 
 
 class Position(msgspec.Struct, frozen=True):
-    """`revision` is the leader's; 0 until all keys have been copied. `cluster` is its id."""
+    """The leader's cluster id, and its last copied revision (0 until all keys are copied)."""
 
     cluster: int
     revision: int = 0
 
     def operation(self) -> pb.RequestOp:
-        """The write of this position."""
+        """The operation that stores this position."""
         return key_copy.put(POSITION, msgspec.json.encode(self))
 
 
@@ -66,7 +67,10 @@ class _ChangedError(Exception):
 
 
 async def prepare(leader: EtcdApi, follower: EtcdApi) -> None:
-    """Check that one store may follow the other, and mark it. Raises MigrationError, DWCPError."""
+    """Check that the follower is empty, or already follows this leader, and create POSITION.
+
+    Raises MigrationError, errors.DWCPError.
+    """
     cluster = (await header_of(leader)).cluster_id
     stored = await follower.call("KV.Range", pb.RangeRequest(key=POSITION))
     if stored.kvs:
@@ -115,7 +119,7 @@ class Follower:
             while True:
                 try:
                     if self._reading is None:
-                        # Before each copy: keys must not reach a store that strangers can read.
+                        # Keys must never be copied to a store that anybody can read.
                         await check_protected(self._leader, self._follower)
                         if not await self._resume():
                             await self._copy()
@@ -156,14 +160,13 @@ class Follower:
             revision = self.own_revision
             await asyncio.sleep(HISTORY_S)
             if revision:
-                with suppress(errors.DWCPError):  # it's tried again with the next revision
+                with suppress(errors.DWCPError):  # the next round tries again
                     request = pb.CompactionRequest(revision=revision)
                     await self._follower.call("KV.Compact", request)
 
     def _handle_error(self, error: Exception) -> None:
-        if isinstance(error, _ChangedError) or (
-            isinstance(error, errors.DWCPError) and key_copy.was_compacted(error)
-        ):
+        was_compacted = isinstance(error, errors.DWCPError) and key_copy.was_compacted(error)
+        if was_compacted or isinstance(error, _ChangedError):
             self._compare_all = True
         elif isinstance(error, errors.Refused) and error.code in _PERMANENT:
             raise MigrationError(f"{error}: correct this, and start again") from error
@@ -176,8 +179,8 @@ class Follower:
         self.own_revision = own_revision
         self._written_at = own_revision
         self.problem = ""
-        advanced, self._advanced = self._advanced, asyncio.Event()
-        advanced.set()
+        self._advanced.set()
+        self._advanced = asyncio.Event()
 
     async def _resume(self) -> bool:
         """Read where to continue. False if all keys have to be compared first."""
@@ -188,7 +191,8 @@ class Follower:
             stored = await self._follower.call("KV.Range", pb.RangeRequest(key=POSITION))
         position = msgspec.json.decode(stored.kvs[0].value, type=Position)
         self._written_at = stored.kvs[0].mod_revision
-        if self._compare_all or not position.revision or stored.header.revision > self._written_at:
+        was_changed_by_others = stored.header.revision > self._written_at
+        if self._compare_all or not position.revision or was_changed_by_others:
             return False
         self._advance(position.revision, self._written_at)
         return True
@@ -201,7 +205,8 @@ class Follower:
         revision = await key_copy.copy_keys(
             self._leader, self._follower, self.leases, self.progress
         )
-        self._advance(revision, await self._write([self._position(revision)]))
+        own_revision = await self._write([self._position(revision)])
+        self._advance(revision, own_revision)
         self._compare_all = False
 
     async def _follow(self) -> None:
@@ -222,7 +227,7 @@ class Follower:
                     revision = answer.header.revision
                 if events:
                     await self._apply(events)
-                elif revision > self.revision:  # only hidden keys changed
+                elif revision > self.revision:  # the leader has a new revision without events
                     self._advance(revision, self.own_revision)
         finally:
             self.stop_listening()
@@ -237,7 +242,7 @@ class Follower:
             await waiting.put(error)
 
     async def _changes(self, start: int) -> AsyncGenerator[pb.WatchResponse, None]:
-        """The leader's changes, in order; always whole revisions. Raises errors.DWCPError."""
+        """Yield the leader's changes in order, in whole revisions. Raises errors.DWCPError."""
         create = pb.WatchCreateRequest(
             key=FIRST_KEY,
             range_end=ALL_AFTER,
@@ -249,7 +254,8 @@ class Follower:
             async for answer in answers:
                 if answer.canceled:
                     raise errors.Compacted(answer.compact_revision)
-                if not answer.created:  # that one has a revision which isn't reached yet
+                # The confirmation of the watch has the newest revision, but not yet its events.
+                if not answer.created:
                     yield answer
         raise errors.Indeterminate(f"{self._leader.name} ended the watch")
 
@@ -282,7 +288,7 @@ class Follower:
     async def _write(self, operations: Sequence[pb.RequestOp]) -> int:
         """Write if nobody else has moved the position. Returns the follower's revision.
 
-        A write whose answer was lost may still arrive: then the position has moved, and it fails.
+        The check also stops our own earlier write, if that arrives late after a timeout.
         """
         unmoved = pb.Compare(key=POSITION, target=pb.Compare.MOD, mod_revision=self._written_at)
         request = pb.TxnRequest(compare=[unmoved], success=operations)
@@ -311,11 +317,12 @@ async def copy_once(
         tasks = [following, asyncio.create_task(_report(follower, report, report_every_s))]
         try:
             newest = (await header_of(etcd)).revision
-            tasks.append(reaching := asyncio.create_task(follower.reached(newest)))
+            reaching = asyncio.create_task(follower.reached(newest))
+            tasks.append(reaching)
             await asyncio.wait((following, reaching), return_when=asyncio.FIRST_COMPLETED)
             if following.done():
                 following.result()  # raises the task's error
-            # If no key has changed since an earlier run, nothing has waited for the leases.
+            # If no key has changed since an earlier run, new leases may not have been copied yet.
             await follower.leases.copy_new()
             with comparing:
                 source, target = await asyncio.gather(

@@ -1,4 +1,7 @@
-"""Makes all keys of one store equal to another's, and compares both by hash.
+"""Copies all keys of a migration's source (the leader) to its target (the follower).
+
+A hash of each store's keys then shows whether they are equal. The keys under OWN_KEYS hold the
+migration's own state, and are neither copied nor hashed.
 
 Only differences are written, so an interrupted copy catches up quickly after a restart.
 """
@@ -23,7 +26,7 @@ from dwcp_gateway.proto.kv_pb2 import KeyValue
 OPERATIONS_MAX: Final = 120
 """The maximum per transaction. etcd and DWCP allow 128."""
 TRANSACTION_BYTES: Final = 1024 * 1024
-"""An operation that is larger is sent alone."""
+"""The size limit for one transaction. A larger operation is sent alone."""
 _LENGTHS: Final = struct.Struct(">LLq")
 
 
@@ -51,18 +54,19 @@ async def copy_keys(
 ) -> int:
     """Make the follower's keys equal to the leader's at one revision, which is returned.
 
-    Raises errors.DWCPError; with code OUT_OF_RANGE if the leader compacts that revision meanwhile.
+    Raises errors.DWCPError. Its code is OUT_OF_RANGE if the leader has compacted that revision.
     """
     revision = (await header_of(leader)).revision
     begin = FIRST_KEY
     async for page in pages(leader, revision):
-        progress.total = progress.total or page.count
+        if not progress.total:  # only the first page counts all keys
+            progress.total = page.count
         end = page.kvs[-1].key + b"\0" if page.more else ALL_AFTER
         current = [
             kv async for other_page in pages(follower, key=begin, end=end) for kv in other_page.kvs
         ]
-        for id_ in {kv.lease for kv in page.kvs}:
-            await leases.ensure(id_)
+        for lease_id in {kv.lease for kv in page.kvs}:
+            await leases.ensure(lease_id)
         changes = [change async for change in _differences(page.kvs, current, leases)]
         await asyncio.gather(
             *(follower.call("KV.Txn", pb.TxnRequest(success=part)) for part in split(changes))
@@ -101,15 +105,17 @@ def delete(key: bytes) -> pb.RequestOp:
 def split(operations: Sequence[pb.RequestOp]) -> Iterator[list[pb.RequestOp]]:
     """Split operations into parts that each fit into one transaction."""
     part: list[pb.RequestOp] = []
-    size = 0
+    part_bytes = 0
     for operation in operations:
-        bytes_ = operation.ByteSize()
-        if part and (len(part) >= OPERATIONS_MAX or size + bytes_ > TRANSACTION_BYTES):
+        operation_bytes = operation.ByteSize()
+        if part and (
+            len(part) >= OPERATIONS_MAX or part_bytes + operation_bytes > TRANSACTION_BYTES
+        ):
             yield part
             part = []
-            size = 0
+            part_bytes = 0
         part.append(operation)
-        size += bytes_
+        part_bytes += operation_bytes
     if part:
         yield part
 
@@ -146,7 +152,8 @@ async def digest(store: EtcdApi, revision: int = 0) -> Digest:
 async def is_empty(store: EtcdApi) -> bool:
     """True if a store has no keys. Raises errors.DWCPError."""
     request = pb.RangeRequest(key=FIRST_KEY, range_end=ALL_AFTER, count_only=True)
-    return bool((await store.call("KV.Range", request)).count == 0)
+    answer: pb.RangeResponse = await store.call("KV.Range", request)
+    return answer.count == 0
 
 
 def was_compacted(error: errors.DWCPError) -> bool:

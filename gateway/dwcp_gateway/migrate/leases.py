@@ -1,9 +1,12 @@
-"""Keeps the follower's leases equal to the leader's.
+"""Copies leases during a migration, from the store in use (the leader) to the other (the follower).
 
-A lease has the same id in both stores. The leader decides when it ends: until then, the follower's
-copy is renewed so that it never ends first, since that would delete keys that still exist. When the
-roles change, each copy has at least the time that was left, and at most a few seconds more. Only a
-lease that is older than the copy may get its full time again, as after an election in etcd.
+A lease has the same id in both stores, and only the leader decides when it ends. Leases cannot be
+watched, so this module polls them. It renews the follower's copy so that the copy never expires
+first, which would delete keys that still exist in the leader.
+
+When the stores swap roles, each copy has at least the time that the original had left, and usually
+only a few seconds more. A lease that was granted long before it was copied may get its full TTL
+again, as it would after an election in etcd.
 """
 
 from __future__ import annotations
@@ -57,10 +60,10 @@ class LeaseCopier:
             try:
                 await self.copy_new()
                 now_s = time.monotonic()
-                due = [id_ for id_, copy in self._copies.items() if copy.check_s <= now_s]
+                due = [lease_id for lease_id, copy in self._copies.items() if copy.check_s <= now_s]
                 await self._each(self._check, due)
             except errors.DWCPError:
-                pass  # the follower's changes fail too, and that is reported
+                pass  # copying the keys fails too, and reports the problem
             await asyncio.sleep(ROUND_S)
 
     async def copy_new(self) -> None:
@@ -69,68 +72,72 @@ class LeaseCopier:
         new = [lease.ID for lease in listed.leases if lease.ID not in self._copies]
         await self._each(self.ensure, new)
 
-    async def ensure(self, id_: int) -> int:
+    async def ensure(self, lease_id: int) -> int:
         """Grant the lease in the follower if needed. Returns its id, or 0 if it has ended."""
-        if id_ == 0 or id_ in self._copies:
-            return id_
-        lease = await self._time_to_live(self._leader, id_)
-        if lease.grantedTTL == 0:  # no such lease; TTL is also 0 in a lease's last second
+        if lease_id == 0 or lease_id in self._copies:
+            return lease_id
+        lease = await self._time_to_live(self._leader, lease_id)
+        # This means that the lease is gone. `TTL` cannot tell: it is 0 in the last second, too.
+        if lease.grantedTTL == 0:
             return 0
         ttl_s = lease.grantedTTL
         try:
-            request = pb.LeaseGrantRequest(ID=id_, TTL=ttl_s)
+            request = pb.LeaseGrantRequest(ID=lease_id, TTL=ttl_s)
             await self._follower.call("Lease.LeaseGrant", request)
         except errors.Refused as refused:
             if refused.code != Code.FAILED_PRECONDITION:
                 raise
-            await self._renew(id_)
+            await self._renew(lease_id)  # the follower already has the lease
         now_s = time.monotonic()
-        self._copies[id_] = _Copy(ttl_s, now_s + ttl_s, now_s + min(ttl_s / 4, SPARE_S))
-        return id_
+        self._copies[lease_id] = _Copy(
+            ttl_s, ends_s=now_s + ttl_s, check_s=now_s + min(ttl_s / 4, SPARE_S)
+        )
+        return lease_id
 
-    async def _check(self, id_: int) -> None:
-        """Renew a copy if the leader's lease was renewed, and end it after the leader's."""
-        copy = self._copies[id_]
+    async def _check(self, lease_id: int) -> None:
+        """Renew a copy if the original was renewed. Revoke it if the original has ended."""
+        copy = self._copies[lease_id]
         if copy.gone_at:
-            if self._reached(copy.gone_at):  # its keys are gone: this deletes nothing else
-                del self._copies[id_]
-                await self._revoke(id_)
+            # Wait until the deletion of its keys has been copied, so that revoking deletes no key.
+            if self._reached(copy.gone_at):
+                del self._copies[lease_id]
+                await self._revoke(lease_id)
             return
-        lease = await self._time_to_live(self._leader, id_)
+        lease = await self._time_to_live(self._leader, lease_id)
         now_s = time.monotonic()
         if lease.grantedTTL == 0:
             copy.gone_at = (await header_of(self._leader)).revision
             if copy.ends_s - now_s < copy.ttl_s / 2:
-                await self._renew(id_)
+                await self._renew(lease_id)
             return
         if copy.ends_s < now_s + lease.TTL + SPARE_S:
-            if not await self._renew(id_):
-                del self._copies[id_]
+            if not await self._renew(lease_id):
+                del self._copies[lease_id]
                 return
             copy.ends_s = now_s + copy.ttl_s
         copy.check_s = now_s + min(CHECK_S_MAX, copy.ttl_s / 4, (copy.ends_s - now_s) / 2)
 
-    async def _time_to_live(self, store: EtcdApi, id_: int) -> pb.LeaseTimeToLiveResponse:
-        request = pb.LeaseTimeToLiveRequest(ID=id_)
+    async def _time_to_live(self, store: EtcdApi, lease_id: int) -> pb.LeaseTimeToLiveResponse:
+        request = pb.LeaseTimeToLiveRequest(ID=lease_id)
         lease: pb.LeaseTimeToLiveResponse = await store.call("Lease.LeaseTimeToLive", request)
         return lease
 
-    async def _renew(self, id_: int) -> bool:
-        """False if the lease doesn't exist in the follower."""
-        request = pb.LeaseKeepAliveRequest(ID=id_)
+    async def _renew(self, lease_id: int) -> bool:
+        """Renew the follower's copy. Returns False if the follower does not have the lease."""
+        request = pb.LeaseKeepAliveRequest(ID=lease_id)
         answer = await first(self._follower, "Lease.LeaseKeepAlive", request)
         return bool(answer.TTL > 0)
 
-    async def _revoke(self, id_: int) -> None:
+    async def _revoke(self, lease_id: int) -> None:
         try:
-            await self._follower.call("Lease.LeaseRevoke", pb.LeaseRevokeRequest(ID=id_))
+            await self._follower.call("Lease.LeaseRevoke", pb.LeaseRevokeRequest(ID=lease_id))
         except errors.Refused as refused:
             if refused.code != Code.NOT_FOUND:
                 raise
 
     async def _each(self, work: Callable[[int], Awaitable[object]], ids: Iterable[int]) -> None:
-        async def limited(id_: int) -> None:
+        async def limited(lease_id: int) -> None:
             async with self._limit:
-                await work(id_)
+                await work(lease_id)
 
-        await asyncio.gather(*(limited(id_) for id_ in ids))
+        await asyncio.gather(*(limited(lease_id) for lease_id in ids))

@@ -1,14 +1,16 @@
-"""Serves etcd's API in front of two stores, and changes which of them leads.
+"""The proxy of `dwcp migrate`: serves etcd's API in front of etcd and DWCP, and switches over.
 
-The leader answers all writes, so it alone orders them and decides transactions. The follower gets
-the leader's changes through a watch.
+One store, the leader, executes all writes. The other, the follower, gets them through a watch.
 
-- etcd leads: clients don't depend on DWCP. To go back, nothing has to change.
-- DWCP leads: a write is answered when etcd has it too. So nothing is lost by going back to etcd,
-  even if DWCP has failed. If etcd fails, writes continue, and going back has to wait for it.
+    etcd leads  -- cut_over -->  DWCP leads  -- finish -->  etcd is no longer updated
+                <-- roll_back --
 
-To change the roles, writes pause until both stores are equal. Then the new roles are written into
-etcd; that write decides. A crash before it leaves the old roles, a crash after it the new ones.
+While etcd leads, clients don't depend on DWCP. While DWCP leads, a write is answered only when etcd
+has it too. So a roll-back loses nothing, even if DWCP has failed. If etcd fails, writes continue
+without it, and a roll-back is refused until etcd has caught up.
+
+To swap the roles, writes pause until both stores are equal. Then the new roles are written into
+etcd. That write is the commit point: a restarted proxy continues with the roles that it finds.
 """
 
 from __future__ import annotations
@@ -50,7 +52,10 @@ FOLLOW_S: Final = 5.0
 RETRY_S: Final = 0.1
 RESTART_S: Final = 5.0
 UNSEEN_REVISIONS: Final = 100_000
-"""More than a failed leader can have shown in watches after its last known revision."""
+"""How many revisions a roll-back skips if DWCP has failed.
+
+Watches may have shown DWCP's later revisions to clients, and revisions must never go back.
+"""
 BLOCKING: Final = {"Lock.Lock", "Election.Campaign"}
 """These methods can block as long as another client holds a lock."""
 LEADER_CHANGED: Final = "etcdserver: request timed out, possibly due to previous leader failure"
@@ -96,7 +101,7 @@ class Proxy:
         if stored.kvs:
             record = msgspec.json.decode(stored.kvs[0].value, type=LeaderRecord)
         if record.leader == "etcd":
-            with suppress(errors.DWCPError):  # clients don't need DWCP yet: it's tried again
+            with suppress(errors.DWCPError):  # clients don't need DWCP yet; the follower retries
                 await prepare(self._etcd, self._dwcp)
         self._begin(record)
         return self
@@ -117,7 +122,8 @@ class Proxy:
                 await header_of(self.roles.leader)  # a linearizable read needs a quorum
                 self.presence.confirm()
 
-        async with asyncio.TaskGroup() as asking:  # a slow answer counts, and delays no other
+        # Each check has its own task, so a slow one does not delay the next.
+        async with asyncio.TaskGroup() as asking:
             while True:
                 asking.create_task(ask())
                 await self.presence.tick()
@@ -147,7 +153,8 @@ class Proxy:
             if roles is self.roles:  # otherwise the answer may be stale: ask the new leader
                 break
         if method == "Cluster.MemberList":
-            for member in answer.members:  # clients that look for other endpoints must stay here
+            # Advertise only the proxy. Otherwise clients that discover endpoints would bypass it.
+            for member in answer.members:
                 is_reached = member.clientURLs or answer.header.member_id == member.ID
                 member.clientURLs[:] = self.presence.urls(dialed) if is_reached else []
         return roles.revisions.for_client(answer)
@@ -252,7 +259,7 @@ class Proxy:
                     follower.stop_listening()
 
     async def _cut_over(self, last: int, cluster: int, follower: Follower) -> None:
-        """Record the new roles and switch to them. `cluster` is DWCP's id."""
+        """Record that DWCP leads, and switch. `last` is etcd's revision, `cluster` is DWCP's id."""
         floor = self.follower.own_revision
         revisions = self.roles.revisions
         record = LeaderRecord("DWCP", revisions.offset + last, floor)
@@ -280,7 +287,7 @@ class Proxy:
                 return
             if self.finished:
                 raise MigrationError("the migration is finished: etcd no longer has all writes")
-            with suppress(TimeoutError, errors.DWCPError):  # only to make the pause shorter
+            with suppress(TimeoutError, errors.DWCPError):  # catching up now shortens the pause
                 async with asyncio.timeout(CATCH_UP_BEFORE_S):
                     await self._make_equal()
             await _compact(self._etcd, self.follower.own_revision)
@@ -301,17 +308,22 @@ class Proxy:
                 await self._roll_back(last)
 
     async def _roll_back(self, last: int) -> None:
-        seen = last or max(self.follower.revision, self._answered) + UNSEEN_REVISIONS
+        """Record that etcd leads, and switch. `last` is DWCP's revision, or 0 if it has failed."""
+        highest_known = max(self.follower.revision, self._answered)
+        seen = last or highest_known + UNSEEN_REVISIONS
         offset = self.roles.revisions.offset + seen
         self.roles.abandoned = not last
         await self._stop_following()
         recorded = 0
         record = LeaderRecord()
-        while recorded != record.floor or not recorded:  # a late write of the follower may arrive
+        # The record must contain the revision of its own write. A late write of the stopped
+        # follower can take that revision, so repeat until they match.
+        while recorded != record.floor or not recorded:
             header = await _until_answered(header_of, self._etcd)
             record = LeaderRecord("etcd", offset, header.revision + 1)
             recorded = await self._record(record, Position(0, last))
-        await self._change(record, last, Position(header.cluster_id, recorded) if last else None)
+        position = Position(header.cluster_id, recorded) if last else None
+        await self._change(record, last, position)
 
     async def finish(self) -> None:
         """Stop copying writes to etcd. Raises MigrationError if DWCP doesn't lead."""
@@ -322,14 +334,15 @@ class Proxy:
             record = LeaderRecord("DWCP", revisions.offset, revisions.floor, finished=True)
             self.finished = True
             await self._stop_following()
-            with suppress(TimeoutError):  # etcd may have failed: then this is the reason to finish
+            with suppress(TimeoutError):  # finishing must work even if etcd has failed
                 async with asyncio.timeout(FOLLOW_S):
                     await self._record(record, Position(0))
 
     async def compare(self) -> tuple[key_copy.Digest, key_copy.Digest]:
-        """The leader's and the follower's keys at one moment, by hash. Raises errors.DWCPError."""
+        """Hash the keys of both stores at matching revisions. Raises errors.DWCPError."""
         async with asyncio.timeout(CATCH_UP_S):
-            await self.follower.reached((await header_of(self.roles.leader)).revision)
+            header = await header_of(self.roles.leader)
+            await self.follower.reached(header.revision)
         revision = self.follower.revision
         own_revision = self.follower.own_revision
         return await asyncio.gather(
@@ -374,7 +387,8 @@ class Proxy:
         old = self.roles
         await self._stop_following()
         self._begin(record, position, follower)
-        old.last, old.next = last, self.roles
+        old.last = last
+        old.next = self.roles
         old.moved.set()
 
     def _begin(
@@ -396,7 +410,7 @@ class Proxy:
 
     async def _follow(self, follower: Follower, position: Position | None) -> None:
         if position is not None:
-            with suppress(errors.DWCPError):  # without it, all keys are compared
+            with suppress(errors.DWCPError):  # without a position, the follower compares all keys
                 write = pb.TxnRequest(success=[position.operation()])
                 await self.roles.follower.call("KV.Txn", write)
         while True:
@@ -415,9 +429,10 @@ class Proxy:
 
 
 async def _compact(store: EtcdApi, revision: int) -> pb.ResponseHeader:
-    """Compact the future leader, whose revisions so far no client has seen.
+    """Compact the future leader, and return its newest header.
 
-    It then refuses clients' old revisions (revisions.py). Returns its newest header.
+    Its history has other revision numbers than clients have seen. After the compaction, a request
+    for an old revision fails instead of returning wrong data (see revisions.py).
     """
     request = pb.CompactionRequest(revision=revision)
     try:

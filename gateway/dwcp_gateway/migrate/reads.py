@@ -1,11 +1,10 @@
-"""Reads that DWCP answers before it leads.
+"""Sends a share of the reads to DWCP during a migration, while etcd still executes all writes.
 
-Until the cut-over, revisions are etcd's, and clients use them in transactions. So etcd still says
-which keys a range has, with their revisions, and DWCP adds the values. If DWCP has other keys or is
-late, etcd answers alone, and the read is counted.
+At this stage etcd is the leader, and DWCP is the follower that holds a copy. Clients use etcd's
+revisions in their transactions, so a read takes the keys and revisions from etcd, and only the
+values from DWCP. If DWCP is late or has different keys, etcd answers alone.
 
-A read is as fresh as in etcd: it first asks for etcd's newest revision, and waits until DWCP has
-it.
+Such a read is never stale: it first asks for etcd's newest revision, and waits until DWCP has it.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ class MovedReads:
         self.different = 0
         self._share = 0
         self._next: asyncio.Task[int] | None = None
-        """Requests the newest revision as soon as the previous request is answered."""
+        """The next request for the newest revision. It is sent when `_last` has been answered."""
         self._last: asyncio.Task[int] | None = None
 
     def chooses(self, request: pb.RangeRequest) -> bool:
@@ -95,18 +94,22 @@ class MovedReads:
     async def _ask(self, leader: EtcdApi, before: asyncio.Task[int] | None) -> int:
         if before is not None:
             await asyncio.wait([before])
-        self._last, self._next = self._next, None
-        return (await header_of(leader)).revision
+        # From here on, new reads need a new request: this one's answer could be too old for them.
+        self._last = self._next
+        self._next = None
+        header = await header_of(leader)
+        return header.revision
 
 
 def _is_plain(request: pb.RangeRequest) -> bool:
-    """True for a read of the newest values, in key order, that cannot include our own keys."""
-    everything = request.range_end == ALL_AFTER or request.range_end > OWN_KEYS
+    """True for a read of the newest values in key order, unless it spans the migration's state."""
+    ends_after_own_keys = request.range_end == ALL_AFTER or request.range_end > OWN_KEYS
+    spans_own_keys = request.key <= OWN_KEYS and ends_after_own_keys
     return not (
         request.revision
         or request.keys_only
         or request.count_only
         or request.sort_target != pb.RangeRequest.KEY
         or is_filtered(request)
-        or (everything and request.key <= OWN_KEYS)
+        or spans_own_keys
     )

@@ -1,9 +1,12 @@
-"""The revisions that clients see after the two stores have changed roles.
+"""Translates revisions after a migration has moved clients to another store, the new leader.
 
-Each store counts its own revisions. Clients must never see one go back, and an old one must never
-match a key that has changed since. So when the roles change, `offset` becomes the last revision
-that clients have seen, and is added to all revisions of the new leader. `floor` is the new leader's
-own revision at that moment. Its history is compacted just before.
+Each store counts its own revisions. But clients must never see the revision go back, and an old
+revision must never match a key that has changed since. Two numbers are fixed at the change:
+
+- `offset` is the last revision that clients have seen. It is added to the new leader's revisions.
+- `floor` is the new leader's own revision. Its older history is compacted.
+
+For example, if etcd is at 500 and DWCP at 40, clients see DWCP's next write as revision 541.
 
 To a client it looks as if the store had been compacted at the moment of the change. etcd does the
 same when it restores a snapshot with --bump-revision and --mark-compacted:
@@ -58,13 +61,16 @@ class Revisions:
             return revision
         if revision == self.offset:
             return self.floor
-        return max(revision - self.offset, 0) or 1  # compacted, so the leader refuses it
+        if revision < self.offset:
+            return 1  # this revision is compacted, so the leader refuses it
+        return revision - self.offset
 
     def for_leader(self, request: Message) -> Message:
         """The request, with the leader's revisions. Raises errors.Refused."""
         if not self.offset:
             return request
-        original, request = request, type(request)()
+        original = request
+        request = type(original)()
         request.CopyFrom(original)
         match request:
             case pb.RangeRequest():
@@ -102,20 +108,26 @@ class Revisions:
                     self._txn(operation.request_txn)
 
     def _compared(self, asked: int, result: int) -> int:
-        """The revision to compare with in the leader. A missing key has 0, others more than 1."""
-        if asked <= 0 or asked > self.offset:
-            return max(asked - self.offset, min(asked, 0))
+        """Translate the revision in a comparison. `result` is the comparison's operator."""
+        if asked <= 0:
+            return asked
+        if asked > self.offset:
+            return asked - self.offset
+        # The revision is from before the change, so every existing key must count as newer. In the
+        # leader, a missing key has revision 0, and an existing key has at least 2.
         if result == pb.Compare.LESS:
             return 1  # true only if the key doesn't exist
         if result == pb.Compare.GREATER:
             return 0  # true if the key exists
-        return -1  # not equal to any
+        return -1  # equal to no key's revision
 
 
 def _add(message: Message, offset: int) -> None:
+    """Add the offset to every revision that is set in a message, or in its nested messages."""
     for field, value in message.ListFields():
         if field.message_type is not None:
-            for one in value if field.is_repeated else (value,):
-                _add(one, offset)
+            children = value if field.is_repeated else (value,)
+            for child in children:
+                _add(child, offset)
         elif field.name in _FIELDS:
             setattr(message, field.name, value + offset)

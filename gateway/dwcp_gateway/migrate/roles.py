@@ -1,7 +1,7 @@
-"""Which of the two stores leads.
+"""Records which store of a migration executes writes (the leader), and which holds a copy.
 
-etcd stores this in the key LEADER, because it takes part in every change of the roles, even if DWCP
-has failed. Without the key, etcd leads and has never been changed by the migration.
+The record is kept in etcd, under the key LEADER, because a roll-back must work even if DWCP has
+failed. If the key is missing, etcd leads, and the roles have never changed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,11 @@ Name = Literal["etcd", "DWCP"]
 
 
 class LeaderRecord(msgspec.Struct, frozen=True):
-    """The value of the key LEADER. Once the migration is `finished`, etcd no longer follows."""
+    """The value of the key LEADER.
+
+    `offset` and `floor` translate the leader's revisions for clients (see `Revisions`). Once the
+    migration is `finished`, writes are no longer copied to etcd.
+    """
 
     leader: Name = "etcd"
     offset: int = 0
@@ -30,13 +34,13 @@ class LeaderRecord(msgspec.Struct, frozen=True):
 
 @dataclass(eq=False)
 class Roles:
-    """The stores in their roles, from one change to the next."""
+    """The current leader and follower. Each change of the roles creates a new object."""
 
     leader: EtcdApi
     follower: EtcdApi
     revisions: Revisions
     moved: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when the roles have changed again. Then these are obsolete."""
+    """Set when the roles have changed, and `next` has replaced this object."""
     last: int = 0
     """The leader's last revision in this role; 0 if unknown after a failure."""
     next: Roles | None = None

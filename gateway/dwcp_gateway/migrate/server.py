@@ -1,4 +1,7 @@
-"""The proxy's port, with etcd's API, and the port on which `dwcp migrate` controls it.
+"""Runs the proxy of `dwcp migrate`, which stands between clients and the stores etcd and DWCP.
+
+One port serves etcd's API. It reuses the gateway's servers, with handlers that call the proxy.
+A second port lets the commands of `dwcp migrate` control the migration:
 
     GET  /status
     POST /reads?percent=N   let DWCP answer a part of the reads
@@ -49,7 +52,7 @@ class _Clients(Backends):
         self.health = Health(self._check)
         self.presence = proxy.presence
 
-    async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 both alike
+    async def _check(self, *, serializable: bool) -> Checked:  # noqa: ARG002 one check serves both
         try:
             await header_of(self._proxy.roles.leader)
         except errors.DWCPError as error:
@@ -103,9 +106,9 @@ class MigrationStatus(msgspec.Struct, frozen=True):
 
     leader: the store that answers writes, `etcd` or `DWCP`
     following: the other store has all keys, and gets changes as they happen
-    lag: revisions that it doesn't have yet
-    progress: how far the copy is, if it isn't following
-    problem: why it isn't following, or that the leader doesn't answer
+    lag: the number of revisions that the other store doesn't have yet
+    progress: how far the first copy of all keys has come
+    problem: why copying has stopped, or that the leader doesn't answer
     reads_*: the share of reads that DWCP answers before it leads, and how they ended
     pause_ms: how long writes waited at the last cut-over or roll-back
     """
@@ -193,9 +196,11 @@ async def _control(proxy: Proxy, request: web.Request) -> web.Response:
     if "Origin" in request.headers:
         raise web.HTTPForbidden(text="web pages can't control a migration")
     try:
-        code, body = 200, await _take_step(proxy, request)
+        body = await _take_step(proxy, request)
+        code = 200
     except (MigrationError, errors.DWCPError, TimeoutError) as error:
-        code, body = 409, {"error": str(error) or "a store didn't answer in time"}
+        body = {"error": str(error) or "a store didn't answer in time"}
+        code = 409
     return web.json_response(body=msgspec.json.encode(body), status=code)
 
 

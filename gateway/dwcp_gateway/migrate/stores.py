@@ -1,4 +1,8 @@
-"""The two stores of a migration, both with etcd's API."""
+"""Gives a migration one interface, `EtcdApi`, to both of its stores: etcd and DWCP.
+
+`RemoteStore` calls etcd or a DWCP gateway over gRPC. `LocalStore` runs the gateway's handlers in
+this process. The helpers at the end work with both.
+"""
 
 from __future__ import annotations
 
@@ -28,11 +32,11 @@ OWN_KEYS: Final = b"dwcp-migrate/"
 TIMEOUT_MS: Final = 7000
 PAGE_KEYS: Final = 1000
 PROGRESS_NOTIFY_MS: Final = 2000
-"""A compaction can add a revision without events. The follower learns of it only in this way."""
+"""How often an idle watch reports the revision. A compaction can add a revision without events."""
 PAGE_BYTES: Final = 4 * 1024 * 1024
 
 OBJECT_BYTES: Final = 16 * 1024
-"""The least that an item counts, so that their number is limited, too."""
+"""Each queued item counts as at least this large, which also limits the number of items."""
 
 _Item = TypeVar("_Item")
 
@@ -48,8 +52,8 @@ class BadTlsFilesError(Exception):
 class EtcdApi(Protocol):
     """Answers etcd's methods, named Service.Method. Both functions raise errors.DWCPError.
 
-    `token` is the caller's, empty for a caller without one, and None for the migration's own calls.
-    Without `limited`, a call may wait for as long as its caller does.
+    `token` is the token of the proxy's caller, or "" if it has none. The migration's own calls pass
+    None. With `limited=False`, a call has no timeout.
     """
 
     name: str
@@ -66,7 +70,7 @@ class EtcdApi(Protocol):
 
 
 class RemoteStore:
-    """etcd, or a gateway. `user` is (name, password), for the migration's own calls.
+    """A store that is reached over gRPC. The migration logs in as `user`: (name, password).
 
     With `has_certificate`, a call without a token would have the rights of the certificate's user.
     So a caller without a token gets an invalid one.
@@ -115,13 +119,17 @@ class RemoteStore:
                 yield answer
 
     def _sent(self, token: str | None) -> str:
-        return "" if token is None else token or self._no_token
+        """The token to send to the store."""
+        if token is None:
+            return ""
+        return token or self._no_token
 
     async def _log_in(self) -> None:
         assert self._user is not None, "there is a user"
         name, password = self._user
         request = pb.AuthenticateRequest(name=name, password=password)
-        self._token = (await self._channel.call("Auth.Authenticate", request)).token
+        answer = await self._channel.call("Auth.Authenticate", request)
+        self._token = answer.token
 
 
 class LocalStore:
@@ -136,14 +144,17 @@ class LocalStore:
     ) -> Any:
         """See EtcdApi. The client has its own time limit."""
         del limited
-        return await UNARY[method][0](await self._backend(method, token), request)
+        handler, _ = UNARY[method]
+        backend = await self._backend(method, token)
+        return await handler(backend, request)
 
     async def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
     ) -> AsyncGenerator[Any, None]:
         """See EtcdApi."""
         backend = await self._backend(method, token)
-        async with aclosing(STREAMS[method][0](backend, requests)) as answers:
+        handler, _ = STREAMS[method]
+        async with aclosing(handler(backend, requests)) as answers:
             async for answer in answers:
                 yield answer
 
@@ -200,7 +211,7 @@ async def header_of(store: EtcdApi) -> pb.ResponseHeader:
 async def pages(
     store: EtcdApi, revision: int = 0, key: bytes = FIRST_KEY, end: bytes = ALL_AFTER
 ) -> AsyncGenerator[pb.RangeResponse, None]:
-    """All keys of an interval at one revision. `count` of a page includes the keys after it."""
+    """Yield an interval's keys in pages, at one revision. A page's `count` includes later pages."""
     limit = PAGE_KEYS
     while True:
         page = await store.call(
@@ -211,11 +222,13 @@ async def pages(
             return
         revision = revision or page.header.revision
         key = page.kvs[-1].key + b"\0"
-        limit = min(PAGE_KEYS, max(1, limit * PAGE_BYTES // max(page.ByteSize(), 1)))
+        # Choose the number of keys so that the next page has about PAGE_BYTES.
+        fitting_keys = limit * PAGE_BYTES // max(page.ByteSize(), 1)
+        limit = min(PAGE_KEYS, max(1, fitting_keys))
 
 
 class ResponseQueue(Generic[_Item]):
-    """Is full from `bytes_max` on. Items must not change while they wait."""
+    """A queue that is full when its items reach `bytes_max`. Queued items must not be changed."""
 
     def __init__(self, bytes_max: int) -> None:
         self._items = asyncio.Queue[_Item]()

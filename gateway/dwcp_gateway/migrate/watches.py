@@ -1,8 +1,11 @@
-"""Watches that continue when the stores change roles.
+"""Keeps clients' watches running when a migration's proxy switches between etcd and DWCP.
 
-The old leader first delivers everything up to the change. Then each watch is created again in the
-new leader, from the revision after the change. Clients notice nothing but a jump in revisions.
-A client that has logged in has to connect again, because its token is the old leader's.
+The proxy relays each watch stream to the leader, which is the store that executes writes. When the
+leader changes, the old leader first delivers all events up to the change. Then each watch is
+created again in the new leader. Clients notice nothing but a jump in revisions, with two exceptions:
+
+- If the old leader fails to deliver everything, the watches are cancelled as compacted.
+- A client that has logged in has to connect again, because only the old leader knows its token.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ async def watch(
 
 
 class _Relay:
-    """One client's stream. All requests that it keeps have the revisions that clients see."""
+    """Relays one client's stream. It stores requests with the client's revisions, untranslated."""
 
     def __init__(self, roles: Roles, token: str) -> None:
         self._roles = roles
@@ -54,7 +57,7 @@ class _Relay:
         self._watches: dict[int, pb.WatchCreateRequest] = {}
         self._unanswered: deque[pb.WatchCreateRequest] = deque()
         self._created_again = 0
-        """How many of the next watches the client already has."""
+        """The number of re-created watches whose confirmation must be hidden from the client."""
         self._progress_asked = False
         self._requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
         self._answers: _Answers = ResponseQueue(BYTES_WAITING_MAX)
@@ -83,7 +86,7 @@ class _Relay:
             await self._answers.put(error)
 
     async def answers(self) -> AsyncGenerator[pb.WatchResponse, None]:
-        """The leader's answers, until it has delivered all that it had before a change."""
+        """Yield the leader's answers. After a change of roles, end with its last event."""
         tasks = [asyncio.create_task(work) for work in (self._pump(), self._drain())]
         try:
             while (answer := await self._answers.get()) is not None:
@@ -105,16 +108,19 @@ class _Relay:
         """Create the watches again in the next leader, or cancel them if something is missing."""
         roles = self._roles.next
         assert roles is not None, "the roles have moved"
-        self._roles, complete, self._complete = roles, self._complete, True
-        self._requests, self._answers = asyncio.Queue(), ResponseQueue(BYTES_WAITING_MAX)
+        self._roles = roles
+        complete = self._complete
+        self._complete = True
+        self._requests = asyncio.Queue()
+        self._answers = ResponseQueue(BYTES_WAITING_MAX)
         first = roles.revisions.floor + 1
         if complete and self._token:
             # The new leader doesn't know the token. The client logs in, and continues from here.
             header = pb.ResponseHeader(revision=roles.revisions.offset + roles.revisions.floor)
             yield pb.WatchResponse(header=header, watch_id=EVERY_WATCH)
         elif complete:
+            # The id 0 lets the server choose. That watch goes first, so that it gets 0 again.
             for number, create in sorted(self._watches.items()):
-                # the server chooses 0 for the first one, which can't be asked for
                 again = pb.WatchCreateRequest()
                 again.CopyFrom(create)
                 again.watch_id = number
@@ -173,7 +179,7 @@ class _Relay:
             await answers.put(error)
 
     async def _drain(self) -> None:
-        """After a change, ask whether all watches have delivered everything."""
+        """After a change of roles, keep asking the old leader how far its watches have come."""
         await self._roles.moved.wait()
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S if self._roles.last else 0):
@@ -185,6 +191,7 @@ class _Relay:
         await self._answers.put(None)
 
     def _is_last(self, answer: pb.WatchResponse) -> bool:
+        """True for the progress report that shows that the old leader has delivered everything."""
         return (
             self._roles.moved.is_set()
             and answer.watch_id == EVERY_WATCH
@@ -213,7 +220,7 @@ class _Relay:
                 return None
             self._progress_asked = False
         if self._roles.moved.is_set() and answer.header.revision > self._roles.last:
-            # the old leader already follows the new one
+            # Later events are only copies of the new leader's writes, which it delivers itself.
             old = [event for event in answer.events if event.kv.mod_revision <= self._roles.last]
             if not old and not answer.created and not answer.canceled:
                 return None
