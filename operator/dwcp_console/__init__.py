@@ -1,4 +1,4 @@
-"""The web console: a cluster in the browser. A gateway serves it under /console.
+"""The web console, which shows a cluster in the browser. A gateway serves it under /console.
 
     overview.py   pure: turns reports into the overview that the page draws
     timeline.py   pure: the events, from the chain of epochs and from the overviews

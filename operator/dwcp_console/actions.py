@@ -1,4 +1,8 @@
-"""The messages about actions, which change a cluster. The operator's package implements them."""
+"""The web console's interface for actions that change a cluster, such as scaling it.
+
+The page lists the offered actions, shows a preview of the chosen one, and then applies it. This
+module defines the JSON messages for those steps. dwcp_operator implements them.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,10 @@ Kind = Literal["scale", "replace", "hand-over", "mode", "backup"]
 
 
 class Action(Struct, frozen=True):
-    """A requested change. To apply it, `basis` must come from a preview that is still valid."""
+    """A requested change.
+
+    To apply it, copy `basis` from its preview. The change is refused if that preview is outdated.
+    """
 
     kind: Kind
     value: Annotated[str, Meta(max_length=253)] = ""

@@ -1,4 +1,7 @@
-"""Who made the changes in a key's history, and when. Only those who may audit see this."""
+"""Looks up who changed a key and when, for the key's history in the web console.
+
+The answers come from the cluster's audit trail, so the user needs the permission `audit`.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +18,12 @@ from dwcp_runtime.trail_wording import owner_text
 
 
 class Author(Struct, frozen=True, rename="camel"):
-    """Who made a change. `user` is the client's claim, and `at_ms` the leader's.
+    """Who made a change.
 
-    `owner` had granted the lease whose end deleted the key. An expiry has no `client`.
+    client: the client that sent the request; empty if a lease expired
+    user: the user that the client says it acted for
+    owner: the owner of the lease, if the key was deleted because its lease ended
+    at_ms: the time of the change by the clock of the cluster's leader
     """
 
     client: str
@@ -28,8 +34,9 @@ class Author(Struct, frozen=True, rename="camel"):
 
 async def authors_of(backend: Backend, key: bytes) -> dict[int, Author | None]:
     """The author of each revision in a key's history, or None if the trail no longer has it."""
-    # The members know only the gateway's client, which users with fewer rights share.
-    if not (await session_of(backend)).audit:
+    # The members check only the gateway's client, which may have more rights than this user.
+    session = await session_of(backend)
+    if not session.audit:
         deny()
     _, history = await backend.ask(HistoryRequest(key, HISTORY_MAX), HistoryResponse)
     revisions = [change.kv.mod_revision for change in history.changes]

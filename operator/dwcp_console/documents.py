@@ -1,9 +1,12 @@
-"""Documents that several browser windows edit together.
+"""Lets several browser windows of the web console edit a document together.
 
-Each client of this gateway has one replica of a document in memory, which syncs with the members.
-All windows of its users share that replica. A window sends an edit of a text together with the
-version that it has seen. Its positions then name elements of that version, so that the edit is
-applied at the right place, whatever others have typed since.
+A document is a CRDT: its copies (replicas) merge concurrent edits. Each client of this gateway
+keeps one replica in memory, which syncs with the cluster. All windows of its users share it.
+
+The browser has no CRDT. It sends an edit of a text as a position and the version that it has seen.
+In the CRDT, each character is an *element* with its own number. We remember the elements of recent
+versions, and translate the position into an element. So the edit lands in the right place, whatever
+others have typed since.
 """
 
 from __future__ import annotations
@@ -15,7 +18,6 @@ from collections import OrderedDict, deque
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -56,11 +58,11 @@ NAMES_MAX: Final = 100
 
 Path = Annotated[tuple[str, ...], Meta(min_length=1, max_length=32)]
 Runs = tuple[tuple[int, int], ...]
-"""The visible elements of a text: the first one and the length of each run."""
+"""The visible elements of a text, as runs of consecutive numbers: (first number, length)."""
 
 
 class Choice(Struct, frozen=True, rename="camel"):
-    """One of several values that were written at the same time, and by which client."""
+    """One of several values that were written concurrently, and the client that wrote it."""
 
     value: Any
     author: str
@@ -85,7 +87,7 @@ class DocumentView(Struct, frozen=True, rename="camel"):
 class SpliceEdit(Struct, frozen=True, tag="splice"):
     """Replace `remove` characters from position `at` on, as counted in `version`.
 
-    A window repeats an edit whose outcome is unknown. One with the same `id` is applied only once.
+    A window resends an edit if it gets no answer. Edits with the same `id` are applied only once.
     """
 
     path: Path
@@ -150,21 +152,28 @@ async def _readable(backend: Backend, prefix: str) -> list[tuple[bytes, bytes]]:
     """The intervals of documents' keys with this prefix that the user may read, in order."""
     low = _key_of("") + prefix.encode(errors="replace")
     high = prefix_end(low)
-    if (rights := (await session_of(backend)).rights) is None:
+    session = await session_of(backend)
+    if session.rights is None:
         return [(low, high)]
-    intervals = (
-        (one.key, high if one.range_end == b"\0" else one.range_end or one.key + b"\0")
-        for one in rights
-        if one.read
-    )
-    return sorted((max(a, low), min(b, high)) for a, b in intervals if a < high and b > low)
+    intervals = []
+    for right in session.rights:
+        end = right.range_end
+        if end == b"\0":  # all keys from `right.key` on
+            end = high
+        elif not end:  # only `right.key`
+            end = right.key + b"\0"
+        if right.read and right.key < high and end > low:
+            intervals.append((max(right.key, low), min(end, high)))
+    return sorted(intervals)
 
 
 def _name_before(key: bytes) -> str:
-    """A name just below that of a document's key. A listing can only start after a name."""
-    name = key.removeprefix(_key_of("")).decode(errors="replace").partition("\ufffd")[0]
-    head = name[: NAME_MAX - 1][:-1]
-    last = name[: NAME_MAX - 1][-1:]
+    """A name that sorts just before the key's document, because listings start after a name."""
+    text = key.removeprefix(_key_of("")).decode(errors="replace")
+    valid_text, _, _ = text.partition("\ufffd")
+    name = valid_text[: NAME_MAX - 1]
+    head = name[:-1]
+    last = name[-1:]
     if last in ("", "\0", "\ue000"):  # no valid character comes just before these
         return head
     return head + chr(ord(last) - 1) + chr(sys.maxunicode)
@@ -187,7 +196,7 @@ class OpenDocuments:
         self._open_max = open_max
         self._sync_ms = sync_ms
         self._open: dict[Client, dict[str, OpenDocument | None]] = {}
-        """A document is None until it has been synced. The client already holds it then."""
+        """None stands for a document that is not synced yet, but already counts as open."""
 
     def forget(self, client: Client) -> None:
         """Drop the documents of a client that is closed."""
@@ -196,7 +205,7 @@ class OpenDocuments:
     async def open(self, backend: Backend, name: str, *, write: bool = False) -> OpenDocument:
         """Open a document, and sync it with the members. Raises errors.DWCPError.
 
-        The members check what the client may do. Users of etcd's API need the same rights to the
+        The members check the client's rights. The user also needs the right to read or write the
         key documents/NAME.
         """
         if not 0 < len(name) <= NAME_MAX:
@@ -205,32 +214,42 @@ class OpenDocuments:
         await backend.rights.permit(PutRequest(rights_key) if write else RangeRequest(rights_key))
         client = backend.client
         _check_reader(client, rights_key)
-        while (
-            name not in (opened := self._open.setdefault(client, {}))
-            and len(opened) >= self._open_max
-        ):
+        opened = self._open.setdefault(client, {})
+        while name not in opened and len(opened) >= self._open_max:
             await self._close_all(client, opened)
-        if (document := opened.setdefault(name, None)) is None or document.doc.status == "deleted":
+            opened = self._open.setdefault(client, {})
+        document = opened.setdefault(name, None)
+        if document is None or document.doc.status == "deleted":
             opened[name] = None
             doc = client.doc(name)
             try:
                 await doc.synced(self._sync_ms)
             except (errors.TimedOut, errors.NotEnoughReplies):
-                if not doc.heads:  # else editing needs no quorum, and windows get the rest later
+                # A document with some content can be edited now. The rest arrives later.
+                if not doc.heads:
                     raise
             if self._open.get(client) is not opened:
                 raise errors.Busy("the document was closed to make room for others: try again")
-            document = opened[name] = opened[name] or OpenDocument(backend, doc, rights_key)
+            document = opened[name]  # another window may have opened it while we waited
+            if document is None:
+                document = OpenDocument(backend, doc, rights_key)
+                opened[name] = document
         return document
 
     async def _close_all(self, client: Client, opened: dict[str, OpenDocument | None]) -> None:
-        """Make room. Windows connect again, as after a restart. Raises errors.Busy."""
-        if sum(bool(one and one.windows) for one in opened.values()) >= self._open_max // 2:
+        """Close a client's documents to make room. Their windows reconnect. Raises errors.Busy."""
+        watched = [document for document in opened.values() if document and document.windows]
+        if len(watched) >= self._open_max // 2:
             raise errors.Busy("too many documents are open in the console: close some windows")
-        # An edit that members refuse never gets safe. Its window has not been told that it is.
+        # Let the members store pending edits first. The wait is limited, because they may refuse
+        # an edit forever. Dropping such an edit is safe: it was never confirmed to its window.
         with suppress(TimeoutError, errors.DWCPError):
             async with asyncio.timeout(self._sync_ms / 1000):
-                while unsafe := [o for o in opened.values() if o and o.doc.status == "local"]:
+                while unsafe := [
+                    document
+                    for document in opened.values()
+                    if document and document.doc.status == "local"
+                ]:
                     await unsafe[0].doc.safe()
         if self._open.get(client) is opened:
             del self._open[client]
@@ -238,7 +257,7 @@ class OpenDocuments:
 
 
 def _check_reader(client: Client, key: bytes) -> None:
-    """Raise errors.Refused unless the client may read a document. Our copy outlasts that right."""
+    """Raise errors.Refused unless the client may still read a document that we hold in memory."""
     rights = rights_in(client.record).get(client.public_key, NO_RIGHTS)
     if not KeyRights(grants_of(rights)).covers(key, b"", write=False):
         raise denied(f"to read {keys_text(key, b'')}", client.record)
@@ -257,7 +276,7 @@ class _Seen:
     graph: Graph
 
     def now(self, elements: list[int], sequence: ElementSequence, graph: Graph) -> list[int]:
-        """The numbers of these elements after any compaction. Raises errors.Refused."""
+        """The current numbers of these elements, which a compaction changes. Raises Refused."""
         if graph is self.graph:
             return elements
         numbers = []
@@ -282,12 +301,13 @@ class OpenDocument:
         """How many windows follow this document."""
         self._heads: list[bytes] | None = None
         self._generation = doc.document.generation
-        self._version = time.time_ns() // 1_000_000  # above those from before a restart
+        # Start at the current time, so that versions from before a restart are not reused.
+        self._version = time.time_ns() // 1_000_000
         self._first = self._version
-        """The first version since the document's elements were last numbered."""
+        """The first version since the document's elements were last renumbered."""
         self._texts: OrderedDict[int, dict[Path, _Seen]] = OrderedDict()
         self._applied: deque[str] = deque(maxlen=VERSIONS_MAX)
-        """The ids of the latest edits. An older edit's version is forgotten, so it is refused."""
+        """The ids of the latest edits. A repeat of an older edit is refused for its old version."""
 
     async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
         """JSON of the current version, and of each later one that the reader may see."""
@@ -302,7 +322,7 @@ class OpenDocument:
             self.windows -= 1
 
     async def edit(self, edit: SpliceEdit | AssignEdit | MakeEdit | RemoveEdit) -> int:
-        """Apply an edit, and return a version that has it, once d+1 members have stored it."""
+        """Apply an edit. Once the members have stored it safely, return a version that has it."""
         edit_id = edit.id if isinstance(edit, SpliceEdit) else ""
         try:
             if not edit_id or edit_id not in self._applied:
@@ -344,6 +364,7 @@ class OpenDocument:
             raise errors.Refused(Code.INVALID_ARGUMENT, "the edit is outside the text")
         at = 0
         if isinstance(text, SequenceObject) and then is not None:
+            # Translate the removed elements, and the one before them, which anchors the insertion.
             touched = seen[max(0, edit.at - 1) : edit.at + edit.remove]
             gone = then.now(touched, text.elements, self.doc.document.graph)
             at = _after(text.elements, gone.pop(0)) if edit.at else 0
@@ -355,25 +376,32 @@ class OpenDocument:
         """Number the current version, and remember the elements of its texts."""
         heads = self.doc.heads
         generation = self.doc.document.generation
-        if generation != self._generation:  # each older one would keep a copy in memory
+        if generation != self._generation:
+            # The elements were renumbered. Keep only the versions with the previous numbering,
+            # because each numbering keeps a copy of the document in memory.
             self._texts = OrderedDict(
-                item for item in self._texts.items() if item[0] >= self._first
+                (version, texts) for version, texts in self._texts.items() if version >= self._first
             )
             self._first = self._version + 1
         if (heads, generation) != (self._heads, self._generation):
             self._heads = heads
             self._generation = generation
             self._version += 1
-            root = self.doc.document.state.root
-            graph = self.doc.document.graph
-            self._texts[self._version] = {
-                path: _Seen(tuple((at, len(run)) for at, run in text.runs(0, size)), text, graph)
-                for path, item, _ in _objects((), root, root.view())
-                if isinstance(item, SequenceObject) and (size := len(text := item.elements))
-            }
+            self._texts[self._version] = self._current_texts()
             while len(self._texts) > VERSIONS_MAX:
                 self._texts.popitem(last=False)
         return self._version
+
+    def _current_texts(self) -> dict[Path, _Seen]:
+        root = self.doc.document.state.root
+        graph = self.doc.document.graph
+        texts = {}
+        for path, child, _ in _objects((), root, root.view()):
+            if isinstance(child, SequenceObject) and len(child.elements) > 0:
+                elements = child.elements
+                runs = tuple((first, len(run)) for first, run in elements.runs(0, len(elements)))
+                texts[path] = _Seen(runs, elements, graph)
+        return texts
 
     def _view(self) -> DocumentView:
         version = self.record_version()
@@ -385,20 +413,24 @@ class OpenDocument:
             for conflict in conflicts(document)
         }
         fields = (
-            Field(path, item.kind if item else "lww", value, choices.get(path, ()))
-            for path, item, value in _objects((), document.state.root, document.view())
+            Field(path, child.kind if child else "lww", value, choices.get(path, ()))
+            for path, child, value in _objects((), document.state.root, document.view())
         )
         return DocumentView(version, tuple(fields))
 
 
 def _objects(path: Path, parent: MapObject, view: Any) -> Iterator[tuple[Path, Any, Any]]:
-    """All that a map shows except maps: (path, object, value). A dict's field has no object."""
+    """Yield (path, CRDT object, value) for each leaf below a map.
+
+    The object is None for a field of a plain dict that was written as one value.
+    """
     for key, value in sorted(view.items()):
-        *_, item = None, *parent.kinds(key)
-        if isinstance(item, MapObject):
-            yield from _objects((*path, key), item, value)
+        children = list(parent.kinds(key))
+        child = children[-1] if children else None
+        if isinstance(child, MapObject):
+            yield from _objects((*path, key), child, value)
         else:
-            yield (*path, key), item, value
+            yield (*path, key), child, value
 
 
 def _elements(runs: Runs) -> Iterator[int]:
@@ -417,9 +449,20 @@ def _is_visible(sequence: ElementSequence, element: int, position: int) -> bool:
 
 
 def _current_spans(sequence: ElementSequence, elements: list[int]) -> list[tuple[int, int]]:
-    """Where these elements are now, as (position, count), the last ones first."""
-    places = [(sequence.position_of(element), element) for element in elements]
-    positions = sorted(p for p, element in places if _is_visible(sequence, element, p))
-    ends = [0, *(n for n, (a, b) in enumerate(pairwise(positions), 1) if b != a + 1)]
-    parts = [positions[a:b] for a, b in pairwise([*ends, len(positions)])]
-    return [(part[0], len(part)) for part in reversed(parts) if part]
+    """The spans (position, count) that these elements now fill. Deleted elements are skipped.
+
+    The last span comes first, so that deleting one does not move the others.
+    """
+    positions = []
+    for element in elements:
+        position = sequence.position_of(element)
+        if _is_visible(sequence, element, position):
+            positions.append(position)
+    spans: list[list[int]] = []
+    previous = None
+    for position in sorted(positions):
+        if previous != position - 1:
+            spans.append([])
+        spans[-1].append(position)
+        previous = position
+    return [(span[0], len(span)) for span in reversed(spans)]

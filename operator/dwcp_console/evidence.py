@@ -1,4 +1,4 @@
-"""Proofs that members lied, in a form that a browser can check by itself.
+"""Gives the web console the proofs that members of the cluster have lied.
 
 A proof consists of two contradicting statements of one member. The browser gets the signed bytes
 and the member's key, and verifies the signatures itself.
@@ -31,8 +31,8 @@ class Proof(Struct, frozen=True, rename="camel"):
 
 
 async def proofs(cluster: Epochs) -> list[Proof]:
-    """One valid proof for each convicted member."""
-    # Imported late: few gateways are asked for proofs, and the others need not load the engine.
+    """Ask the cluster for one valid proof against each member that is known to have lied."""
+    # This import loads the consensus engine, which most gateways never need.
     from dwcp_replica.diagnostics.evidence import ask_convictions
 
     genesis = cluster.genesis
@@ -56,8 +56,9 @@ def statements(
         case DoubleVote():
             first = vote_signing_bytes(scope, proof.kind, proof.first, proof.first_state)
             second = vote_signing_bytes(scope, proof.kind, proof.second, proof.second_state)
-            return SignedStatement(first, proof.first_sig), SignedStatement(
-                second, proof.second_sig
+            return (
+                SignedStatement(first, proof.first_sig),
+                SignedStatement(second, proof.second_sig),
             )
         case Fork():
             return proposal(proof.first), proposal(proof.other[-1])

@@ -1,7 +1,7 @@
-"""Keeps other web pages out of the console, and signs people in.
+"""Protects the web console from other web sites, and sets its session cookie.
 
-A browser sends requests with its user's rights, even if a page of another site asks for them. So
-four things are checked before any handler runs:
+A browser sends requests with its user's rights, even if a page of another site asks for them. Four
+rules prevent such requests:
 
 - the Host header names this gateway. Otherwise another site could point its own name at
   127.0.0.1 (DNS rebinding), and its page would count as ours;
@@ -52,8 +52,10 @@ def page_headers(page: bytes) -> dict[str, str]:
     """HEADERS, with a policy that allows the page's script and its style by their hashes."""
     policy = HEADERS["Content-Security-Policy"]
     for tag in ("script", "style"):
-        text = page.partition(f"<{tag}>".encode())[2].partition(f"</{tag}>".encode())[0]
-        policy += f"; {tag}-src 'sha256-{base64.b64encode(hashlib.sha256(text).digest()).decode()}'"
+        _, _, after_tag = page.partition(f"<{tag}>".encode())
+        content, _, _ = after_tag.partition(f"</{tag}>".encode())
+        content_hash = base64.b64encode(hashlib.sha256(content).digest()).decode()
+        policy += f"; {tag}-src 'sha256-{content_hash}'"
     return HEADERS | {"Content-Security-Policy": policy}
 
 
@@ -78,8 +80,10 @@ def refusal(request: web.Request, names: Collection[str]) -> str | None:
         if not opens or "/api/" in request.path:
             return "requests of other web sites are refused"
     origin = request.headers.get("Origin")
-    if origin is not None and origin.partition("://")[2] != request.host:
-        return "requests of other web sites are refused"
+    if origin is not None:
+        _, _, origin_host = origin.partition("://")
+        if origin_host != request.host:
+            return "requests of other web sites are refused"
     if request.method not in _SAFE and HEADER not in request.headers:
         return f"the header {HEADER} is missing"
     return None

@@ -1,7 +1,8 @@
-"""A day of a cluster's figures, for the charts: no clock, no I/O.
+"""Keeps a day of a cluster's measurements for the web console's charts. It does no I/O.
 
-Each span has its own ring of SAMPLES_MAX samples. A sample holds the averages of its interval, so
-longer spans are coarser, and the memory stays the same however long the console runs.
+A chart spans five minutes, an hour or a day. Each span has its own ring buffer of SAMPLES_MAX
+samples. A sample holds the averages of its interval, so longer spans are coarser, and the memory
+stays the same however long the console runs.
 """
 
 from __future__ import annotations
@@ -18,11 +19,11 @@ SAMPLES_MAX: Final = 240
 SPANS_S: Final = (300, 3600, 86_400)
 
 _Figures = Mapping[tuple[str, str], float]
-"""Values by member and name. The cluster's own figures have the member ""."""
+"""Values by (member, name of the figure). For the whole cluster, the member is empty."""
 
 
 class Charts(Struct, frozen=True, rename="camel"):
-    """Samples, the oldest first: their ages, and each figure's values. None is a gap."""
+    """The age of each sample, oldest first, and each figure's values. None marks a gap."""
 
     ages_ms: list[int]
     series: dict[str, list[float | None]]
@@ -44,9 +45,13 @@ class _Ring:
             self._weights_ms[key] += length_ms
         self._length_ms += length_ms
         if self._length_ms >= 1000 * self.span_s / SAMPLES_MAX:
-            means = {key: round(one / self._weights_ms[key], 2) for key, one in self._sums.items()}
+            means = {
+                key: round(total / self._weights_ms[key], 2) for key, total in self._sums.items()
+            }
             self.samples.append((now_s, means))
-            self._sums, self._weights_ms, self._length_ms = {}, Counter(), 0
+            self._sums = {}
+            self._weights_ms = Counter()
+            self._length_ms = 0
 
 
 class ChartHistory:
@@ -76,7 +81,8 @@ class ChartHistory:
         figures = dict[tuple[str, str], float]()
         if agreed.store is not None:
             figures["", "sizeBytes"] = agreed.store.size_bytes
-        # With fewer reports, a liar could lower the revision, and then cause a peak by stopping.
+        # With too few reports, a lying member could hold the revision down, and then let it jump.
+        # The chart would show a false peak of writes.
         answers = sum(member.report is not None for member in current.members)
         if agreed.revision is None or answers < current.quorum:
             self._revision = None
@@ -88,14 +94,17 @@ class ChartHistory:
                 figures["", "commitMs"] = agreed.commit_ms
         return figures
 
+    def _ring_for(self, span_s: int) -> _Ring:
+        """The finest ring that covers the span, or that still has all samples since the start."""
+        for ring in self._rings:
+            if ring.span_s >= span_s or len(ring.samples) < SAMPLES_MAX:
+                return ring
+        return self._rings[-1]
+
     def charts(self, span_s: int, member: str, now_s: float) -> Charts:
-        """The last `span_s` seconds of a member's figures, or with "" of the cluster's."""
-        # A finer ring serves as long as it has dropped nothing, so a young history has details.
-        ring = next(
-            (r for r in self._rings if r.span_s >= span_s or len(r.samples) < SAMPLES_MAX),
-            self._rings[-1],
-        )
-        samples = [sample for sample in ring.samples if sample[0] >= now_s - span_s]
+        """A member's charts for the last `span_s` seconds. An empty name selects the cluster."""
+        ring = self._ring_for(span_s)
+        samples = [(at_s, figures) for at_s, figures in ring.samples if at_s >= now_s - span_s]
         names = ("lag", "diskBytes") if member else ("writesPerS", "commitMs", "sizeBytes")
         return Charts(
             [round((now_s - at_s) * 1000) for at_s, _ in samples],

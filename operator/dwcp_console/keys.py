@@ -1,4 +1,4 @@
-"""Browse, edit and watch keys, with the rights of the signed-in user.
+"""Lets the web console browse, edit and watch keys and leases, with the signed-in user's rights.
 
 Keys and values are bytes, and travel as base64 in JSON. An edit names the revision that its author
 saw, and is refused if somebody else has changed the key since.
@@ -44,7 +44,7 @@ from dwcp_gateway.backend import Backend
 PAGE_MAX: Final = 50
 HISTORY_MAX: Final = 100
 CHANGES_MAX: Final = 100
-"""Of a revision with more changes, the page gets only the last ones."""
+"""A watch sends at most this many changes at once. Earlier ones are left out."""
 LEASES_MAX: Final = 200
 LEASE_KEYS_MAX: Final = 5
 
@@ -85,7 +85,7 @@ class Listing(Struct, frozen=True, rename="camel"):
 
 
 class KeyDetails(Struct, frozen=True, rename="camel"):
-    """A key with its whole value, None if it doesn't exist, and its changes, newest first.
+    """A key's whole value and its changes, newest first. `value` is None for a missing key.
 
     `more` is true if older changes are left out. `compacted` is the revision before which changes
     were deleted, or 0 if none were.
@@ -119,11 +119,11 @@ class LeaseRow(Struct, frozen=True, rename="camel"):
     keys: tuple[bytes, ...]
     more_keys: bool
     holder: Row | None
-    """Its key in a lock or an election, whose value names the program."""
+    """The lease's key in a lock or an election, if any. Its value names the program behind it."""
 
 
 class LeaseList(Struct, frozen=True):
-    """The leases that expire first, and the number of all that the user may see."""
+    """The leases that expire first. `count` is the number of all leases that the user may see."""
 
     count: int
     rows: tuple[LeaseRow, ...]
@@ -133,10 +133,10 @@ async def listing(backend: Backend, prefix: bytes, start: bytes, *, folders: boo
     """A page of the keys that begin with `prefix`, from the key `start` on."""
     header, page = await backend.ask(ListRequest(prefix, start, PAGE_MAX, folders), ListResponse)
     rows = tuple(
-        FolderRow(one.prefix, one.count)
-        if isinstance(one, Folder)
-        else _row(one.kv, one.value_bytes)
-        for one in page.entries
+        FolderRow(listed.prefix, listed.count)
+        if isinstance(listed, Folder)
+        else _row(listed.kv, listed.value_bytes)
+        for listed in page.entries
     )
     return Listing(prefix, header.revision, page.count, page.following, rows)
 
@@ -184,26 +184,31 @@ async def edit(backend: Backend, wanted: Edit) -> int:
 async def leases(backend: Backend) -> LeaseList:
     """The leases whose keys the user may read, in order of expiry."""
     _, listed = await backend.ask(LeaseLeasesRequest(), LeaseLeasesResponse)
-    rows = await asyncio.gather(*(_lease(backend, one) for one in listed.leases[:LEASES_MAX]))
+    rows = await asyncio.gather(*(_lease(backend, lease) for lease in listed.leases[:LEASES_MAX]))
     return LeaseList(len(listed.leases) - rows.count(None), tuple(filter(None, rows)))
 
 
 async def _lease(backend: Backend, lease: int) -> LeaseRow | None:
+    """The row of a lease, or None if the lease has ended or the user may not see it."""
     try:
         asked = LeaseTimeToLiveRequest(lease, keys=True, limit=LEASE_KEYS_MAX + 1)
-        _, one = await backend.ask(asked, LeaseTimeToLiveResponse)
+        _, details = await backend.ask(asked, LeaseTimeToLiveResponse)
     except errors.Refused as refused:
         if refused.code != Code.PERMISSION_DENIED:
             raise
         return None
-    if one.ttl < 0:
+    if details.ttl < 0:
         return None
-    first = one.keys[:LEASE_KEYS_MAX]
+    first = details.keys[:LEASE_KEYS_MAX]
     holder = None
+    # The key of a lock or an election ends with the id of its lease.
     if queued := [key for key in first if key.endswith(b"/%x" % lease)]:
         _, found = await backend.ask(RangeRequest(queued[0]), RangeResponse)
         holder = next((_row(kv, len(kv.value)) for kv in found.kvs if kv.value), None)
-    return LeaseRow(_lease_id(one.id), one.ttl, one.granted_ttl, first, first != one.keys, holder)
+    has_more_keys = first != details.keys
+    return LeaseRow(
+        _lease_id(details.id), details.ttl, details.granted_ttl, first, has_more_keys, holder
+    )
 
 
 async def revoke(backend: Backend, lease: str) -> None:

@@ -1,4 +1,8 @@
-"""A cluster's last backup and its certificates. The members know neither, so the host tells."""
+"""The messages with which the web console shows a cluster's last backup and its certificates.
+
+The cluster's members don't have this information. It comes from the console's host, which is a
+gateway or the console's server on Kubernetes.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ class Backup(Struct, frozen=True, rename="camel"):
 
 
 class CertificateExpiry(Struct, frozen=True, rename="camel"):
-    """When a certificate expires, and from when on its renewal is overdue, in RFC 3339."""
+    """When a certificate expires, and by when it should be renewed. Times are in RFC 3339."""
 
     name: str
     expires: str
@@ -28,10 +32,11 @@ class CertificateExpiry(Struct, frozen=True, rename="camel"):
 
 
 class Maintenance(Struct, frozen=True, rename="camel", kw_only=True):
-    """What the host knows. An empty answer says that it knows nothing.
+    """The state of backups and certificates. The defaults mean that the host knows nothing.
 
-    `backups_unknown` says why it cannot tell whether there are backups. `failing_backups` names the
-    DWCPBackups whose last attempt has failed. `pinned`: the members' certificates never expire.
+    backups_unknown: why the host cannot tell whether there are backups
+    failing_backups: the DWCPBackup resources whose last attempt has failed
+    pinned: the members use pinned certificates, which never need renewal
     """
 
     backup: Backup | None = None

@@ -1,4 +1,8 @@
-"""Polls the members' status, and sends it to the connected browsers."""
+"""Polls the status of a cluster's members, and sends it to the web console's open pages.
+
+All browsers share one `Monitor`. After each poll, it builds an overview from the members' reports,
+and adds it to the timeline of events and to the charts.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +30,16 @@ POLL_S: Final = 0.5
 """The polling interval while a browser is connected."""
 IDLE_POLL_S: Final = 5.0
 ASK_S_MAX: Final = 1.0
-"""Long enough for a member on another continent, and detects a stopped one within 2 s."""
+"""The timeout of a poll. It allows for another continent, yet finds a stopped member within 2 s."""
 PATIENCE_S: Final = 0.15
 """How long an update waits for a member. A later answer counts in the next update."""
 
 Status = Callable[[], Awaitable[Mapping[str, Any]]]
-"""The status of the cluster's resource, as its operator wrote it. Empty if there is none."""
+"""Returns the status that the operator wrote for the cluster, or an empty mapping."""
 
 
 class Epochs(Protocol):
-    """A cluster's verified records, as a client's driver has them."""
+    """A cluster's verified configurations. Each is called an epoch, and has one record."""
 
     @property
     def genesis(self) -> EpochRecord:
@@ -72,7 +76,7 @@ class OverviewUpdate(Struct, frozen=True, rename="camel", omit_defaults=True):
 
 
 class Monitor:
-    """Polls one cluster: twice a second while somebody watches, and otherwise for the history."""
+    """Polls one cluster: twice a second while a browser watches, and otherwise less often."""
 
     def __init__(self, cluster: Epochs, status: Status) -> None:
         self.cluster = cluster
@@ -97,11 +101,12 @@ class Monitor:
                 began_s = time.monotonic()
                 await self._ask_all(http, tasks)
                 self._publish()
-                pause_s = (POLL_S if self._watchers else IDLE_POLL_S) - time.monotonic() + began_s
+                interval_s = POLL_S if self._watchers else IDLE_POLL_S
+                pause_s = began_s + interval_s - time.monotonic()
                 await wait_at_most(max(0.05, pause_s), self._wake.wait())
 
     async def watch(self, span_s: int, member: str) -> AsyncIterator[bytes]:
-        """The newest update as JSON, then each later one. For the arguments, see `charts`."""
+        """Yield the newest update as JSON, and each later one. The arguments select the charts."""
         self._watchers += 1
         if self._watchers == 1:
             self._wake.set()
@@ -117,13 +122,13 @@ class Monitor:
     # --- helpers -------------------------------------------------------------------------------
 
     async def _ask_all(self, http: aiohttp.ClientSession, tasks: asyncio.TaskGroup) -> None:
-        """Ask each member that owes no answer. A slow one delays neither the others nor a page."""
+        """Poll each member whose last poll has ended. A slow member does not delay the update."""
         self._asking = {name: task for name, task in self._asking.items() if not task.done()}
-        members = (m for m in self.cluster.record.members if m.name not in self._asking)
+        members = (known for known in self.cluster.record.members if known.name not in self._asking)
         asked = {member.name: tasks.create_task(self._ask(http, member)) for member in members}
         self._asking |= asked
         if asked:
-            # Without a viewer, the next poll is far away: late answers would be old by then.
+            # Without a viewer, wait for slow members. Their answers would be old by the next poll.
             is_urgent = self._watchers or self.newest is None
             await asyncio.wait(asked.values(), timeout=PATIENCE_S if is_urgent else ASK_S_MAX)
 
@@ -151,9 +156,11 @@ class Monitor:
             name: Observation(self._reports.get(name), ages_ms.get(name), self._problems.get(name))
             for name in names
         }
-        self.newest = current = overview(record, observations)
-        if (current.agreed.epoch or 0) > record.epoch:
-            self.cluster.heard_of(current.agreed.epoch or 0)
+        current = overview(record, observations)
+        self.newest = current
+        agreed_epoch = current.agreed.epoch or 0
+        if agreed_epoch > record.epoch:
+            self.cluster.heard_of(agreed_epoch)
         self._timeline.note(current, record, _now_ms())
         self._history.note(current, now_s)
         self._polled.set()
@@ -161,7 +168,7 @@ class Monitor:
 
     async def _update(self, current: Overview, span_s: int, member: str) -> OverviewUpdate:
         status = await self._status()
-        # The operator's status may still be about the mode before.
+        # The operator's status can lag. Its reason is shown only if it is for the current mode.
         mode, _, reason = status.get("modeReason", "").partition(": ")
         return OverviewUpdate(
             at_ms=_now_ms(),
@@ -170,7 +177,9 @@ class Monitor:
             events=self._timeline.events(self.cluster.chain.records),
             conditions=tuple(status.get("conditions", ())),
             mode_reason=reason if mode == current.agreed.mode else "",
-            places={m["name"]: (m.get("node"), m.get("zone")) for m in status.get("members", ())},
+            places={
+                row["name"]: (row.get("node"), row.get("zone")) for row in status.get("members", ())
+            },
             sites=status.get("sites") or None,
             policy=status.get("policy"),
         )

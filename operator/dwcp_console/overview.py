@@ -1,7 +1,7 @@
-"""The overview that the page draws, computed from members' reports: no clock, no I/O.
+"""Computes the web console's overview of a cluster from its members' reports. It does no I/O.
 
-A member's report may be false. It fills only that member's own row, and its texts are cut short.
-Figures about the cluster are those on which f+1 reports agree, so that liars cannot change them.
+Up to f members may lie. So a report fills only its own member's row, and its texts are cut short.
+A figure about the whole cluster needs f+1 reports that agree, of which at least one is honest.
 """
 
 from __future__ import annotations
@@ -18,8 +18,14 @@ from dwcp.wire.status import DiskView, LeaderChangeReason, StatusView, StoreView
 from dwcp_runtime.cut_links import cut_links
 
 State = Literal["voting", "not-voting", "down", "unreachable", "unknown"]
-"""A member votes, answers without voting, does not answer, runs behind a cut link, or has only
-just been asked."""
+"""The state of a member.
+
+voting: it answers, and takes part in consensus
+not-voting: it answers, but does not take part
+down: it does not answer
+unreachable: it does not answer us, but other members hear it
+unknown: its first poll has not ended yet
+"""
 
 TEXT_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 32
@@ -31,12 +37,12 @@ _SUSPICIONS: Final = {
     "mute": "it signs nothing",
     "old-epoch": "it is in an earlier epoch",
 }
-"""The suspicions that mean that a member's votes do not arrive, whatever it says itself."""
+"""The complaints of other members that show that a member's votes do not arrive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """The last observation of a member: its last report, its age, and why there is no newer one."""
+    """A member's last report, the age of that report, and why the latest poll failed, if it did."""
 
     report: StatusView | None = None
     age_ms: int | None = None
@@ -65,7 +71,7 @@ class OwnReport(Struct, frozen=True, rename="camel", kw_only=True):
 
 
 class MemberRow(Struct, frozen=True, rename="camel", kw_only=True):
-    """One member. `last_contact_ms` is None if it never answered, `report` if it does not now."""
+    """One member. `report` is None while it is silent, and `last_contact_ms` if it always was."""
 
     name: str
     address: str
@@ -120,15 +126,15 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
 def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Overview:
     """The cluster as the members of `record` report it."""
     observed = [observations.get(member.name, Observation()) for member in record.members]
-    reports = [one.report for one in observed if one.report is not None and one.problem is None]
+    reports = [seen.report for seen in observed if seen.report is not None and seen.problem is None]
     agreed = agree(record, reports)
     suspected = _suspected(record, reports)
     n = len(record.members)
-    cuts = cut_links({r.name: r.links for r in reports}, liars(n, record.trust))
+    cuts = cut_links({report.name: report.links for report in reports}, liars(n, record.trust))
     cut_ends = {name for ends in cuts for name in ends}
     rows = tuple(
-        _row(member, one, agreed, suspected.get(member.name), cut_ends)
-        for member, one in zip(record.members, observed, strict=True)
+        _row(member, seen, agreed, suspected.get(member.name), cut_ends)
+        for member, seen in zip(record.members, observed, strict=True)
     )
     return Overview(
         cluster=record.cluster,
@@ -146,28 +152,37 @@ def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Ov
 def agree(record: EpochRecord, reports: Sequence[StatusView]) -> AgreedValues:
     """Find the values on which f+1 of these reports agree."""
     f = liars(len(record.members), record.trust)
-    reports = [r for r in reports if r.epoch is not None]
+    reports = [report for report in reports if report.epoch is not None]
     if len(reports) <= f:
         return AgreedValues()
-    # The newest counts, not the most frequent: a liar could side with a member that lags.
-    terms = ((r.epoch, r.view or 0, r.primary or "") for r in reports if r.active)
+    # Take the newest agreed term, not the most frequent. A liar could side with a lagging member.
+    terms = (
+        (report.epoch, report.view or 0, report.primary or "")
+        for report in reports
+        if report.active
+    )
     newest: tuple[Any, ...] = max(agreed_values(terms, f), default=(None, None, None))
     epoch, term, leader = newest
-    modes = agreed_values(((r.epoch, r.mode) for r in reports), f)
-    commit_ms = next((r.modes.commit_ms for r in reports if r.name == leader and r.modes), None)
-    rtts = (r.modes.network.rtt_us or 0 for r in reports if r.modes is not None)
-    accused = (name for r in reports for name in {one.member for one in r.evidence})
+    modes = agreed_values(((report.epoch, report.mode) for report in reports), f)
+    _, newest_mode = max(modes, default=(None, None))
+    commit_ms = next(
+        (report.modes.commit_ms for report in reports if report.name == leader and report.modes),
+        None,
+    )
+    rtts = (report.modes.network.rtt_us or 0 for report in reports if report.modes is not None)
+    accused = (name for report in reports for name in {proof.member for proof in report.evidence})
     return AgreedValues(
-        epoch=epoch or max(agreed_values((r.epoch or 0 for r in reports), f), default=None),
+        epoch=epoch
+        or max(agreed_values((report.epoch or 0 for report in reports), f), default=None),
         term=term,
         leader=leader,
-        mode=max(modes)[1] if modes else None,
-        revision=agreed_highest([r.revision for r in reports], f, 0),
-        final_index=agreed_highest([r.final_index for r in reports], f, 0),
+        mode=newest_mode,
+        revision=agreed_highest([report.revision for report in reports], f, 0),
+        final_index=agreed_highest([report.final_index for report in reports], f, 0),
         commit_ms=commit_ms if _is_plausible(commit_ms) else None,
         rtt_us=max(0, agreed_highest(rtts, f, 0)) or None,
         convicted=tuple(sorted(agreed_values(accused, f))),
-        store=agreed_store((r.store for r in reports), f),
+        store=agreed_store((report.store for report in reports), f),
     )
 
 
@@ -177,9 +192,14 @@ def _is_plausible(measured: float | None) -> bool:
 
 def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, str]:
     """The members whose votes the others do not get, and why."""
-    # More than may fail: liars accuse honest members, and a member that is cut off accuses all.
+    # A complaint needs more members than may fail in any way. Liars accuse honest members, and a
+    # member that is cut off accuses everybody.
     f = faulty_max(len(record.members), record.trust)
-    claims = (claim for r in reports for claim in {(p.name, p.suspicion) for p in r.peers})
+    claims = (
+        claim
+        for report in reports
+        for claim in {(peer.name, peer.suspicion) for peer in report.peers}
+    )
     return {name: _SUSPICIONS[why] for name, why in agreed_values(claims, f) if why in _SUSPICIONS}
 
 
@@ -226,14 +246,23 @@ def _row(
 
 def _links(rows: Sequence[MemberRow], reports: Sequence[StatusView]) -> Iterable[LinkRow]:
     """One link for each pair of members, with the slower of its two ends' measurements."""
-    peers = {(r.name, peer.name): peer for r in reports for peer in r.peers}
-    silent = {(r.name, peer) for r in reports for peer in r.links if r.links[peer] == "down"}
-    for a, one in enumerate(rows):
+    peers = {(report.name, peer.name): peer for report in reports for peer in report.peers}
+    silent = {
+        (report.name, peer)
+        for report in reports
+        for peer in report.links
+        if report.links[peer] == "down"
+    }
+    for a, row in enumerate(rows):
         for b, other in enumerate(rows[a + 1 :], a + 1):
-            pairs = (one.name, other.name), (other.name, one.name)
+            pairs = (row.name, other.name), (other.name, row.name)
             ends = [peers[pair] for pair in pairs if pair in peers]
-            is_down = "down" in (one.state, other.state) or not all(end.connected for end in ends)
-            is_down = is_down or not silent.isdisjoint(pairs)  # a connection outlasts its link
+            is_down = (
+                "down" in (row.state, other.state)
+                or not all(end.connected for end in ends)
+                # A connection can still look open after its link has gone silent.
+                or not silent.isdisjoint(pairs)
+            )
             rtts = (end.rtt_us or 0 for end in ends if _is_plausible(end.rtt_us))
             losses = (end.loss for end in ends if end.loss is not None and 0 <= end.loss <= 1)
             yield LinkRow(a, b, not is_down, max(rtts, default=None), max(losses, default=None))

@@ -1,11 +1,11 @@
-"""The console's routes: the page, sign-in, and the page's API.
+"""The HTTP routes of the web console: the page, sign-in, and the page's API.
 
     GET  /console/                 the page, with its script and style
     GET  /console/api/session      who is signed in, and what they may do
     POST /console/api/login, logout
     GET  /console/api/overview     the overview, live; ?span=SECONDS&member=NAME choose its charts
     GET  /console/api/maintenance  the last backup, and the certificates
-    GET  /console/api/keys, key, value, leases, watch
+    GET  /console/api/keys, key, authors, value, leases, watch
     POST /console/api/edit, revoke
     GET  /console/api/documents    a page of their names
     GET  /console/api/document     a document, live
@@ -56,7 +56,7 @@ from dwcp_runtime.http_server import Handler, trust
 PREFIX: Final = "/console"
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 LOGIN_BYTES_MAX: Final = 32 * 1024
-"""The limit for a body without credentials. It holds a Kubernetes token of 16 KiB."""
+"""The limit for a body without credentials. A Kubernetes token of 16 KiB fits into it."""
 HEARTBEAT_S: Final = 2.0
 """How often a stream checks that its browser is still there, and its user still has the right."""
 STATUS: Final[dict[int, int]] = {
@@ -93,7 +93,7 @@ _decode_revoke: Callable[[bytes], Revoke] = json_decoder_of(Revoke)
 
 
 class Console:
-    """The console's HTTP handlers."""
+    """The console's HTTP handlers. `site` authenticates users, and connects them to a cluster."""
 
     def __init__(self, site: ConsoleHost) -> None:
         self._site = site
@@ -163,7 +163,7 @@ class Console:
             if failure is None:
                 raise
             code, message = failure
-            if code == Code.UNAVAILABLE:  # etcd's text has no advice
+            if code == Code.UNAVAILABLE:  # our own text says what to do, unlike etcd's
                 message = str(error)
             return _problem(STATUS.get(code, 503), message.removeprefix("etcdserver: "))
 
@@ -203,7 +203,9 @@ class Console:
 
     async def _overview(self, request: web.Request) -> web.StreamResponse:
         monitor = await self._site.monitor(request)
-        span_s = next((s for s in SPANS_S if str(s) == request.query.get("span")), SPANS_S[0])
+        span_s = next(
+            (span for span in SPANS_S if str(span) == request.query.get("span")), SPANS_S[0]
+        )
         updates = monitor.watch(span_s, request.query.get("member", ""))
         return await _stream(request, updates, partial(self._has_monitor, request, monitor))
 
@@ -211,14 +213,16 @@ class Console:
         return _json(await self._site.maintenance(request))
 
     async def _has_monitor(self, request: web.Request, monitor: Monitor) -> bool:
+        """True if the user of an open stream may still see this cluster."""
         with suppress(errors.DWCPError):
             return await self._site.monitor(request) is monitor
         return False
 
     async def _has_backend(self, request: web.Request, backend: Backend) -> bool:
+        """True if the user of an open stream is still signed in, and acts as the same client."""
         with suppress(errors.DWCPError):
-            now = await self._backend(request)
-            return now.client is backend.client
+            current = await self._backend(request)
+            return current.client is backend.client
         return False
 
     async def _keys(self, request: web.Request) -> web.Response:
@@ -229,9 +233,9 @@ class Console:
         return _json(await keys.listing(backend, prefix, start, folders="flat" not in asked))
 
     async def _key(self, request: web.Request) -> web.Response:
-        return _json(
-            await keys.entry(await self._backend(request), _bytes(request.query.get("key", "")))
-        )
+        backend = await self._backend(request)
+        key = _bytes(request.query.get("key", ""))
+        return _json(await keys.entry(backend, key))
 
     async def _authors(self, request: web.Request) -> web.Response:
         key = _bytes(request.query.get("key", ""))
@@ -280,18 +284,22 @@ class Console:
         return _json({"version": await document.edit(wanted.edit)})
 
     async def _evidence(self, request: web.Request) -> web.Response:
-        return _json(await proofs((await self._site.monitor(request)).cluster))
+        monitor = await self._site.monitor(request)
+        return _json(await proofs(monitor.cluster))
 
     async def _actions(self, request: web.Request) -> web.Response:
-        return _json(await (await self._site.actions(request)).offers())
+        actions = await self._site.actions(request)
+        return _json(await actions.offers())
 
     async def _preview(self, request: web.Request) -> web.Response:
         wanted = _decode_action(await request.read())
-        return _json(await (await self._site.actions(request)).preview(wanted))
+        actions = await self._site.actions(request)
+        return _json(await actions.preview(wanted))
 
     async def _apply(self, request: web.Request) -> web.Response:
         wanted = _decode_action(await request.read())
-        return _json({"message": await (await self._site.actions(request)).apply(wanted)})
+        actions = await self._site.actions(request)
+        return _json({"message": await actions.apply(wanted)})
 
 
 def _load_page(*, kubernetes: bool) -> tuple[bytes, dict[str, str]]:
@@ -305,15 +313,15 @@ def _load_page(*, kubernetes: bool) -> tuple[bytes, dict[str, str]]:
 
 
 async def _stream(
-    request: web.Request, items: AsyncIterator[bytes], is_allowed: Callable[[], Awaitable[bool]]
+    request: web.Request, updates: AsyncIterator[bytes], is_allowed: Callable[[], Awaitable[bool]]
 ) -> web.StreamResponse:
-    """Server-sent events: one for each item, until the browser leaves or loses the right."""
+    """Send each update as a server-sent event, until the browser leaves or `is_allowed` fails."""
     headers = HEADERS | {"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
     response = web.StreamResponse(headers=headers)
     await response.prepare(request)
-    assert isinstance(items, AsyncGenerator)
-    async with aclosing(items):
-        following = asyncio.ensure_future(anext(items, None))
+    assert isinstance(updates, AsyncGenerator)
+    async with aclosing(updates):
+        following = asyncio.ensure_future(anext(updates, None))
         beat_s = time.monotonic() + HEARTBEAT_S
         try:
             while True:
@@ -321,20 +329,20 @@ async def _stream(
                 if time.monotonic() >= beat_s:
                     if not await is_allowed():
                         return response  # the page connects again, and learns the reason
-                    await response.write(b":\n\n")
+                    await response.write(b":\n\n")  # a comment, which fails if the browser has left
                     beat_s = time.monotonic() + HEARTBEAT_S
                 if not following.done():
                     continue
                 try:
-                    item = following.result()
+                    update = following.result()
                 except errors.DWCPError as error:
                     problem = msgspec.json.encode({"error": str(error)})
                     await response.write(b"event: problem\ndata: " + problem + b"\n\n")
                     return response
-                if item is None:
+                if update is None:
                     return response
-                await response.write(b"data: " + item + b"\n\n")
-                following = asyncio.ensure_future(anext(items, None))
+                await response.write(b"data: " + update + b"\n\n")
+                following = asyncio.ensure_future(anext(updates, None))
         finally:
             following.cancel()
             with suppress(asyncio.CancelledError, errors.DWCPError):

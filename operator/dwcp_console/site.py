@@ -1,4 +1,8 @@
-"""The console's interface to its host, a gateway or Kubernetes, and the gateway's side of it."""
+"""Connects the web console to its host, which authenticates users and reaches the cluster.
+
+`ConsoleHost` is the interface. `GatewayHost` implements it for a console inside a gateway. The
+implementation for Kubernetes is in dwcp_operator.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +77,7 @@ class ConsoleHost(Protocol):
 
 
 class GatewayHost:
-    """One cluster, with the gateway's users. Without `actions`, it changes nothing."""
+    """Serves one cluster to the gateway's users. `actions` lets administrators reconfigure it."""
 
     kubernetes = False
 
@@ -91,7 +95,7 @@ class GatewayHost:
         self.documents = OpenDocuments()
 
     def host_names(self) -> Collection[str]:
-        """The name in --advertise."""
+        """The host name in the gateway's option --advertise."""
         return {urlsplit(self._backends.presence.address).hostname or ""}
 
     async def run(self) -> None:
@@ -99,7 +103,7 @@ class GatewayHost:
         await self._monitor.run()
 
     async def admit(self, request: web.Request) -> None:
-        """The same check as for a method of etcd's API."""
+        """Check the caller in the same way as for a method of etcd's API."""
         await self.backend(request)
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> str:
@@ -107,7 +111,7 @@ class GatewayHost:
         return await log_in(await self.backend(request), name, password, SESSION_S)
 
     def sign_out(self, request: web.Request) -> None:
-        """Tokens are signed, so the gateway has nothing to forget."""
+        """Do nothing. The gateway does not store tokens, so it has nothing to forget."""
 
     async def session(self, request: web.Request) -> UserSession:
         """The user, and the rights of the user's client."""
@@ -119,12 +123,12 @@ class GatewayHost:
         return ()
 
     async def monitor(self, request: web.Request) -> Monitor:
-        """Every user may see the overview."""
+        """Return the monitor. Every user may see the overview."""
         await self.backend(request)
         return self._monitor
 
     async def maintenance(self, request: web.Request) -> Maintenance:
-        """It is part of the overview."""
+        """Return the state of backups and certificates, which every user may see."""
         await self.backend(request)
         return self._maintenance()
 
@@ -143,8 +147,9 @@ class GatewayHost:
             raise
 
     async def actions(self, request: web.Request) -> Actions:
-        """Only if the user's client is an administrator: actions use the admin key."""
-        if not (await self.session(request)).admin:
+        """Return the actions. They use the cluster's admin key, so only administrators get them."""
+        session = await self.session(request)
+        if not session.admin:
             raise errors.Refused(Code.PERMISSION_DENIED, ONLY_ADMINS)
         if self._actions is None:
             raise errors.Refused(

@@ -1,4 +1,4 @@
-"""Serves the console on a port of its own, as `dwcp console` does on Kubernetes."""
+"""Serves the web console without a gateway, as `dwcp console` does on Kubernetes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,8 @@ async def serve(
 ) -> None:
     """Serve until SIGTERM or SIGINT. Raises OSError.
 
-    `on_ready` gets the port once it is open. `prefix` is the page's path. It may be a secret.
+    `on_ready` is called with the port once it is open. `prefix` is the page's path. Any path but
+    the default is treated as a secret.
     """
     registry = new_registry()
     monitor = TlsMonitor(registry)
@@ -48,14 +49,16 @@ async def serve(
         server = HttpServer(runner_of(app, shutdown_s=1, line_bytes_max=CONSOLE_LINE_BYTES_MAX))
         try:
             # Users sign in with Kubernetes tokens, which must not cross the network unencrypted.
-            on_ready(await server.start("127.0.0.1" if context is None else "", port, context))
+            host = "127.0.0.1" if context is None else ""
+            bound_port = await server.start(host, port, context)
+            on_ready(bound_port)
             await stop.wait()
         finally:
             await server.close()
 
 
 async def _explain_address(_request: web.Request) -> web.Response:
-    """A redirect would give the secret path, and so the user's rights, to all local users."""
+    """Answer "/" if the page's path is secret. A redirect would reveal it to any local user."""
     text = (
         "The console's address contains a key, so that other users of this machine cannot use "
         "it.\nOpen the address that `kubectl dwcp console` has printed in your terminal.\n"

@@ -1,7 +1,8 @@
-"""What has happened to a cluster: no clock, no I/O.
+"""Builds the web console's list of a cluster's recent events. It does no I/O.
 
-Epochs come from the verified chain of records, so none is missed or misdescribed, however briefly
-it lasted. Leaders, modes and members' states come from comparing one overview with the next.
+An epoch is one configuration of the cluster. Each has a signed record, and events about epochs come
+from those records. So even a very short epoch is not missed. Events about leaders, modes and
+members come from comparing each overview with the previous one.
 """
 
 from __future__ import annotations
@@ -47,9 +48,11 @@ class Timeline:
         self._note_epoch(current.agreed.epoch, record.epoch, at_ms)
         self._events += (*self._of_cluster(current, at_ms), *self._of_members(current, at_ms))
         while len(self._events) > EVENTS_MAX:
-            # A member that comes and goes all the time pushes out only its own events.
+            # Drop the oldest event of the busiest source. A flapping member then pushes out only
+            # its own events.
             sources = [(event.kind, event.members) for event in self._events]
-            del self._events[sources.index(Counter(sources).most_common(1)[0][0])]
+            [(busiest, _)] = Counter(sources).most_common(1)
+            del self._events[sources.index(busiest)]
 
     def events(self, records: Sequence[EpochRecord]) -> list[TimelineEvent]:
         """All events, the oldest first. `records` are those of the verified chain."""
@@ -61,27 +64,34 @@ class Timeline:
         return sorted((*epochs, *self._events), key=lambda event: event.at_ms or 0)
 
     def _note_epoch(self, agreed: int | None, verified: int, at_ms: int) -> None:
+        """Remember when each new epoch was first seen, in members' reports or in a record."""
         if self._epoch is None:
-            # Records up to the first agreed epoch may still arrive, but they are not news.
+            # Epochs up to this one began before the console did, even if their records come later.
             self._epoch = None if agreed is None else max(agreed, verified)
         elif (newest := max(agreed or 0, verified)) > self._epoch:
             kept = range(max(0, newest - EPOCHS_MAX) + 1, newest + 1)
-            times = {n: at_ms if n > self._epoch else self._began_ms.get(n) for n in kept}
-            self._began_ms = {n: time_ms for n, time_ms in times.items() if time_ms is not None}
+            times = {
+                epoch: at_ms if epoch > self._epoch else self._began_ms.get(epoch) for epoch in kept
+            }
+            self._began_ms = {
+                epoch: time_ms for epoch, time_ms in times.items() if time_ms is not None
+            }
             self._epoch = newest
 
     def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[TimelineEvent]:
         first = before.epoch + 1
         last = record.epoch - 1
-        if first <= last:  # a chain drops only records that changed neither members nor clients
+        # Records can be missing from the chain, but only if they changed no members or clients.
+        if first <= last:
             which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
             yield TimelineEvent(self._began_ms.get(first), "epoch", f"{which} had the same members")
-        old, new = ({member.name: member for member in one.members} for one in (before, record))
-        joined = [n for n in new if n not in old]
-        left = [n for n in old if n not in new]
-        renewed = [n for n in new if n in old and new[n].identity != old[n].identity]
-        moves = (joined, "joined"), (left, "left"), (renewed, "got a new key")
-        changes = [f"{', '.join(names)} {what}" for names, what in moves if names]
+        old = {member.name: member for member in before.members}
+        new = {member.name: member for member in record.members}
+        joined = [name for name in new if name not in old]
+        left = [name for name in old if name not in new]
+        renewed = [name for name in new if name in old and new[name].identity != old[name].identity]
+        moves = {"joined": joined, "left": left, "got a new key": renewed}
+        changes = [f"{', '.join(names)} {verb}" for verb, names in moves.items() if names]
         parts = {"clients": "the clients", "admin": "the admin key", "settings": "the settings"}
         changes += (
             f"{name} changed"
@@ -90,14 +100,16 @@ class Timeline:
         )
         size = "1 member" if len(new) == 1 else f"{len(new)} members"
         text = f"Epoch {record.epoch} began with {PROTOCOLS[record.protocol]} and {size}"
-        text += f": {'; '.join(changes)}" if changes else ""
+        if changes:
+            text += f": {'; '.join(changes)}"
         yield TimelineEvent(
             self._began_ms.get(record.epoch), "epoch", text, (*joined, *left, *renewed)
         )
 
     def _of_cluster(self, current: Overview, at_ms: int) -> Iterator[TimelineEvent]:
         agreed = current.agreed
-        # Only forwards: while the newest members do not answer, the others may agree on the past.
+        # Report only a later term. While the members that are up to date do not answer, the others
+        # can agree on a former leader.
         if agreed.leader and (self._leader or ()) < (agreed.epoch, agreed.term, agreed.leader):
             verb = "became the leader" if self._leader else "was the leader when this console began"
             text = f"{agreed.leader} {verb} (epoch {agreed.epoch}, term {agreed.term})"
@@ -128,5 +140,5 @@ def _state_text(member: MemberRow) -> str:
         return f"{member.name} votes"
     if member.state == "unreachable":
         return f"{member.name} is not reachable from here"
-    what = "is down" if member.state == "down" else "does not vote"
-    return f"{member.name} {what}" + (f": {member.reason}" if member.reason else "")
+    state = "is down" if member.state == "down" else "does not vote"
+    return f"{member.name} {state}" + (f": {member.reason}" if member.reason else "")

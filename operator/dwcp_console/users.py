@@ -1,4 +1,7 @@
-"""Who may do what: the signed-in user, the cluster's clients, and etcd's users and roles.
+"""Tells the web console the rights of the signed-in user, and of all clients, users and roles.
+
+A *client* is a key that the cluster itself knows. *Users* and *roles* belong to etcd's API, and a
+gateway enforces them.
 
 The page hides what its user may not do. Only administrators see the names, public keys and rights
 of others, and nobody sees a password's hash.
@@ -61,22 +64,23 @@ async def session_of(backend: Backend) -> UserSession:
     admin = own.admin
     audit = own.audit
     user = backend.rights.user()
-    name = None if backend.rights.client_name else user  # else the page shows the client
+    # A user from a user file has exactly the rights of a client, so the page shows that client.
+    name = None if backend.rights.client_name else user
     if name is not None and backend.accounts is not None:
         accounts = backend.accounts.current()
         if not accounts.is_root(name):
             roles = accounts.user(name).roles
-            rights = rights_of(one for role in roles for one in accounts.role(role))
+            rights = rights_of(grant for role in roles for grant in accounts.role(role))
             admin = False
             audit = False
-    # Each site has its own namespace.
+    # A cluster that spans several sites has a different namespace in each, so none is shown.
     cluster = record.cluster if record.has_sites else f"{record.namespace}/{record.cluster}"
     return UserSession(cluster, name or "", client, user is not None, admin, audit, rights)
 
 
 def rights_of(grants: Iterable[Grant]) -> tuple[Right, ...]:
-    """A client's grants or a role's permissions, in one form."""
-    return tuple(Right(one.key, one.range_end, one.read, one.write) for one in grants)
+    """Convert a client's grants or a role's permissions to the form that the page shows."""
+    return tuple(Right(grant.key, grant.range_end, grant.read, grant.write) for grant in grants)
 
 
 class ClientRow(Struct, frozen=True, rename="camel"):
@@ -106,10 +110,12 @@ class RoleRow(Struct, frozen=True, rename="camel"):
 
 
 class Users(Struct, frozen=True, rename="camel"):
-    """The page. `admin_key` is the public key that signs changes of members and clients.
+    """The content of the page that lists clients, users and roles.
 
-    `in_file`: the users are those of this gateway's user file. `enabled`: callers must sign in.
-    `problem` says why users and roles are unknown, and is usually empty.
+    admin_key: the public key that signs changes of members and clients
+    enabled: callers must sign in
+    in_file: the users come from this gateway's user file
+    problem: why users and roles are unknown; usually empty
     """
 
     admin_key: str
