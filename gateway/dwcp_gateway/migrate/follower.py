@@ -35,8 +35,8 @@ from dwcp_gateway.migrate.stores import (
     MigrationError,
     ResponseQueue,
     header_of,
-    one,
     open_stores,
+    single_request,
 )
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import Event
@@ -249,7 +249,9 @@ class Follower:
             start_revision=start,
             progress_notify=True,
         )
-        answers = self._leader.stream("Watch.Watch", one(pb.WatchRequest(create_request=create)))
+        answers = self._leader.stream(
+            "Watch.Watch", single_request(pb.WatchRequest(create_request=create))
+        )
         async with aclosing(answers):
             async for answer in answers:
                 if answer.canceled:

@@ -188,14 +188,14 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[EtcdApi, EtcdApi]]:
             yield etcd, LocalStore(own)
 
 
-async def one(request: Message) -> AsyncGenerator[Message, None]:
+async def single_request(request: Message) -> AsyncGenerator[Message, None]:
     """A stream of requests that contains only this one."""
     yield request
 
 
 async def first(store: EtcdApi, method: str, request: Message, token: str | None = None) -> Any:
     """The first answer of a method that streams. Raises errors.DWCPError."""
-    async with aclosing(store.stream(method, one(request), token)) as answers:
+    async with aclosing(store.stream(method, single_request(request), token)) as answers:
         async for answer in answers:
             return answer
     raise errors.Indeterminate(f"{method} ended without an answer")

@@ -2,7 +2,7 @@
 
 The proxy relays each watch stream to the leader, which is the store that executes writes. When the
 leader changes, the old leader first delivers all events up to the change. Then each watch is
-created again in the new leader. Clients notice nothing but a jump in revisions, with two exceptions:
+created again in the new leader. Clients notice only a jump in revisions, with two exceptions:
 
 - If the old leader fails to deliver everything, the watches are cancelled as compacted.
 - A client that has logged in has to connect again, because only the old leader knows its token.

@@ -13,7 +13,7 @@ from dwcp_gateway.backends import Backends
 from dwcp_gateway.grpc.rpc import RpcServer
 from dwcp_gateway.http.server import JsonServer
 from dwcp_gateway.migrate.channel import GrpcChannel
-from dwcp_gateway.migrate.stores import one
+from dwcp_gateway.migrate.stores import single_request
 from dwcp_gateway.port import open_port
 from dwcp_gateway.proto import rpc_pb2 as pb
 from support.client.inside import open_watches
@@ -46,7 +46,7 @@ async def test_a_token_with_forbidden_characters_is_replaced(client: GrpcChannel
 async def test_closing_a_stream_ends_it_in_the_server(
     gateway: Running, client: GrpcChannel
 ) -> None:
-    async with aclosing(client.stream("Watch.Watch", one(WATCH))) as answers:
+    async with aclosing(client.stream("Watch.Watch", single_request(WATCH))) as answers:
         assert (await anext(answers)).created
         await client.call("KV.Put", PUT)
         assert (await anext(answers)).events[0].kv.value == b"v"

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from dwcp import errors
 from dwcp_gateway.migrate.channel import GrpcChannel
-from dwcp_gateway.migrate.stores import one
+from dwcp_gateway.migrate.stores import single_request
 from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import KeyValue
 
@@ -148,7 +148,7 @@ class Load:
     ) -> AsyncGenerator[pb.WatchResponse, None]:
         """Yield watch responses until the watch is compacted. Raises errors.DWCPError."""
         create = pb.WatchCreateRequest(key=PREFIX, range_end=PREFIX_END, start_revision=start)
-        request = one(pb.WatchRequest(create_request=create))
+        request = single_request(pb.WatchRequest(create_request=create))
         async with aclosing(channel.stream("Watch.Watch", request)) as answers:
             async for answer in answers:
                 if answer.canceled:
