@@ -73,21 +73,21 @@ class ObjectSplitter:
         self._depth = 0
         self._in_string = False
 
-    def _next_mark(self) -> re.Match[bytes] | None:
-        """Find the next byte that can change the state."""
-        if self._in_string:
-            pattern = _IN_STRING
-        elif self._depth:
-            pattern = _IN_OBJECT
-        else:
-            pattern = _BETWEEN_OBJECTS
-        return pattern.search(self.rest, self._at)
-
     def feed(self, part: bytes) -> Iterator[bytes]:
         """Yield the text of each object that this part completes. Raises BadMessageError."""
         rest = self.rest
         rest += part
-        while match := self._next_mark():
+        while True:
+            # Jump to the next byte that can change the state.
+            if self._in_string:
+                pattern = _IN_STRING
+            elif self._depth:
+                pattern = _IN_OBJECT
+            else:
+                pattern = _BETWEEN_OBJECTS
+            match = pattern.search(rest, self._at)
+            if match is None:
+                break
             self._at = match.end()
             mark = match[0]
             if not self._depth and mark != b"{":

@@ -71,7 +71,10 @@ class OwnReport(Struct, frozen=True, rename="camel", kw_only=True):
 
 
 class MemberRow(Struct, frozen=True, rename="camel", kw_only=True):
-    """One member. `report` is None while it is silent, and `last_contact_ms` if it always was."""
+    """One member.
+
+    `report` is None if its latest poll failed. `last_contact_ms` is None if it has never answered.
+    """
 
     name: str
     address: str

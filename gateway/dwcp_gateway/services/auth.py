@@ -107,11 +107,9 @@ async def log_in(backend: Backend, name: str, password: str, lifetime_s: int) ->
 
 async def user_add(backend: Backend, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
     """Auth.UserAdd."""
-    password = (
-        ""
-        if request.options.no_password
-        else await _hash(backend, request.password, request.hashedPassword)
-    )
+    password = ""
+    if not request.options.no_password:
+        password = await _hash(backend, request.password, request.hashedPassword)
     revision = await _change(backend, lambda accounts: accounts.add_user(request.name, password))
     return pb.AuthUserAddResponse(header=backend.header(revision))
 
@@ -179,14 +177,13 @@ async def role_grant(
     """Auth.RoleGrantPermission."""
     if not request.HasField("perm"):
         refuse("permission not given", Code.INVALID_ARGUMENT)
-    if not request.perm.key or (
-        request.perm.range_end not in (b"", END) and request.perm.range_end <= request.perm.key
-    ):
+    key = request.perm.key
+    range_end = request.perm.range_end
+    is_empty_range = range_end not in (b"", END) and range_end <= key
+    if not key or is_empty_range:
         refuse("invalid auth management", Code.INVALID_ARGUMENT)
     kind = enum_name(("READ", "WRITE", "READWRITE"), request.perm.permType, "permType")
-    permission = Grant(
-        request.perm.key, request.perm.range_end, read=kind != "WRITE", write=kind != "READ"
-    )
+    permission = Grant(key, range_end, read=kind != "WRITE", write=kind != "READ")
     revision = await _change(backend, lambda accounts: accounts.grant(request.name, permission))
     return pb.AuthRoleGrantPermissionResponse(header=backend.header(revision))
 
