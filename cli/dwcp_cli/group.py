@@ -54,7 +54,7 @@ SECTIONS: Final[Sections] = {
         "doc": Lazy("data.doc:doc", "Read and edit shared documents."),
     },
     "Monitor and troubleshoot": {
-        "status": Lazy("cluster.lifecycle:status", "Show members, mode and health."),
+        "status": Lazy("cluster.status:status", "Show members, mode and health."),
         "top": Lazy("diagnostics.top:top", "Watch members, speed and events live."),
         "links": Lazy("diagnostics.links:links", "Show or predict the latency between members."),
         "evidence": Lazy(

@@ -25,7 +25,7 @@ from dwcp.net.http import open_session
 from dwcp.wire.epoch_chain import RecordChain
 from dwcp.wire.records import EpochRecord
 from dwcp_cli import DWCP
-from dwcp_cli.cluster.lifecycle import sites_table
+from dwcp_cli.cluster.status import sites_table
 from dwcp_cli.common.exit_codes import exit_on_admin_errors
 from dwcp_cli.common.options import ANY_DIRECTORY
 from dwcp_cli.common.output import cell_text

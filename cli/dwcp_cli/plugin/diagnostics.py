@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from dwcp_cli.cluster.lifecycle import WATCH, show_status
+from dwcp_cli.cluster.status import WATCH, show_status
 from dwcp_cli.common.output import OUTPUT, RESULT
 from dwcp_cli.common.progress import progress
 from dwcp_cli.diagnostics.report import TARGET, save_report

@@ -1,0 +1,198 @@
+"""`dwcp status`: prints the health of a cluster and of each member.
+
+The status arrives here as a `tree`: the nested dicts and lists that `-o json` prints. It has the
+same form on Kubernetes, so `kubectl dwcp status` prints it with this module too. If several
+organizations share a cluster, the status also lists each one's part, which is called a site.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NoReturn
+
+import click
+
+from dwcp_cli.common.exit_codes import (
+    EXIT_REFUSED,
+    exit_on_admin_errors,
+    fail,
+)
+from dwcp_cli.common.options import ANY_DIRECTORY
+from dwcp_cli.common.output import OUTPUT, cell_text, serialize, table
+
+_WATCH_INTERVAL_S: Final = 1.0
+_COLUMNS: Final = ("name", "role", "ready", "lag", "node", "zone", "disk", "pid", "endpoint")
+"""The fields in the members' table. A field is left out if no member has a value for it."""
+WATCH: Final = click.option(
+    "-w", "--watch", is_flag=True, help="Show each change, until you press Ctrl-C."
+)
+
+
+@click.command()
+@ANY_DIRECTORY
+@OUTPUT
+@WATCH
+def status(data_dir: Path, output: str, *, watch: bool) -> None:
+    """Show the cluster and every member.
+
+    Term, leader and mode are shown if more members report them than may be down. The supervisor
+    asks the members all the time. If it doesn't run, this command asks them itself. It also does
+    so if DIR is a client's directory, on any machine that reaches the members.
+
+    The exit code is 1 unless the cluster is available, which means that a write would succeed.
+    A lost quorum can take 3 s to show. For all details, use `-o yaml`.
+    """
+    from dwcp_operator.diagnostics.status import status_reader
+
+    with exit_on_admin_errors(), status_reader(data_dir) as read_status:
+        show_status(read_status, output, watch=watch)
+
+
+def show_status(read: Callable[[], dict[str, Any]], output: str, *, watch: bool) -> None:
+    """Print the status, and fail unless the cluster is available. `watch` prints every change."""
+    from dwcp_operator.diagnostics.status import is_available
+
+    if watch:
+        with suppress(KeyboardInterrupt):
+            _watch_status(read, output)
+        return
+    tree = read()
+    if output == "table":
+        _print_status(tree)
+    else:
+        click.echo(serialize(tree, output, indent=2))
+    if not is_available(tree):
+        is_unknown = tree.get("summary") == "Unknown"
+        verdict = "may not be" if is_unknown else "is not"
+        fail(EXIT_REFUSED, f"the cluster {verdict} available: see its conditions")
+
+
+def _watch_status(read: Callable[[], dict[str, Any]], output: str) -> NoReturn:
+    """Print the status whenever it changes. JSON takes one line for each change."""
+    last = None
+    while True:
+        tree = read()
+        if tree != last:
+            last = tree
+            if output == "table":
+                click.clear()  # does nothing if the output is not a terminal
+                _print_status(tree)
+                click.echo()
+            else:
+                click.echo(serialize(tree, output))
+        time.sleep(_WATCH_INTERVAL_S)
+
+
+def _print_status(tree: Mapping[str, Any]) -> None:
+    shown = {key: tree.get(key) for key in ("mode", "epoch", "term", "leader")}
+    shown["cluster version"] = tree.get("clusterVersion")
+    facts = "  ".join(f"{key} {'-' if value is None else value}" for key, value in shown.items())
+    health = cell_text(tree.get("summary") or "")
+    click.echo(f"{tree['namespace']}/{tree['cluster']}  {facts}  {health}".rstrip() + "\n")
+    click.echo(members_table(tree["members"]) + "\n")
+    _print_sites(tree.get("policy"), tree.get("sites", ()))
+    for member in tree["members"]:
+        for problem in ("illness", "suspicion"):
+            if member.get(problem):
+                click.echo(f"{member['name']}: {problem}: {cell_text(member[problem])}")
+        if skew_s := member.get("clockSkewSeconds"):
+            direction = "ahead of" if skew_s > 0 else "behind"
+            click.echo(
+                f"{member['name']}: its clock is {abs(skew_s)} s {direction} those of the others"
+            )
+    store = tree.get("store")
+    machine = tree.get("machine")
+    for label, text in (
+        ("tolerates", tree.get("tolerates")),
+        ("mode", tree.get("modeReason", "").replace(":", ",", 1)),
+        ("store", _describe_store(store) if store else None),
+        ("machine", "{name}, version {version}".format(**machine) if machine else None),
+        ("oldest machine version needed", tree.get("oldestMachineVersion")),
+        ("joining or leaving", ", ".join(tree.get("learners", ()))),
+        ("retained volumes", ", ".join(tree.get("retainedVolumes", ()))),
+    ):
+        if text:
+            click.echo(f"{label}: {cell_text(text)}")
+    rows = _condition_rows(tree["conditions"])
+    click.echo(table(None, rows), nl=bool(rows))
+    if tree.get("seenByClient"):
+        click.echo("\nAs seen by a client. It cannot see processes, or changes that are pending.")
+
+
+def _condition_rows(conditions: Sequence[Mapping[str, str]]) -> list[tuple[str, str, str]]:
+    """Make a row for each notable condition. A message that several share is shown only once."""
+    from dwcp_operator.resource.problems import is_notable
+
+    rows: list[tuple[str, str, str]] = []
+    for condition in filter(is_notable, conditions):
+        if (condition["type"], condition["status"]) == ("Ready", "True"):
+            continue  # it only sums up the others
+        text = condition["reason"]
+        if not any(shown.endswith(f" {condition['message']}") for _, _, shown in rows):
+            text += f": {condition['message']}"
+        rows.append((condition["type"], condition["status"], text))
+    return rows
+
+
+def sites_table(sites: Sequence[Mapping[str, Any]]) -> str:
+    """The sites of a status, with the round trips between them."""
+    names = [site["name"] for site in sites if site["joined"]]
+
+    def row(site: Mapping[str, Any]) -> list[object]:
+        ready = f"{site['ready']}/{len(site['members'])}"
+        versions = ", ".join(site["versions"])
+        trips_us = map(site["roundTripsUs"].get, names)
+        trips = (None if us is None else f"{us / 1000:.1f} ms" for us in trips_us)
+        applied = site.get("policyVersion")
+        return [site["name"], site["address"], ready, versions or None, applied, *trips]
+
+    headings = ["SITE", "ADDRESS", "READY", "VERSION", "POLICY", *(f"TO {n}" for n in names)]
+    return table(headings, map(row, sites))
+
+
+def _print_sites(policy: Mapping[str, Any] | None, sites: Sequence[Mapping[str, Any]]) -> None:
+    if policy is None:
+        return
+    pending = policy.get("pending") or ""
+    lines = []
+    if "line" in policy:
+        lines.append(f"this site: {policy['line']}")
+    lines.append(f"agreed policy: {policy.get('version', 'none')}")
+    if pending:
+        lines.append(f"pending: {pending}")
+    lines += [f"  {change}" for change in policy.get("changes", ())]
+    problems = (site["problem"] for site in sites if site.get("problem"))
+    lines += [problem for problem in problems if problem not in pending]
+    click.echo("\n".join([sites_table(sites), "", *map(cell_text, lines), ""]))
+
+
+def _describe_disk(disk: Mapping[str, Any]) -> str:
+    return f"{disk['usedBytes'] / 1024**2:.1f} MiB used, {disk['freeBytes'] / 1024**3:.1f} GiB free"
+
+
+def _describe_store(store: Mapping[str, Any]) -> str:
+    size = store["sizeBytes"] / 1024**2
+    data = store["dataBytes"] / 1024**2
+    quota = store["quotaBytes"] / 1024**2
+    if store.get("retainedBytes"):
+        return (
+            f"{data:.1f} MiB of data and {max(0, size - data):.1f} MiB of history "
+            f"({size / quota:.0%} of the quota of {quota:.0f} MiB)"
+        )
+    return (
+        f"{data:.1f} MiB of data ({data / quota:.0%} of the quota of {quota:.0f} MiB), "
+        f"{max(0, size - data):.1f} MiB of history"
+    )
+
+
+def members_table(members: Sequence[Mapping[str, Any]]) -> str:
+    """Lay out the members of a status as a table."""
+    rows = [dict(member) for member in members]
+    for row in rows:
+        if row.get("disk"):
+            row["disk"] = _describe_disk(row["disk"])
+    columns = [key for key in _COLUMNS if key == "ready" or any(row.get(key) for row in rows)]
+    return table(columns, ([row.get(key) for key in columns] for row in rows))

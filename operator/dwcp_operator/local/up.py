@@ -1,0 +1,213 @@
+"""The decisions and steps of `dwcp up`. The command itself only calls them and prints the results.
+
+A local cluster lives in a data directory. A process called the supervisor reads the manifest that
+is stored there, and runs the members and a gateway, which serves etcd's API. `dwcp up` does one of
+three things:
+
+    with --dry-run        `dry_run` says what would change
+    no supervisor runs    layout.prepare stores the manifest, and a new supervisor starts
+    a supervisor runs     layout.apply stores the manifest, and `wait_applied` waits for its effect
+
+Several organizations can share one cluster. Each runs a part, called a site, and all of them sign
+a policy that lists the sites.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from dwcp.errors import BadCluster
+from dwcp.wire.sites import Policy
+from dwcp_operator.cluster.changes import Emit
+from dwcp_operator.local import changes, control, gateway, ports
+from dwcp_operator.local.errors import RefusedChangeError
+from dwcp_operator.local.layout import Layout, Update, check_new, policy_lines, preview
+from dwcp_operator.local.status_file import read_status
+from dwcp_operator.resource.cluster import ClusterSpec, ClusterStatus, DWCPCluster
+from dwcp_operator.status.readiness import inconsistency_in
+
+_DEFAULT_DIRECTORY: Final = Path(".dwcp")
+_PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"))
+"""The type and status of each condition that deserves a warning."""
+
+
+# --- the manifest --------------------------------------------------------------------------------
+
+
+def implied_manifest(data_dir: Path, default: Path, *, create: bool) -> Path | None:
+    """Choose the manifest of a new cluster if the user named none. None means: create nothing."""
+    layout = Layout(data_dir)
+    if layout.cluster_file.exists():
+        return None
+    # A restore that was interrupted must not end as an empty cluster.
+    if layout.backup.exists():
+        return layout.manifest
+    if create or data_dir == _DEFAULT_DIRECTORY:
+        return default
+    # The path is probably a typo, or its disk is not mounted. If we created an empty cluster here,
+    # it would look to etcd's clients as if all their keys had been deleted.
+    return None
+
+
+def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
+    """Check the manifest, and return what applying it would change. Raises LocalError."""
+    layout = Layout(data_dir.absolute())
+    if layout.cluster_file.exists():
+        return preview(layout, wanted)
+    check_new(data_dir, wanted)
+    if wanted.spec.restore is not None:
+        from dwcp_operator.local.restore import check_backup  # loads half of the replica
+
+        with TemporaryDirectory() as scratch:
+            check_backup(wanted.spec, Path(scratch, "backup"))
+    if wanted.spec.site is None:
+        change = f"create a cluster with {wanted.spec.replicas} members in {data_dir}"
+    else:
+        change = f"create the site {wanted.spec.site.name} in {data_dir}"
+    return Update(wanted, changes=[change], kept=[], kept_clients=[])
+
+
+def missing_policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
+    """For a site without a policy, return the lines that the policy needs. Raises LocalError."""
+    if spec.site is None or spec.policy is not None:
+        return {}
+    return policy_lines(layout, spec)
+
+
+def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:
+    """Yield a warning for each way in which the update would make writes fail."""
+    layout = Layout(data_dir.absolute())
+    spec = update.cluster.spec
+    status = read_status(layout)
+    if status is not None and status.store is not None:
+        if status.store.overflows(spec.quota_bytes):
+            data_mib = status.store.data_bytes / 1024**2
+            quota_mib = spec.quota_bytes / 1024**2
+            yield (
+                f"{data_mib:.1f} MiB of data are too much for a quota of {quota_mib:.0f} MiB. "
+                "Puts fail until you delete keys or raise it."
+            )
+        elif status.store.overflows(spec.quota_bytes, with_history=spec.settings.has_retention):
+            yield (
+                "with spec.compaction, the history counts towards the quota, and it does not "
+                "fit. Puts fail until it is compacted, or until you raise the quota."
+            )
+    if update.changes and spec.policy and layout.admin_key.exists():
+        warning = asyncio.run(_read_only_warning(data_dir, spec.policy.encoded()))
+        if warning:
+            yield warning
+
+
+async def _read_only_warning(data_dir: Path, policy: Policy) -> str | None:
+    """If this is the cluster's first policy, name the data that no site could write any more."""
+    from dwcp.client import Client
+    from dwcp_operator.cluster.prefixes import read_only_warning
+
+    with suppress(BadCluster):  # the cluster has never run, or its status reports the missing files
+        client = Client.from_directory(data_dir, short_lived=True)
+        if not client.record.has_sites:
+            return await read_only_warning(client, policy)
+    return None
+
+
+# --- the supervisor ------------------------------------------------------------------------------
+
+
+def wait_started(
+    layout: Layout, supervisor: subprocess.Popen[bytes], timeout_s: float, emit: Emit
+) -> ClusterStatus:
+    """Wait until a new supervisor has started the cluster. Raises LocalError."""
+    status = control.wait_available(layout, supervisor, timeout_s, emit)
+    # An earlier supervisor that was killed may have left its gateway running.
+    control.wait_stale_gateway_gone(layout, timeout_s)
+    return status
+
+
+def cancel_start(layout: Layout, supervisor: subprocess.Popen[bytes]) -> None:
+    """Stop a new supervisor and the members that it has started."""
+    supervisor.terminate()  # `down` cannot find a supervisor that is still starting
+    control.down(layout)
+
+
+def wait_applied(layout: Layout, timeout_s: float, emit: Emit) -> ClusterStatus:
+    """Wait until the running supervisor has applied the stored manifest. Raises LocalError."""
+    applied = changes.follow(layout, lambda resource: resource.is_applied, timeout_s, emit)
+    control.wait_stale_gateway_gone(layout, timeout_s)
+    return ClusterStatus.model_validate(applied.status)
+
+
+def status_warnings(status: ClusterStatus) -> Iterator[str]:
+    """Yield the problems that the user should know about after a start or a change."""
+    cause = inconsistency_in(status)
+    if cause is not None:
+        yield f"{cause.reason}: {cause.message}"
+        return
+    if status.pending_clients:
+        yield f"these clients have not changed yet: {', '.join(status.pending_clients)}"
+    for condition in status.conditions:
+        if condition.reason == "GatewaysNotReady":
+            continue  # the command reports the gateway's problems separately
+        if (condition.type, condition.status) in _PROBLEMS:
+            yield condition.message
+
+
+# --- the gateway. The port None means that it is off. --------------------------------------------
+
+
+def choose_gateway_port(layout: Layout, port: int | None, *, is_default: bool) -> int | None:
+    """Store and return the gateway's port. The port of the last start wins over a default."""
+    # Otherwise a restored copy could take the original's port, and with it the original's clients.
+    if is_default:
+        with suppress(OSError, ValueError):  # no port was stored yet
+            return gateway.requested_port(layout)
+    gateway.request_port(layout, port)
+    return port
+
+
+def check_gateway_port(layout: Layout, port: int | None) -> None:
+    """Raise RefusedChangeError if another program listens on the port."""
+    if port is None or port == gateway.running_port(layout):
+        return
+    if not ports.is_free(port):
+        raise RefusedChangeError(gateway.port_in_use(layout, port))
+
+
+def move_gateway(layout: Layout, port: int) -> None:
+    """Ask the running supervisor to use another port. Raises RefusedChangeError."""
+    check_gateway_port(layout, port)
+    gateway.request_port(layout, port)
+
+
+def stop_gateway(layout: Layout) -> bool:
+    """Ask the running supervisor to stop the gateway. Return whether it stopped in time."""
+    process = gateway.find_gateway(layout)
+    gateway.request_port(layout, None)
+    if process is None:
+        return True
+    return control.wait_gone([process], time.monotonic() + control.GATEWAY_S_MAX)
+
+
+def why_no_gateway(layout: Layout, port: int) -> str:
+    """Explain why the gateway has not appeared on this port."""
+    if gateway.answers(port):
+        return gateway.port_in_use(layout, port)
+    return f"the gateway does not answer on port {port}: see {layout.supervisor_log}"
+
+
+def describe_gateway_client(layout: Layout, spec: ClusterSpec) -> str | None:
+    """If the cluster has several clients, say whose rights the gateway's callers get."""
+    status = read_status(layout)
+    if status is None:
+        return None
+    rights = {client.name: client.rights for client in status.clients}
+    name = gateway.gateway_client(spec)
+    if len(rights) > 1 and name in rights:
+        return f"The gateway acts as the client {name}, which may {rights[name]}."
+    return None
