@@ -1,4 +1,8 @@
-"""The commands `dwcp` and `kubectl dwcp`."""
+"""The entry point of the commands `dwcp` and `kubectl dwcp`.
+
+Both are the same program, installed under two names. kubectl runs it as `kubectl-dwcp`. The
+commands of `dwcp` are listed in group.py, and those of the plugin in plugin/group.py.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,7 @@ from pathlib import Path
 from dwcp.extras import SERVER_EXTRA_MISSING, has_server_extra
 
 DWCP = (sys.executable, "-P", "-m", "dwcp_cli")
-"""The command line with which one command starts another."""
+"""The command line that runs `dwcp` in a child process."""
 
 
 def main() -> None:
@@ -21,7 +25,7 @@ def main() -> None:
         sys.exit(SERVER_EXTRA_MISSING)
     # Commands print the client's warnings themselves. Without a handler, they would appear twice.
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
-    gc.set_threshold(20_000)  # else a tenth of the start is spent on looking for garbage
+    gc.set_threshold(20_000)  # by default, garbage collection takes a tenth of the start-up time
     try:
         if Path(sys.argv[0]).name.startswith("kubectl-"):
             from dwcp_cli.plugin import group
@@ -32,4 +36,4 @@ def main() -> None:
 
             dwcp.main(prog_name="dwcp")
     finally:
-        gc.freeze()  # the interpreter would search all modules for garbage before it ends
+        gc.freeze()  # exit faster: the interpreter's last garbage collection skips frozen objects

@@ -16,6 +16,7 @@ def completion(context: click.Context, shell: str) -> None:
     `source <(dwcp completion zsh)` to ~/.zshrc, after compinit. For fish, add
     `dwcp completion fish | source` to ~/.config/fish/config.fish.
     """
-    script = get_completion_class(shell)
-    assert script is not None, f"click supports {shell}"
-    click.echo(script(context.find_root().command, {}, "dwcp", "_DWCP_COMPLETE").source())
+    completion_class = get_completion_class(shell)
+    assert completion_class is not None, f"click supports {shell}"
+    completer = completion_class(context.find_root().command, {}, "dwcp", "_DWCP_COMPLETE")
+    click.echo(completer.source())

@@ -1,4 +1,8 @@
-"""The examples that `--help` shows. A test checks that every command has a valid one."""
+"""The examples at the end of each command's `--help`.
+
+group.py adds them to a command when it loads that command. A test checks that every command has an
+example, and that every example can be parsed.
+"""
 
 from __future__ import annotations
 
@@ -119,7 +123,9 @@ def add_examples(
     name: str, command: click.Command, examples: Mapping[str, list[str]], program: str = "dwcp"
 ) -> None:
     """Add the examples to the help of a command and of its subcommands."""
-    for path, one in walk(name, command):
-        if lines := [f"  {program} {path} {words}".rstrip() for words in examples.get(path, [])]:
+    for path, subcommand in walk(name, command):
+        lines = [f"  {program} {path} {words}".rstrip() for words in examples.get(path, [])]
+        if lines:
             # click does not wrap a paragraph that starts with \b.
-            one.epilog = "\n".join(["\b", "Examples:", *lines, "", one.epilog or ""]).rstrip()
+            epilog = ["\b", "Examples:", *lines, "", subcommand.epilog or ""]
+            subcommand.epilog = "\n".join(epilog).rstrip()

@@ -1,4 +1,7 @@
-"""The command group: a table of commands, each loaded only when it runs.
+"""The `dwcp` command itself: a table of all commands, and the click group that loads them.
+
+Importing every command would make each start slow. So the table holds only a command's location
+and its line for `--help`, and the command's module is imported when the command runs.
 
 Other packages add commands through the entry point group `dwcp.commands`, as tests/packages does.
 """
@@ -21,7 +24,7 @@ from dwcp_cli.examples import EXAMPLES, add_examples
 
 @dataclass(frozen=True, slots=True)
 class Lazy:
-    """A command's place, as `module:attribute` below dwcp_cli, and its line in `dwcp --help`."""
+    """An entry of the table. `path` is the command's `module:attribute` below dwcp_cli."""
 
     path: str
     short_help: str
@@ -31,7 +34,7 @@ Sections = Mapping[str, Mapping[str, Lazy]]
 """Commands by name, under the headings of `--help`."""
 
 TRIALS: Final = "Try and test"
-"""Also the heading of the commands that other packages add."""
+"""The commands that other packages add appear under this heading."""
 SECTIONS: Final[Sections] = {
     "Run a cluster on this machine": {
         "up": Lazy("cluster.lifecycle:up", "Start a cluster, or apply a changed manifest to it."),
@@ -83,7 +86,7 @@ SECTIONS: Final[Sections] = {
 }
 COMMANDS: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
 CHECKOUT_ONLY: Final = ("demo", "sim", "torture")
-"""These commands inject faults, so they are in no wheel."""
+"""These commands inject faults, so they are not released. They exist only in a Git checkout."""
 
 
 def plugins() -> dict[str, str]:
@@ -187,15 +190,21 @@ def _similar(word: str, paths: list[str]) -> list[str]:
 
     if word == "delete":
         return ["del"]  # more likely than `doc delete`
-    if exact := [path for path in paths if word in (path.split()[-1], path.replace(" ", "-"))]:
-        return exact
-    if begun := [path for path in paths if " " not in path and word.startswith(path)]:
-        return begun
-    names = [path for path in paths if " " not in path]
-    last = get_close_matches(word, {path.split()[-1] for path in paths}, n=1)
-    if last and last[0] not in names:
-        return [path for path in paths if path.split()[-1] == last[0]]
-    return last
+    same_name = [path for path in paths if word in (_last_word(path), path.replace(" ", "-"))]
+    if same_name:
+        return same_name
+    top_level = [path for path in paths if " " not in path]
+    shorter_names = [name for name in top_level if word.startswith(name)]
+    if shorter_names:
+        return shorter_names
+    closest = get_close_matches(word, set(map(_last_word, paths)), n=1)
+    if closest and closest[0] not in top_level:
+        return [path for path in paths if _last_word(path) == closest[0]]
+    return closest
+
+
+def _last_word(path: str) -> str:
+    return path.rsplit(maxsplit=1)[-1]
 
 
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})

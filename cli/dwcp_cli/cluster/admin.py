@@ -1,4 +1,12 @@
-"""`dwcp admin`: changes of members, clients and keys, and the chain of epochs."""
+"""`dwcp admin`: changes members, clients and keys, and verifies the history of those changes.
+
+An epoch is a period in which the cluster's configuration is fixed. Its record lists the members and
+the clients. The first record is the genesis, and the members of each epoch sign the next record, so
+the records form a chain. Stolen keys of former members could sign a false chain. To rule that out,
+the admin can sign the hash of a recent record. That signed hash is called an anchor.
+
+This module has `anchor` and `verify-chain`. The other subcommands are in members.py and clients.py.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +63,9 @@ def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis = load_genesis(data_dir).record
     chain = asyncio.run(newest_chain(genesis, data_dir, warn))
-    if chain.current.has_sites:  # a forged chain could name any key as that of a site
+    # A cluster that several sites share has no admin. A site's key cannot sign instead, because a
+    # forged chain could claim that any key belongs to a site.
+    if chain.current.has_sites:
         fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)
     show(msgspec.to_builtins(anchor_file(chain, signer)))
@@ -70,11 +80,12 @@ def verify_chain(data_dir: Path, anchor: Path | None) -> None:
     """Verify the epoch records from genesis on, without trusting any member.
 
     Old epochs are listed only if they changed the members, the clients or the admin key. A change
-    is proven only if the directory or the anchor has it.
+    counts as proven only if your directory or your anchor confirms it.
     """
-    signed = load_genesis(data_dir)
-    chain = asyncio.run(newest_chain(signed.record, data_dir, warn, with_recent=True))
-    trusted = check_records(chain, TrustedHistory.of(load_chain(data_dir, warn)), anchor)
+    genesis = load_genesis(data_dir)
+    chain = asyncio.run(newest_chain(genesis.record, data_dir, warn, with_recent=True))
+    known = TrustedHistory.of(load_chain(data_dir, warn))
+    trusted = check_records(chain, known, anchor)
     if trusted.newest is not None and trusted.newest.epoch > chain.current.epoch:
         refute(
             f"the members' records end at epoch {chain.current.epoch}, and those that you trust "
@@ -84,9 +95,11 @@ def verify_chain(data_dir: Path, anchor: Path | None) -> None:
         _row(record) | {"verdict": trusted.judge_record(record).verdict.value}
         for record in chain.records
     ]
-    if signed.origin is not None:
-        rows[0] |= {"from": signed.origin.record.hex(), "entry": signed.origin.index}
-        rows[0] |= {"loss": signed.origin.loss} if signed.origin.loss else {}
+    origin = genesis.origin
+    if origin is not None:  # the cluster was restored from another cluster's data
+        rows[0] |= {"from": origin.record.hex(), "entry": origin.index}
+        if origin.loss:
+            rows[0]["loss"] = origin.loss
     show(rows, "\n".join(map(row_text, rows)))
     conclude(trusted.judge_record(chain.current))
 
@@ -99,7 +112,7 @@ def _row(record: EpochRecord) -> dict[str, object]:
         "leader": record.members[record.leader].name,
         "members": ",".join(member.name for member in record.members),
         "clients": ",".join(client.name for client in record.clients),
-        "barred": ",".join(record.members[m].name for m in record.barred) or "-",
+        "barred": ",".join(record.members[position].name for position in record.barred) or "-",
         "admin": "-" if record.admin == NO_ADMIN else record.admin.hex()[:16],
         "record": record.hash().hex(),
     }

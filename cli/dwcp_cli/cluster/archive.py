@@ -1,4 +1,10 @@
-"""`dwcp archive`: keep the audit trail for longer than the cluster does."""
+"""`dwcp archive`: keeps the audit trail for longer than the cluster does.
+
+The audit trail is a list of rows that say who changed which key. The cluster keeps only the newest
+rows, and an archive holds copies in a directory or a bucket. The members remember a summary of each
+archive, so they can later confirm ("vouch") that its files are genuine. A gap is a range of rows
+that the cluster dropped before they were archived. dwcp_operator/audit does the work.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +86,7 @@ def create(
         with exit_on_archive_errors():
             return with_client(source, timeout_s, run)
     while True:
-        pause_s = min(every_s, 60)
+        pause_s = min(every_s, 60)  # after a failure, try again within a minute
         with suppress(SystemExit), exit_on_archive_errors():  # the error was printed
             with_client(source, timeout_s, run)
             pause_s = every_s
@@ -102,6 +108,7 @@ async def _add_rows(client: Client, location: Location) -> dict[str, object]:
 
 
 def _save(result: Path | None, row: dict[str, object]) -> None:
+    """Write the outcome to the file of --result, a hidden option that the operator uses."""
     if result is not None:
         result.write_text(json.dumps(row))
 
@@ -147,8 +154,8 @@ def _archive_id(text: str) -> bytes:
 def forget(archive_id: bytes, *, yes: bool, source: Source, timeout_s: float) -> None:
     """Make the members forget an archive. Its files stay.
 
-    Nobody can add to it afterwards. It can be read with --offline, and becomes unproven when the
-    members are replaced.
+    Nobody can add to the archive afterwards. You can still read it with --offline, but it becomes
+    unproven when the members are replaced.
     """
     found = with_client(source, timeout_s, partial(find_archives, archive_id=archive_id))
     if found and not yes:

@@ -1,4 +1,12 @@
-"""`dwcp audit`: list who changed what."""
+"""`dwcp audit`: lists who changed which key, after verifying the list.
+
+The rows come from the cluster's audit trail, and optionally from an archive of older rows. Files
+can be edited, so something must vouch for them. This "voucher" is either the running members, or a
+receipt that they signed earlier and that is stored in the archive. The verdict is proven, unproven
+or refuted (see common/trust.py).
+
+dwcp_operator/audit reads and verifies the rows. This module parses the filters and prints.
+"""
 
 from __future__ import annotations
 
@@ -60,18 +68,20 @@ VOUCHER_OPTIONS: Final = stacked(
 """The options for `find_voucher`."""
 BLOCK_ROWS: Final = 128
 _LINE: Final = "%-*s  %-24s  %-8s  %-16s  %-8s  %-12s  %-24s  %s"
-"""The widths do not depend on the rows, because these may not fit into memory."""
+"""The columns have fixed widths, because there may be too many rows to measure in memory."""
 _REVISION: Final = click.IntRange(1, 2**63 - 1)
 
 
 def _time_ms(text: str) -> int:
-    # A bare number could be meant as a year, a date or a Unix time.
+    """Parse a time, or an age such as 7d, into Unix milliseconds. The default zone is UTC."""
+    # A bare number is refused, because it could mean a year, a date or a Unix time.
     if not text.isdigit():
         with suppress(ValueError):
             at = datetime.fromisoformat(text)
             return round(at.replace(tzinfo=at.tzinfo or UTC).timestamp() * 1000)
         with suppress(click.BadParameter):
-            return round((time.time() - Duration().convert(text, None, None)) * 1000)
+            age_s = Duration().convert(text, None, None)
+            return round((time.time() - age_s) * 1000)
     raise click.BadParameter(
         f"{text!r} is not a time: write 2026-01-01T14:30:00Z, or 7d for an age"
     )
@@ -79,7 +89,7 @@ def _time_ms(text: str) -> int:
 
 @contextmanager
 def exit_on_archive_errors() -> Iterator[None]:
-    """Fail if the block refutes an archive, or cannot use it."""
+    """Exit with a message if the block finds that an archive is forged or unusable."""
     try:
         with exit_on_os_errors(), exit_on(EXIT_REFUSED, ArchiveError, BackupError):
             yield
@@ -112,13 +122,15 @@ def audit(url: str | None, key_file: Path | None, **options: Any) -> None:
     The cluster keeps only its newest rows. To include older ones, give the LOCATION of an archive
     from `dwcp archive create`.
     """
-    if key_file and url is None:  # the user means the archive, and would get less history
+    # The user probably forgot to name the archive, and would silently miss the older rows.
+    if key_file and url is None:
         raise click.UsageError("--key-file needs a LOCATION")
     wanted = Filter(**{field.name: options.pop(field.name) for field in fields(Filter)})
     _check_bounds(wanted)
-    history = History(None if url is None else Location(url, read_key(key_file)), wanted)
+    location = None if url is None else Location(url, read_key(key_file))
+    history = History(location, wanted)
     with TemporaryFile() as pages_file, TemporaryFile() as rows_file:
-        # No row is shown before all are verified, and they may not fit into memory.
+        # No row is shown before all are verified. They wait in a file, as there may be very many.
         rows = Spool(rows_file, Fields)
         with progress(lambda: history.progress):
             find_voucher(history, Spool(pages_file, TrailPage), **options)
@@ -149,7 +161,7 @@ def find_voucher(
         raise click.UsageError("--offline, --genesis and --anchor need a LOCATION")
     elif isinstance(source, Path):
         history.read_receipt(load_trusted(genesis, anchor, source))
-    else:
+    else:  # the cluster is on Kubernetes, and a client's Secret has the records that we trust
         with exit_on(EXIT_NO_CLUSTER, BadCluster):
             trusted = load_history(genesis, anchor.read_bytes() if anchor else None)
             files = source.client_files()
@@ -159,7 +171,7 @@ def find_voucher(
 
 
 def _check_bounds(wanted: Filter) -> None:
-    """Refuse swapped bounds, because no rows would look like proof that nothing happened."""
+    """Refuse swapped bounds. An empty result would look like proof that nothing happened."""
     for first, last, mistake in (
         (wanted.since_ms, wanted.until_ms, "--since is later than --until"),
         (wanted.from_revision, wanted.to_revision, "--from-revision is above --to-revision"),
@@ -169,12 +181,13 @@ def _check_bounds(wanted: Filter) -> None:
 
 
 def _check_client(history: History) -> None:
-    """Refuse a misspelled name, because no rows would look like proof of innocence."""
+    """Refuse an unknown name. An empty result would look like proof that the client did nothing."""
     names = sorted({client.name for record in history.records for client in record.clients})
     if history.wanted.client in (None, *names):
         return
     if history.archive is None or not history.archive.restores:
         raise click.UsageError(f"--client must be one of: {cell_text(', '.join(names))}")
+    # The name may belong to a client of the cluster from which this one was restored.
     warn("no client has had this name since the restore")
 
 
@@ -200,17 +213,20 @@ def _print(summary: Fields, rows: Iterable[Fields]) -> None:
     width = max(len(COLUMNS[0]), len(str(summary["upTo"])))  # after a restore, revisions are long
     show(summary, (_LINE % (width, *COLUMNS)).upper())
     formats: dict[str, Callable[[Fields], str]] = {"table": partial(_line, width), "json": _json}
-    lines = map(formats.get(output_format(), partial(serialize, output="yaml")), rows)
-    while some := list(islice(lines, BLOCK_ROWS)):
-        click.echo("\n".join(some))
+    format_row = formats.get(output_format(), partial(serialize, output="yaml"))
+    lines = map(format_row, rows)
+    while block := list(islice(lines, BLOCK_ROWS)):
+        click.echo("\n".join(block))
 
 
 def _json(row: Fields) -> str:
-    text = msgspec.json.encode(row).decode()  # much faster, but it escapes less
+    # msgspec is much faster than `serialize`, but it does not escape all control characters.
+    text = msgspec.json.encode(row).decode()
     return text if text.isprintable() else serialize(row, "json")
 
 
 def _line(revision_width: int, row: Fields) -> str:
+    """Format a row: first its columns, and then its other fields as name=value."""
     del row["index"]
     line = _LINE % (revision_width, *map(_word, map(row.pop, COLUMNS)))
     for name, value in row.items():
@@ -221,7 +237,7 @@ def _line(revision_width: int, row: Fields) -> str:
 
 @lru_cache
 def _word(value: object) -> str:
-    """Quote a value if it could pass for no value, several values, or another line."""
+    """Format a cell. Quote text that a reader could mistake for "-", two cells or a new line."""
     if value is None:
         return "-"
     text = str(value)

@@ -1,4 +1,12 @@
-"""`dwcp backup`: take backups, verify them, and restore a cluster from one."""
+"""`dwcp backup`: takes backups, verifies them, and restores a cluster from one.
+
+A chain is a full backup together with the incremental backups that follow it. Before a backup is
+used, its signatures are checked against something that the user trusts, such as the hash of the
+cluster's first configuration (the genesis). common/trust.py has those options and the verdicts.
+
+dwcp_operator/backups does the work. On Kubernetes, the operator runs these commands in Pods, and
+the hidden options are meant for that.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +100,7 @@ def backup() -> None:
 
     A LOCATION is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
     A SOURCE is a location, or one backup in it. A bucket's credentials come from the AWS_, GOOGLE_
-    or AZURE_ variables, or else from the identity of this Pod or machine.
+    or AZURE_ variables. If those are not set, the identity of this Pod or machine is used.
     """
 
 
@@ -191,7 +199,7 @@ def create(
         raise click.UsageError("--volumes takes one full backup: leave out --incremental, --every")
     stopped = None
     if volumes is not None:
-        is_for_resource = permit_file is not None  # only the operator gives one for volumes
+        is_for_resource = permit_file is not None  # only the operator combines these two options
         stopped = Volumes(
             volumes, until, timeout_s, "--until", warn, skip_commands_from, is_for_resource
         )
@@ -211,8 +219,12 @@ def create(
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series, warn)
                 row = attempt.run(policy, timeout_s, stopped, _print_removed)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
-            code = EXIT_NO_CLUSTER if attempt is None else EXIT_NO_ANSWER
-            code = EXIT_REFUSED if isinstance(error, BackupError | OSError) else code
+            if isinstance(error, BackupError | OSError):
+                code = EXIT_REFUSED
+            elif attempt is None:
+                code = EXIT_NO_CLUSTER
+            else:
+                code = EXIT_NO_ANSWER
             row = {"error": explain(error)[:3000]}
             print_error(error)
         else:
@@ -221,6 +233,7 @@ def create(
             result.write_text(json.dumps(row))
         if every_s is None:
             sys.exit(code)
+        # After a failure, try again within a minute.
         time.sleep(min(every_s, 60) if code else every_s)
 
 
@@ -277,8 +290,9 @@ def verify(
 ) -> None:
     """Check the backups in SOURCE with a trial restore. Needs no cluster.
 
-    Backups become unproven as members and keys are replaced. With --max-age, that is no failure if
-    a recent backup is proven, or was written before the records in --data last changed.
+    Old backups become unproven as members and keys are replaced. With --max-age, one recent backup
+    that is proven is enough. If the records in --data have changed since the last backup, an
+    unproven backup causes only a warning.
     """
     from dwcp_operator.backups.verification import verify_all
 
@@ -339,8 +353,8 @@ def export(
 ) -> None:
     """Check SOURCE, and write one file from which `dwcp up` can restore a cluster.
 
-    SOURCE can also be a stopped member's volume. Several are joined: the file gets the longest log,
-    and the edits of documents from all of them.
+    SOURCE can also be a stopped member's volume. If you name several sources, the file gets the
+    longest log, and the document edits from all of them.
     """
     from dwcp_operator.backups.sources import Sources
 
@@ -355,7 +369,13 @@ def export(
     _show(verified.row(str(file), file.stat().st_size))
 
 
-@backup.command(params=[one for one in up.params if one.name in ("gateway_port", "timeout_s")])
+_START_OPTIONS: Final = [
+    option for option in up.params if option.name in ("gateway_port", "timeout_s")
+]
+"""The options that `restore` passes on to `dwcp up`."""
+
+
+@backup.command(params=[*_START_OPTIONS])
 @click.argument("source")
 @NEW_DIR
 @click.option("-f", "--file", type=EXISTING_FILE, help="The new cluster's manifest.")
@@ -461,8 +481,8 @@ def serve(
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it.
 
-    It joins sources as `export` does. A SOURCE can also be the https URL of another such server.
-    Without --genesis or --data, they may belong to any one cluster.
+    Several sources are joined as for `export`. A SOURCE can also be the https URL of another such
+    server. Without --genesis or --data, any cluster's sources are accepted, but not a mixture.
     """
     from dwcp_operator.backups.server import serve_backup
     from dwcp_operator.backups.sources import Sources

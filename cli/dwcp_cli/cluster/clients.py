@@ -1,4 +1,9 @@
-"""`dwcp admin client`: the clients of a local cluster, their keys and rights."""
+"""`dwcp admin client`: manages the clients of a local cluster, with their keys and rights.
+
+A client is a named key pair that may read and write certain prefixes. The clients are listed in the
+cluster's signed configuration, the epoch record, so every change starts a new epoch. The commands
+edit the stored manifest, and then wait until the members have agreed on the new record.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +86,7 @@ def add(
     record = _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)
     with local_cluster(data_dir) as layout:
         key = own_clients(layout, record)[name]
-    # With sites, the policy may allow less than was asked for.
+    # If several sites share the cluster, their policy may grant less than the user asked for.
     say(f"{name} may {rights_text(rights_in(record)[key])}. To change that, edit spec.clients.")
     say(completed(f"To get its files, run `dwcp admin client export {name} {name}-client`"))
 
@@ -126,6 +131,6 @@ def _change(
 ) -> EpochRecord:
     """Make a change, and print the clients of the new epoch."""
     record = make_record(data_dir, change, timeout_s)
-    names = [one.name for one in record.clients]
+    names = [identity.name for identity in record.clients]
     show({"epoch": record.epoch, "clients": names}, f"epoch {record.epoch}: {', '.join(names)}")
     return record

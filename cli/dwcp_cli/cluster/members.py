@@ -1,6 +1,8 @@
 """`dwcp scale|mode|restart` and `dwcp admin remove|replace|rotate-key|rotate-admin-key`.
 
-Each is a short form of a change to the cluster's manifest, as `dwcp up -f` applies it.
+These commands change a cluster on this machine. Each edits the stored manifest, as `dwcp up -f`
+would, and waits until the cluster's supervisor process has carried out the change. A change of
+members or keys starts a new epoch: the members sign a new record of their configuration.
 """
 
 from __future__ import annotations
@@ -115,6 +117,7 @@ def restart(data_dir: Path, timeout_s: float) -> None:
 
 
 def _make(data_dir: Path, change: ClusterChange, timeout_s: float) -> None:
+    """Make a change, wait until it is done, and print the result."""
     from dwcp_operator.local.changes import make
 
     with local_cluster(data_dir) as layout:
@@ -125,7 +128,7 @@ def _make(data_dir: Path, change: ClusterChange, timeout_s: float) -> None:
 def make_record(
     data_dir: Path, change: Callable[[Layout], ClusterChange], timeout_s: float
 ) -> EpochRecord:
-    """Make a change of keys or clients, and return the epoch record that has it."""
+    """Change keys or clients, wait until that is done, and return the newest epoch record."""
     from dwcp_operator.local import changes, control
 
     with local_cluster(data_dir) as layout:

@@ -1,4 +1,10 @@
-"""`dwcp recover`: create a new cluster from the volumes of one that has lost its quorum."""
+"""`dwcp recover`: creates a new cluster from the disks of a cluster that has lost its quorum.
+
+If too many members are lost, the others cannot agree on anything, not even on replacing them. The
+way out is a new cluster that starts from the surviving members' data directories (their volumes).
+The newest writes may be missing there, so the user must accept the loss with --lose-above.
+dwcp_operator/backups/recovery.py does the work.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +69,8 @@ def recover(
     --lose-above the command only says what would be lost. It prepares the new directory, with the
     same keys; `dwcp up` starts it. The old members must never come back.
 
-    A site needs --backup. It needs --lose-above only if its own volumes have more than the backup.
+    If several sites share the cluster, each needs --backup. A site needs --lose-above only if its
+    own volumes have more data than the backup.
     """
     from dwcp.directory import data_flag
     from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery

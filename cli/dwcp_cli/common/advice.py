@@ -1,6 +1,8 @@
 """Completes the commands that messages suggest, so that they reach the user's cluster.
 
-The code that writes a message, such as the client, doesn't know how the user has named the cluster.
+An error message often suggests a command. The code that writes the message, such as the client
+library, does not know that the user has passed `--data staging`. If the user copied the suggestion
+as it is, it would act on the default cluster. So `completed` adds that option before printing.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ import click
 from dwcp_runtime.addresses import join_address
 
 PLUGIN_COMMAND: Final = f"{__name__}.plugin"
-"""The key in click's `meta` for a function that turns a command into that of the kubectl plugin."""
+"""A key in click's `meta`. The kubectl plugin stores a function there that rewrites suggestions."""
 _LOCATIONS: Final = ("--data", "--control")
 
 
@@ -36,10 +38,11 @@ def completed(message: str) -> str:
 
     def complete(match: re.Match[str]) -> str:
         words = match[1].split()
-        if words == ["migrate"]:  # it copies to another cluster than the one that was refused
+        if words == ["migrate"]:  # this advice is about another cluster than the current one
             return match[0]
         for option in _command(context.find_root(), words).params:
-            if (name := option.opts[0]) in given and not {name, "--help"} & {*words}:
+            name = option.opts[0]
+            if name in given and name not in words and "--help" not in words:
                 value = given[name]
                 text = join_address(*value) if isinstance(value, tuple) else str(value)
                 return f"`dwcp {match[1]} {name} {shlex.quote(text)}`"
@@ -49,9 +52,13 @@ def completed(message: str) -> str:
 
 
 def _command(root: click.Context, words: list[str]) -> click.Command:
+    """Find the command or subcommand that the first words name."""
     command = root.command
     for word in words:
-        if not isinstance(command, click.Group) or not (below := command.get_command(root, word)):
+        if not isinstance(command, click.Group):
             break
-        command = below
+        subcommand = command.get_command(root, word)
+        if subcommand is None:
+            break
+        command = subcommand
     return command

@@ -1,9 +1,11 @@
-"""Refuses the copy of a local cluster's directory while the cluster runs in another directory.
+"""Stops commands from using a copy of a cluster's directory while the original cluster runs.
 
-A copy has the same ports and keys. Its commands would change the original's data, and its
-supervisor would give orders to the original's members.
+A copy has the same ports and keys as the original. So a write that is meant for the copy would
+change the original's data. The copy's supervisor, the process that manages its members, would even
+give orders to the original's members.
 
-Nearly every command comes through here, so this reads the files without the operator's code.
+Nearly every command runs this check. It therefore reads the files itself, instead of importing the
+operator's code, which is slow to load.
 """
 
 from __future__ import annotations
@@ -24,8 +26,11 @@ def refuse_copy(data_dir: Path) -> None:
     try:
         cluster = json.loads((data_dir / "cluster.json").read_bytes())
     except _UNREADABLE:
-        return  # a client's directory, or a problem that the command reports
-    if _has_supervisor(data_dir) or (other := _running_elsewhere(data_dir, cluster)) is None:
+        return  # this is a client's directory, or the command will report the problem
+    if _has_supervisor(data_dir):
+        return  # the usual case, which is much faster to check than all processes
+    other = _running_elsewhere(data_dir, cluster)
+    if other is None:
         return
     from dwcp.directory import data_flag
 
@@ -38,25 +43,27 @@ def refuse_copy(data_dir: Path) -> None:
 
 
 def _has_supervisor(data_dir: Path) -> bool:
-    """The usual case, which is much faster to check than all processes."""
+    """True if a supervisor runs for this very directory."""
     from dwcp.system import boot_start
     from dwcp_runtime.directory_watch import directory_id
 
     with suppress(*_UNREADABLE):
         supervisor = json.loads((data_dir / "supervisor.json").read_bytes())
+        # A process id can be reused, so the process's start time must match too.
         is_running = boot_start(supervisor["pid"]) == (supervisor["boot_start"] or None)
         return bool(is_running and supervisor["directory"] == directory_id(data_dir))
     return False
 
 
 def _running_elsewhere(data_dir: Path, cluster: dict[str, Any]) -> Path | None:
+    """Search all processes for another directory in which the same cluster runs."""
     import psutil
 
     for process in psutil.process_iter():
         with suppress(psutil.Error, *_UNREADABLE):
             options = dict(pairwise(process.cmdline()))
             if options["-m"] == "dwcp_replica":
-                root = Path(options["--data"]).parent.parent
+                root = Path(options["--data"]).parent.parent  # its directory is ROOT/members/NAME
             elif options["-m"] == "dwcp_operator.local":
                 root = Path(options["--data"])
             else:

@@ -1,4 +1,8 @@
-"""How a command fails: one line on stderr, and an exit code that is the same for all commands."""
+"""Turns errors into one line on stderr and an exit code.
+
+Scripts rely on the codes, so each code here has the same meaning for all commands. The codes 5 to 7
+are left to individual commands.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ EXIT_BAD_INPUT: Final = 2
 EXIT_NO_CLUSTER: Final = 3
 EXIT_NO_ANSWER: Final = 4
 EXIT_UNPROVEN: Final = 8
-"""A file may rest on former members' keys. Single commands use the codes 5 to 7."""
+"""A file's signatures are valid, but they could have been made with the keys of former members."""
 
 
 def print_error(message: object) -> None:

@@ -1,4 +1,8 @@
-"""Handles Ctrl-C: a command finishes a short step, or says what state it leaves behind."""
+"""Two ways for a command to handle Ctrl-C, so that the user knows what state it leaves behind.
+
+With `if_interrupted`, the command stops and says what may still happen. With `uninterrupted`, it
+finishes a short step that must not be left half done.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ CHANGE_CONTINUES: Final = (
 
 @contextmanager
 def if_interrupted(outcome: str = "") -> Iterator[None]:
-    """On Ctrl-C, print `outcome` and exit with 130. Click's own code, 1, would mean refused."""
+    """On Ctrl-C, print `outcome` and exit with 130. click's own code, 1, means a refusal."""
     try:
         yield
     except KeyboardInterrupt:
@@ -31,7 +35,8 @@ def if_interrupted(outcome: str = "") -> Iterator[None]:
 @contextmanager
 def uninterrupted() -> Iterator[None]:
     """Ignore Ctrl-C during the last step of a command, which must be short."""
-    if threading.current_thread() is not threading.main_thread():  # it gets no signals
+    # Only the main thread receives signals, and only it may set a handler.
+    if threading.current_thread() is not threading.main_thread():
         yield
         return
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)

@@ -1,4 +1,8 @@
-"""Options that several commands have, and commands with both options and subcommands."""
+"""Options and click extensions that several commands share.
+
+Each option is defined once, so that it has the same name, default and help everywhere. The most
+common one is --data, which names the directory with a cluster's or a client's files.
+"""
 
 import re
 from collections.abc import Callable
@@ -32,15 +36,16 @@ _directory: Final = partial(
     help="The local cluster's directory.",
 )
 data_option: Final = partial(_directory, "--data", "data_dir")
-"""Creates the option's decorator. Keyword arguments override these settings.
+"""Creates the decorator for --data. Keyword arguments override the settings above.
 
-With `callback=None`, a command that cannot affect the running original also accepts its copy.
+The option refuses a copy of a running cluster's directory (see copies.py). A command that cannot
+harm the original passes `callback=None` to skip that check.
 """
 ANY_DIRECTORY: Final = data_option(
     type=click.Path(path_type=Path), help="The local cluster's directory, or a client's."
 )
 SOURCE: Final = _directory("--data", "source")
-"""The same option, for commands to which `kubectl dwcp` passes a cluster instead."""
+"""--data under the name `source`. `kubectl dwcp` passes its cluster in that argument instead."""
 
 
 class Duration(click.ParamType[float]):
@@ -130,28 +135,28 @@ NEW_DIR: Final = click.option(
 
 
 class WithSubcommands(click.Group):
-    """Runs its own function only if no subcommand is named, as in `dwcp links`."""
+    """A command that also has subcommands. Its own function runs only if none is named."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs | {"invoke_without_command": True})
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the options, and note the subcommand's name."""
-        ctx.meta[__name__] = self.make_parser(ctx).parse_args(list(args))[1]
+        _, remaining_words, _ = self.make_parser(ctx).parse_args(list(args))
+        ctx.meta[__name__] = remaining_words
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> object:
-        """Run the subcommand, or else this command."""
+        """Run the subcommand if one is named. Otherwise run this command."""
         if not ctx.meta[__name__]:
             return super().invoke(ctx)
         name, command, args = self.resolve_command(ctx, ctx.meta[__name__])
         assert command is not None, "an unknown name has raised an error"
         for option in self.params:
-            # If it were ignored, `gateway --data a disable-auth` would change another cluster.
-            if (
-                ctx.get_parameter_source(option.name or "")
-                is click.core.ParameterSource.COMMANDLINE
-            ):
+            # The subcommand does not see these options. Without this error,
+            # `gateway --data a disable-auth` would change the default cluster instead of `a`.
+            source = ctx.get_parameter_source(option.name or "")
+            if source is click.core.ParameterSource.COMMANDLINE:
                 raise click.UsageError(f"write {option.opts[-1]} after `{name}`", ctx)
         with command.make_context(name, args, parent=ctx) as context:
             return command.invoke(context)
@@ -161,5 +166,5 @@ SKIP_COMMANDS: Final = click.option(
     "--skip-commands-from",
     type=click.IntRange(min=1),
     metavar="INDEX",
-    help="Leave out the state machine's commands from this entry of the volumes' log on.",
+    help="Skip the state machine's commands in this log entry and in all later ones.",
 )

@@ -1,4 +1,9 @@
-"""How commands print their results: the option `-o table|json|yaml`, and tables."""
+"""Prints the results of commands, as text for people or as JSON or YAML for programs.
+
+The option `-o` stores the chosen format in click's context. A command then prints its result with
+`show`, and its progress with `say`, and does not need to know the format. Text that comes from a
+member or a client is not trusted, and must go through `cell_text` or `table`.
+"""
 
 from __future__ import annotations
 
@@ -44,16 +49,16 @@ JSON_RESULT: Final = _option(default="json", expose_value=False)
 _ESCAPES: Final = {
     code: repr(chr(code))[1:-1] for code in (*range(0x20), *range(0x7F, 0xA0), 0x2028, 0x2029)
 }
-"""With control characters, a lying member or a client could forge rows or control the terminal."""
+"""Escapes for control characters, which an attacker could use to forge rows in the terminal."""
 
 
 def output_format() -> str:
-    """What the running command's `-o` says: table, json or yaml."""
+    """The format that the user chose with `-o`: table, json or yaml."""
     return str(click.get_current_context().meta.get(__name__, "table"))
 
 
 def show(data: object, text: str | bytes | None = None, *, indent: int | None = None) -> None:
-    """Print a command's result. For people, print `text`, or else a row for each value."""
+    """Print a command's result. The table format prints `text`, if given, instead of `data`."""
     output = output_format()
     if output != "table":
         click.echo(serialize(data, output, indent=indent))
@@ -74,6 +79,7 @@ def warn(text: str) -> None:
 
 
 def _rows(data: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
+    """Flatten nested dicts into pairs of a path and a JSON value."""
     if isinstance(data, dict) and (data or not path):
         for key, value in data.items():
             yield from _rows(value, (*path, key))
@@ -87,7 +93,7 @@ def serialize(data: object, output: str, *, indent: int | None = None) -> str:
     Each YAML document starts with `---`, so that a command can print a stream of them.
     """
     text = json.dumps(data, indent=indent, ensure_ascii=False)
-    if output == "json":  # JSON escapes only the first range of control characters
+    if output == "json":  # json.dumps has escaped only the control characters below 0x20
         return re.sub("[\x7f-\x9f\u2028\u2029]", lambda found: f"\\u{ord(found[0]):04x}", text)
     import yaml
 
@@ -113,7 +119,8 @@ def table(
 
     def padded(number: int, cell: str) -> str:
         gap = " " * (widths[number] - cell_len(cell))
-        return gap + cell if right_from is not None and number >= right_from else cell + gap
+        is_right_aligned = right_from is not None and number >= right_from
+        return gap + cell if is_right_aligned else cell + gap
 
     return "\n".join("  ".join(starmap(padded, enumerate(line))).rstrip() for line in lines)
 

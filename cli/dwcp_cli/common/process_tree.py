@@ -1,4 +1,8 @@
-"""Ends a command that `dwcp` has started, together with the processes that it has started."""
+"""Ends a process together with all its descendants.
+
+`dwcp lock` uses this, so that no part of the user's command keeps running without the lock. A
+separate process group would be easier to end, but its processes could not read from the terminal.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,14 @@ POLL_S: Final = 0.02
 
 
 def family_of(pid: int) -> set[psutil.Process]:
-    """A process and its descendants. A process group would cut them off from the terminal."""
+    """Return a process and its descendants, or an empty set if it has ended."""
     with suppress(psutil.Error):
         return _running({psutil.Process(pid)})
     return set()
 
 
 async def end_with_children(processes: set[psutil.Process], grace_s: float) -> None:
-    """End these processes and their descendants."""
+    """Send SIGTERM to these processes and their descendants, and SIGKILL after `grace_s`."""
     family = _running(processes)
     for process in family:
         with suppress(psutil.Error):
@@ -34,7 +38,7 @@ async def end_with_children(processes: set[psutil.Process], grace_s: float) -> N
 
 
 def _running(processes: set[psutil.Process]) -> set[psutil.Process]:
-    """Those that have not ended, and their descendants."""
+    """Return the processes that still run, together with their descendants."""
     running: set[psutil.Process] = set()
     for process in processes:
         with suppress(psutil.Error):

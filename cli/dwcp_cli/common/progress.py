@@ -1,4 +1,7 @@
-"""A line on the terminal that shows how much time a command has left."""
+"""Shows a progress line on the terminal, so that a slow command does not seem to hang.
+
+A thread redraws the line every second. That works even while the command's own thread is blocked.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from typing import Final
 import click
 
 UPDATE_S: Final = 1.0
+_CLEAR_LINE: Final = "\033[K"
 
 
 @contextmanager
@@ -20,7 +24,8 @@ def progress(
 ) -> Iterator[None]:
     """Count down from `total_s` while the block runs, or count up if the duration is unknown.
 
-    Prints nothing if stderr is not a terminal.
+    `what` is the line's label, or a function that returns it. `at_most` says that the block may end
+    early. Nothing is printed if stderr is not a terminal.
     """
     if not sys.stderr.isatty():
         yield
@@ -34,7 +39,8 @@ def progress(
             text = f"{spent_s:.0f} s so far"
             if total_s is not None and spent_s < total_s:
                 text = f"{'at most ' if at_most else ''}{total_s - spent_s:.0f} s left"
-            click.echo(f"\033[K{what() if callable(what) else what}: {text}\r", err=True, nl=False)
+            label = what() if callable(what) else what
+            click.echo(f"{_CLEAR_LINE}{label}: {text}\r", err=True, nl=False)
 
     thread = threading.Thread(target=update, daemon=True)
     thread.start()
@@ -43,4 +49,4 @@ def progress(
     finally:
         done.set()
         thread.join()
-        click.echo("\033[K", err=True, nl=False)
+        click.echo(_CLEAR_LINE, err=True, nl=False)

@@ -1,4 +1,16 @@
-"""The options that say what the user trusts, and how commands report a verdict."""
+"""Options and output for commands that verify a signed file, such as a backup or a receipt.
+
+To check signatures, a command must know the members' keys. They are listed in a chain of signed
+configuration records, and the user says which chain to trust:
+
+    --genesis    the hash of the cluster's first record
+    --anchor     the hash of a later record, signed by the admin
+    --data       a directory with the records themselves
+
+The result is one of three verdicts, each with its own exit code. A file is proven if it is genuine,
+and refuted if it is not. It is unproven if its signatures are valid, but could have been made with
+the keys of former members, which may have been stolen since.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +46,8 @@ EXIT_CODES: Final = {
 
 def _hash(text: str) -> bytes:
     with suppress(ValueError):
-        if len(digest := bytes.fromhex(text)) == 32:
+        digest = bytes.fromhex(text)
+        if len(digest) == 32:
             return digest
     raise click.BadParameter(f"{text!r} is not a hash of 64 hex digits")
 
@@ -63,9 +76,9 @@ ACCEPT_UNPROVEN: Final = click.option(
 def load_trusted(
     genesis: bytes | None, anchor: Path | None, data_dir: Path, advice: str = ""
 ) -> TrustedHistory:
-    """Combine --genesis, --anchor and --data. `advice` ends the error if all are missing.
+    """Combine --genesis, --anchor and --data. If all are missing, fail and print `advice`.
 
-    The default directory counts too, unless the other options name another cluster.
+    Without --data, the default directory is used, unless the other options name another cluster.
     """
     context = click.get_current_context()
     # In commands that `kubectl dwcp` shares, --data has the name `source`.
@@ -90,11 +103,13 @@ def _genesis_hash_in(data_dir: Path) -> bytes | None:
 
 
 def check_records(chain: RecordChain, known: TrustedHistory, anchor: Path | None) -> TrustedHistory:
-    """Exit if the chain or the anchor is refuted. Returns what is trusted with the anchor."""
+    """Exit if the chain or the anchor is refuted. Otherwise return `known` plus the anchor."""
     try:
         trusted = known if anchor is None else with_anchor(known, anchor.read_bytes())
         trusted.check_chain(chain)
-        if anchor is not None:  # only the chain may show that its key was replaced
+        if anchor is not None:
+            # The admin key that signed the anchor may have been replaced. `known` may be too old to
+            # show that, so check the anchor against the chain too.
             with_anchor(TrustedHistory.of(chain), anchor.read_bytes())
     except RefutedError as error:
         refute(f"the chain of records is not confirmed: {error}")
@@ -102,7 +117,7 @@ def check_records(chain: RecordChain, known: TrustedHistory, anchor: Path | None
 
 
 def conclude(finding: Finding) -> None:
-    """Print the verdict. Unless it is `proven`, that goes to stderr, and the command exits."""
+    """Print the verdict. If it is not `proven`, print it on stderr and exit with its code."""
     if not finding.is_proven:
         click.echo(f"{finding}.", err=True)
         raise SystemExit(EXIT_CODES[finding.verdict])
@@ -117,7 +132,7 @@ def refute(reason: object) -> NoReturn:
 
 @contextmanager
 def exit_on_backup_errors() -> Iterator[None]:
-    """Exit with the verdict, or else with an error, if the block raises a BackupError."""
+    """Exit if the block raises a BackupError. An error with a verdict gets that verdict's code."""
     from dwcp_operator.backups.errors import BackupError, RefutedBackupError, UnprovenBackupError
 
     try:

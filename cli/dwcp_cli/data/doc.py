@@ -1,4 +1,13 @@
-"""`dwcp doc`: documents that merge, edited online or offline."""
+"""`dwcp doc`: reads and edits shared documents.
+
+A document is a JSON-like tree that several clients can edit at once, even offline. Their edits
+merge automatically (the document is a CRDT). If two clients set the same field concurrently, that
+is a conflict, which a configured strategy or a user resolves.
+
+An edit is first "local": it is applied to this client's copy. It becomes "safe" when enough members
+have stored it. A document's `heads` are its newest edits, so a document without heads has never
+been written.
+"""
 
 from __future__ import annotations
 
@@ -123,14 +132,16 @@ def delete(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...])
 def get(
     name: str, *, offline: bool, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
-    """Print document NAME, as enough members show it."""
+    """Print document NAME, after fetching its edits from enough members."""
 
     async def run(client: Client) -> None:
         if not offline:
             document = await _existing(client, name, timeout_s)
             await document.follow_strategies()
-        elif not (document := client.doc(name)).heads:
-            raise LookupError(f"there is no local copy of {name!r}: leave out --offline")
+        else:
+            document = client.doc(name)
+            if not document.heads:
+                raise LookupError(f"there is no local copy of {name!r}: leave out --offline")
         show(document.view(), indent=2)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -164,7 +175,8 @@ def edit(
 ) -> None:
     """Edit document NAME. The edits apply in the given order, as one signed operation.
 
-    PATH is keys joined by "/". Prints "safe" when enough members hold it durably, or "local".
+    PATH is a list of keys joined by "/". The command prints "safe" when enough members have stored
+    the edit. Otherwise it prints "local".
     """
     steps = _edits(edits)
     if not steps and not clear:
@@ -172,21 +184,22 @@ def edit(
 
     async def run(client: Client) -> None:
         document = client.doc(name)
-        if _documents_dir() is None:  # a write replaces only the values that it has seen
+        # An edit replaces only the values that this client has seen, so fetch the newest first.
+        if _documents_dir() is None:
             await document.synced(int(timeout_s * 1000))
-        elif not offline:  # edit the newest text, if available
+        elif not offline:  # if the members do not answer, the local copy will do
             with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
         keys = list(document.document.state.root.children) if clear else []
-        # An invalid step must not leave the document cleared, so both are in one operation.
+        # Clearing and editing share one operation, so that an invalid step also undoes --clear.
         if steps and len(keys) > CLEARED_AT_ONCE:
             fail(EXIT_REFUSED, f"{name!r} has too many keys for one edit: run --clear alone first")
-        for at in range(0, len(keys) or 1, CLEARED_AT_ONCE):
+        for start in range(0, max(len(keys), 1), CLEARED_AT_ONCE):
             with document.edit() as transaction:
-                for key in keys[at : at + CLEARED_AT_ONCE]:
+                for key in keys[start : start + CLEARED_AT_ONCE]:
                     transaction.remove(key)
-                for one in steps:
-                    one(transaction)
+                for step in steps:
+                    step(transaction)
         await _until_safe(document, 0 if offline else timeout_s)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -212,7 +225,8 @@ def watch(
         left = count
         async for change in client.doc(name).changes():
             show(change.view)
-            left = None if left is None else left - 1
+            if left is not None:
+                left -= 1
             if left == 0:
                 return
 
@@ -254,7 +268,8 @@ def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
     """
 
     async def run(client: Client) -> None:
-        report = await (await _existing(client, name, timeout_s)).conflict_report()
+        document = await _existing(client, name, timeout_s)
+        report = await document.conflict_report()
         show(report, indent=2)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -270,7 +285,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
         settings = await client.document_settings(timeout_ms=int(timeout_s * 1000))
         for rule in settings.rules:
             fields = {key: value for key, value in msgspec.structs.asdict(rule).items() if value}
-            fields["priorities"] = {one.client: one.priority for one in rule.priorities}
+            fields["priorities"] = {ranking.client: ranking.priority for ranking in rule.priorities}
             show(fields)
 
     _with_client(data_dir, timeout_s, via, run)
@@ -319,7 +334,7 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
 
 
 async def _existing(client: Client, name: str, timeout_s: float) -> Doc:
-    """Open and sync a document. Raises LookupError, with a similar name, if there is none."""
+    """Open and sync a document. If it does not exist, raise LookupError and suggest a name."""
     from difflib import get_close_matches
 
     document = client.doc(name)
@@ -377,11 +392,11 @@ def _insert(text: str) -> Edit:
 
 
 def _delete(text: str) -> Edit:
-    rest, _, many = text.rpartition(":")
+    rest, _, count_text = text.rpartition(":")
     keys, _, position = rest.rpartition(":")
     path = _path(keys)
     at = _number(position)
-    count = _number(many)
+    count = _number(count_text)
     return lambda edit: edit.delete(path, at, count)
 
 
@@ -454,7 +469,7 @@ def _with_client(
             while True:
                 try:
                     return await run(client)
-                except DocumentFileBusy:
+                except DocumentFileBusy:  # another process is using the local copy
                     if time.monotonic() > deadline_s:
                         raise
                 await asyncio.sleep(LOCK_RETRY_S)

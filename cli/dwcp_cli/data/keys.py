@@ -1,4 +1,12 @@
-"""`dwcp put`, `get`, `del` and `compact`: read and write keys, as etcdctl does."""
+"""`dwcp put`, `get`, `del` and `compact`: read and write keys, as etcdctl does.
+
+The module also has the helpers that other data commands share. `with_client` connects to the
+cluster, runs one operation, and turns errors into exit codes. `write` can also save a receipt: a
+file with the members' signatures that proves the write to others.
+
+The exit codes tell a script whether it is safe to repeat a request. After 4, nothing was sent.
+After 5, the request may have been executed.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +52,7 @@ class Remote(Protocol):
     """A cluster that is not on this machine."""
 
     def client_files(self) -> ClientFiles:
-        """A client's key and genesis. Raises BadCluster."""
+        """Read a client's key and the cluster's signed configuration. Raises BadCluster."""
 
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Like asyncio.run, on a loop that can reach the members."""
@@ -152,20 +160,24 @@ def get(
         first = await client.range(low, high, limit=1, revision=revision, keys_only=keys_only)
         rows: list[dict[str, Any]] = []
 
-        def take(kv: KeyValue) -> None:
+        def emit(kv: KeyValue) -> None:
             if output != "table":
-                rows.append({k: v for k, v in in_json(kv).items() if k != "value" or not keys_only})
+                row = in_json(kv)
+                if keys_only:
+                    del row["value"]
+                rows.append(row)
             elif keys_only or print_value_only:
                 sys.stdout.buffer.write((kv.key if keys_only else kv.value) + b"\n")
             else:
                 sys.stdout.buffer.write(kv.key + b"\n" + kv.value + b"\n")
 
         if first.more:
-            at = revision or first.revision
-            async for kv in client.scan(low, high, revision=at, keys_only=keys_only):
-                take(kv)
+            # Read all pages at one revision, so that together they form a consistent snapshot.
+            scan_revision = revision or first.revision
+            async for kv in client.scan(low, high, revision=scan_revision, keys_only=keys_only):
+                emit(kv)
         elif first.kvs:
-            take(first.kvs[0])
+            emit(first.kvs[0])
         if output != "table":
             print_result(first.header, {"kvs": rows, "count": len(rows)})
         sys.stdout.flush()
@@ -184,7 +196,8 @@ def get(
 @if_interrupted(MAY_BE_EXECUTED)
 def delete(key: str | None, *, prefix: bool, all_keys: bool, prev_kv: bool, **common: Any) -> None:
     """Delete KEY and print the number of deleted keys."""
-    if all_keys == (key is not None):
+    has_key = key is not None
+    if has_key == all_keys:  # both were given, or neither
         raise click.UsageError("give either a KEY or --all")
     if key == "" and prefix:  # most likely, a variable of the shell is not set
         raise click.UsageError("an empty prefix would delete every key. To do that, use --all")
@@ -223,11 +236,12 @@ def write(
     timeout_s: float,
     receipt: Path | None,
 ) -> _Written:
-    """Like `with_client`, and save the receipt. Nothing is sent unless its file can be created."""
+    """Run a write and save its receipt. If that file cannot be created, send nothing."""
     if receipt is None:
         return with_client(source, timeout_s, call)
     if os.path.lexists(receipt):  # an overwritten receipt cannot be made again
         fail(EXIT_REFUSED, f"{receipt} exists: name a new file for the receipt. Nothing was sent")
+    # These two say how far the request has got, in case the file fails at that point.
     code = EXIT_REFUSED
     outcome = "The request was not sent"
     try:
@@ -238,7 +252,8 @@ def write(
             outcome = MAY_BE_EXECUTED
             result = with_client(source, timeout_s, partial(call, receipt=True))
             outcome = f"The request was executed at revision {result.revision}: do not repeat it"
-            file.truncate(file.write(result.receipt))
+            size_bytes = file.write(result.receipt)
+            file.truncate(size_bytes)
     except OSError as error:
         fail(code, f"cannot save the receipt in {receipt}: {error.strerror or error}. {outcome}")
     return result
@@ -247,7 +262,7 @@ def write(
 def with_client(
     source: Source, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, _T]]
 ) -> _T:
-    """Run one operation and report any liars. On an error, exit with its code."""
+    """Run one operation, and warn about members that lied. On an error, exit with its code."""
 
     async def session(files: ClientFiles) -> _T:
         client = client_of(files, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True)
@@ -283,11 +298,12 @@ def with_client(
 
 
 async def _details_of(client: Client, error: errors.Refused) -> str:
-    """A sentence about the revisions or rights that there are, if those were the problem."""
+    """Return a sentence that explains a refusal: the available revisions, or our rights."""
     with suppress(errors.DWCPError):
         if error.reason in (Reason.COMPACTED, Reason.FUTURE_REVISION):
             store = await client.store_status()
-            oldest, newest = max(1, store.status.compact_revision), store.header.revision
+            oldest = max(1, store.status.compact_revision)
+            newest = store.header.revision
             return f". The store has the revisions {oldest} to {newest}"
         if error.reason == Reason.PERMISSION_DENIED:
             return f". This client may {rights_text(await client.rights())}"
@@ -300,6 +316,7 @@ def until_the_reader_leaves() -> Iterator[None]:
     try:
         yield
     except BrokenPipeError:
+        # Python flushes stdout when it exits, which would raise the same error again.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 

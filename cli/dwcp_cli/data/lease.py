@@ -1,4 +1,8 @@
-"""`dwcp lease`: manages leases, with the same output as etcdctl."""
+"""`dwcp lease`: creates, renews, lists and revokes leases.
+
+A lease is a timer to which keys can be attached. If nobody renews it within its time to live (TTL),
+the cluster deletes those keys. The output uses etcdctl's exact words, so scripts work with both.
+"""
 
 from __future__ import annotations
 
@@ -31,9 +35,9 @@ def lease() -> None:
 @options
 def grant(ttl_s: int, *, source: Source, timeout_s: float) -> None:
     """Create a lease that lasts DURATION, such as 60s."""
-    done = with_client(source, timeout_s, lambda client: client.lease_grant(ttl_s))
-    text = f"lease {lease_text(done.id)} granted with TTL({done.ttl_s}s)"
-    print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, text)
+    granted = with_client(source, timeout_s, lambda client: client.lease_grant(ttl_s))
+    text = f"lease {lease_text(granted.id)} granted with TTL({granted.ttl_s}s)"
+    print_result(granted.header, {"id": granted.id, "ttl": granted.ttl_s}, text)
 
 
 @lease.command(epilog=EXIT_HELP)
@@ -52,10 +56,10 @@ def revoke(lease_id: int, **common: Any) -> None:
 @options
 def keep_alive(lease_id: int, *, source: Source, timeout_s: float) -> None:
     """Renew a lease once, for its full time to live."""
-    done = with_client(source, timeout_s, lambda client: client.lease_keep_alive(lease_id))
-    outcome = f"keepalived with TTL({done.ttl_s})" if done.ttl_s else "expired or revoked."
+    renewed = with_client(source, timeout_s, lambda client: client.lease_keep_alive(lease_id))
+    outcome = f"keepalived with TTL({renewed.ttl_s})" if renewed.ttl_s else "expired or revoked."
     text = f"lease {lease_text(lease_id)} {outcome}"
-    print_result(done.header, {"id": done.id, "ttl": done.ttl_s}, text)
+    print_result(renewed.header, {"id": renewed.id, "ttl": renewed.ttl_s}, text)
 
 
 @lease.command(epilog=EXIT_HELP)
@@ -73,8 +77,10 @@ def timetolive(lease_id: int, *, keys: bool, source: Source, timeout_s: float) -
     text = f"granted with TTL({result.granted_ttl_s}s), remaining({result.ttl_s}s)"
     if keys:
         fields["keys"] = [base64.b64encode(key).decode() for key in result.keys]
-        text += f", attached keys([{b' '.join(result.keys).decode(errors='backslashreplace')}])"
-    text = "already expired" if result.ttl_s < 0 else text
+        key_names = b" ".join(result.keys).decode(errors="backslashreplace")
+        text += f", attached keys([{key_names}])"
+    if result.ttl_s < 0:
+        text = "already expired"
     print_result(result.header, fields, f"lease {name} {text}")
 
 

@@ -1,4 +1,12 @@
-"""`dwcp lock`: holds a lock like `etcdctl lock`, and ends its command if the lock is lost."""
+"""`dwcp lock`: holds a distributed lock while a command runs, like `etcdctl lock`.
+
+The lock is a key with a lease, which the client keeps renewing. If the renewals fail, the client
+treats the lock as lost shortly before the lease can expire. This module uses the remaining time to
+end the command and its children, before somebody else can get the lock.
+
+The command also gets a fencing token: a number that grows with each new holder of the lock. Other
+systems can use it to refuse a former holder.
+"""
 
 from __future__ import annotations
 
@@ -83,8 +91,9 @@ def lock(
     async def run(client: Client) -> int:
         wait_ms = None if wait_s is None else math.ceil(wait_s * 1000)
         wanted = client.lock(os.fsencode(name), ttl_s=ttl_s, timeout_ms=wait_ms)
+        grace_s = ttl_s * (1 - SAFE_SHARE)
         try:
-            return await _Holder(wanted, command, ttl_s * (1 - SAFE_SHARE)).run()
+            return await _Holder(wanted, command, grace_s).run()
         except errors.NotAcquired as error:
             return _report(EXIT_NOT_ACQUIRED, f"the lock {error}")
         except errors.LockLost:
@@ -99,7 +108,7 @@ def _report(code: int, problem: str) -> int:
 
 
 class _Holder:
-    """Waits for the lock and holds it. Signals go to the command while there is one."""
+    """Waits for the lock and holds it. While the command runs, signals are passed on to it."""
 
     def __init__(self, wanted: Lock, command: tuple[str, ...], grace_s: float) -> None:
         self._lock = wanted
@@ -114,25 +123,30 @@ class _Holder:
         """Return the exit code. Raises LockLost."""
         work = asyncio.create_task(self._hold())
         for number in SIGNALS:
-            if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup
+            if signal.getsignal(number) != signal.SIG_IGN:  # respect nohup, which ignores SIGHUP
                 asyncio.get_running_loop().add_signal_handler(number, self._on_signal, number, work)
         try:
             return await work
         except asyncio.CancelledError:
-            return 0 if self._lock.token and not self._command else EXIT_SIGNAL + self._signal
+            if self._lock.token and not self._command:
+                return 0  # without a command, a signal is the normal way to release the lock
+            return EXIT_SIGNAL + self._signal
 
     def _on_signal(self, number: int, work: asyncio.Task[int]) -> None:
         self._signal = number
         if self._process is None:
             work.cancel()
-        elif not (number == signal.SIGINT and _is_in_foreground()):
-            from dwcp_cli.common.process_tree import family_of
+            return
+        if number == signal.SIGINT and _is_in_foreground():
+            return  # the terminal has already sent Ctrl-C to the command
+        from dwcp_cli.common.process_tree import family_of
 
-            # A shell ends at once, and its children would go on without the lock.
-            if self._process.returncode is None:
-                self._to_end |= family_of(self._process.pid)
-            with suppress(ProcessLookupError):
-                self._process.send_signal(number)
+        # Note the children now. If the command is a shell, the signal ends it at once, and its
+        # children would keep running without the lock.
+        if self._process.returncode is None:
+            self._to_end |= family_of(self._process.pid)
+        with suppress(ProcessLookupError):
+            self._process.send_signal(number)
 
     async def _hold(self) -> int:
         async with self._lock as held:
@@ -165,7 +179,7 @@ class _Holder:
         code = await ended
         if self._lock.lost.is_set():
             raise errors.LockLost
-        return code if code >= 0 else EXIT_SIGNAL - code
+        return code if code >= 0 else EXIT_SIGNAL - code  # -N means that signal N ended it
 
 
 def _is_in_foreground() -> bool:

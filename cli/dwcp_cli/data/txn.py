@@ -1,4 +1,8 @@
-"""`dwcp txn`: a transaction, with the input and output of `etcdctl txn`."""
+"""`dwcp txn`: runs a transaction, with the same input and output as `etcdctl txn`.
+
+This module reads the input, sends the transaction, and prints the responses. txn_syntax.py parses
+the input.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from dwcp_cli.data.keys import (
 from dwcp_cli.data.txn_syntax import SECTIONS, TxnSyntaxError, parse
 
 INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
-"""More than the largest request needs, even if each of its bytes is escaped."""
+"""This is enough for the largest allowed request, even if each of its bytes is escaped."""
 
 
 @click.command(epilog=EXIT_HELP)
@@ -86,15 +90,17 @@ def txn(file: BinaryIO, **common: Any) -> None:
 
 
 def _lines(file: BinaryIO) -> Iterator[str]:
-    """The input's lines. On a terminal, the third empty line ends them."""
+    """Yield the input's lines. On a terminal, stop after the third empty line."""
     left_bytes = INPUT_BYTES_MAX
-    empty = 0
+    empty_lines = 0
     while line := file.readline(left_bytes + 1):
-        if (left_bytes := left_bytes - len(line)) < 0:
+        left_bytes -= len(line)
+        if left_bytes < 0:
             raise TxnSyntaxError(f"the input is longer than {INPUT_BYTES_MAX >> 20} MiB: split it")
         yield line.decode(errors="surrogateescape")
-        empty += not line.strip()
-        if empty == len(SECTIONS) and file.isatty():
+        if not line.strip():
+            empty_lines += 1
+        if empty_lines == len(SECTIONS) and file.isatty():
             return
 
 

@@ -1,4 +1,15 @@
-"""Parses a transaction in the syntax of `etcdctl txn`."""
+"""Parses the input of the `txn` command, which has the same syntax as that of `etcdctl txn`.
+
+The input has three sections, and an empty line ends each:
+
+    value("colour") = "blue"      the conditions
+
+    put colour red                the requests to run if all conditions hold
+
+    get colour                    the requests to run otherwise
+
+A request looks like a command line, so small click commands at the end of this module parse it.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +40,7 @@ _FIELDS: Final = {
     "mod": ("MOD", "mod_revision"),
     "lease": ("LEASE", "lease"),
 }
+"""For each name in a condition: the target of the Compare, and the field that gets the operand."""
 _SHORT: Final = {"val": "value", "ver": "version", "c": "create", "m": "mod"}
 _OPERATORS: Final = {"=": "EQUAL", "==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
 _QUOTED: Final = r""""(?:[^"\\]|\\.)*+"|'[^']*+'"""
@@ -45,14 +57,16 @@ class TxnSyntaxError(Exception):
 def parse(lines: Iterable[str], begin: Callable[[str], None] = lambda _: None) -> TxnRequest:
     """Read conditions, and then two lists of requests. An empty line ends each of the three.
 
-    `begin` is called with each section's name. Bytes that are not UTF-8 are surrogate escapes.
-    Raises TxnSyntaxError.
+    `begin` is called with each section's name, so that the caller can prompt for it. `lines` must
+    be decoded with "surrogateescape", so that any bytes survive. Raises TxnSyntaxError.
     """
     conditions: list[Compare] = []
-    branches: tuple[list[TxnOperation], list[TxnOperation]] = ([], [])
+    on_success: list[TxnOperation] = []
+    on_failure: list[TxnOperation] = []
     section = 0
     begin(SECTIONS[0])
-    for number, line in enumerate((line.strip(" \t\r\n") for line in lines), start=1):
+    for number, raw_line in enumerate(lines, start=1):
+        line = raw_line.strip(" \t\r\n")
         try:
             if not line:
                 section += 1
@@ -63,38 +77,41 @@ def parse(lines: Iterable[str], begin: Callable[[str], None] = lambda _: None) -
             elif section == 0:
                 conditions.append(_condition(line))
             elif section < len(SECTIONS):
-                branches[section - 1].append(_request(line))
+                branch = on_success if section == 1 else on_failure
+                branch.append(_request(line))
             else:
                 problem = "the third empty line has ended the transaction: remove one"
                 raise TxnSyntaxError(f"line {number}: {problem}")
         except click.UsageError as error:
             raise TxnSyntaxError(f"line {number}: {error.format_message()}") from None
-    if not conditions and branches[1]:
+    if not conditions and on_failure:
         raise TxnSyntaxError(
             "without conditions, the requests after the second empty line would never run: "
             "remove that line, or add a condition"
         )
-    if not conditions and not branches[0]:
+    if not conditions and not on_success:
         raise TxnSyntaxError("the transaction is empty: see `dwcp txn --help`")
-    return TxnRequest(tuple(conditions), tuple(branches[0]), tuple(branches[1]))
+    return TxnRequest(tuple(conditions), tuple(on_success), tuple(on_failure))
 
 
 def _condition(line: str) -> Compare:
     if re.split(r"\s", line, maxsplit=1)[0] in _REQUESTS:
         raise click.UsageError("conditions come first: put an empty line before the requests")
     match = _CONDITION.fullmatch(line)
-    if match is None or len(operands := _words(match[4])) != 1:
+    operands = _words(match[4]) if match else []
+    if match is None or len(operands) != 1:
         raise click.UsageError('this is not a condition such as value("colour") = "blue"')
-    name = _SHORT.get(match[1], match[1])
+    written_name, key, operator, _ = match.groups()
+    name = _SHORT.get(written_name, written_name)
     if name not in _FIELDS:
         raise click.UsageError(f"cannot compare {name!r}: use {', '.join(_FIELDS)}")
-    if match[3] not in _OPERATORS:
-        raise click.UsageError(f"{match[3]} is not supported: use =, !=, < or >")
+    if operator not in _OPERATORS:
+        raise click.UsageError(f"{operator} is not supported: use =, !=, < or >")
     target, field = _FIELDS[name]
     convert: Callable[[str], object] = {"value": _bytes, "lease": LEASE_ID}.get(name, _INT64)  # type: ignore[assignment]
-    fields: dict[str, Any] = {"target": target, "result": _OPERATORS[match[3]]}
+    fields: dict[str, Any] = {"target": target, "result": _OPERATORS[operator]}
     fields[field] = convert(operands[0])
-    return Compare(_bytes(_unquoted(match[2])), **fields)
+    return Compare(_bytes(_unquoted(key)), **fields)
 
 
 def _request(line: str) -> TxnOperation:
@@ -115,27 +132,31 @@ def _request(line: str) -> TxnOperation:
 
 def _words(text: str) -> list[str]:
     words = []
-    at = 0
-    while at < len(text):
-        if (match := _WORD.match(text, at)) is None:
+    position = 0
+    while position < len(text):
+        match = _WORD.match(text, position)
+        if match is None:
             raise click.UsageError("a quote is not closed, or no space follows it")
         words.append(_unquoted(match[1]))
-        at = match.end()
+        position = match.end()
     return words
 
 
 def _unquoted(word: str) -> str:
-    """Between double quotes, a backslash starts an escape as in Go."""
+    """Remove a word's quotes. Between double quotes, a backslash starts an escape, as in Go."""
     if word[0] == "'":
         return word[1:-1]
     return _ESCAPE.sub(_unescaped, word[1:-1]) if word[0] == '"' else word
 
 
 def _unescaped(match: re.Match[str]) -> str:
-    if len(match[1]) > 1 or match[1] in "abfnrtv\\\"'":
+    escape = match[1]
+    if len(escape) > 1 or escape in "abfnrtv\\\"'":
+        # \u and \U name a character. Every other escape names a single byte.
+        encoding = "utf-8" if escape[0] in "uU" else "latin-1"
         try:
             character = codecs.decode(match[0], "unicode_escape")
-            data = character.encode("utf-8" if match[1][0] in "uU" else "latin-1")
+            data = character.encode(encoding)
         except UnicodeError:
             pass
         else:
@@ -152,7 +173,9 @@ def _span(key: str, range_end: str, *, prefix: bool, from_key: bool) -> tuple[by
         raise click.UsageError("use only one of --prefix, --from-key and a range's end")
     if prefix:
         return key_range(None, b"", _bytes(key))
-    return (_bytes(key) or b"\0", b"\0") if from_key else (_bytes(key), _bytes(range_end))
+    if from_key:
+        return _bytes(key) or b"\0", b"\0"  # in etcd's API, a zero byte means "no limit"
+    return _bytes(key), _bytes(range_end)
 
 
 @click.command()

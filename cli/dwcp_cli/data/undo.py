@@ -1,4 +1,13 @@
-"""`dwcp undo`: put back keys that were deleted or changed by mistake."""
+"""`dwcp undo`: puts back keys that were deleted or changed by mistake.
+
+The old values come from the cluster's history or from a backup. The command has three steps:
+
+1. Save the old values in a local file, the plan. An interrupted undo continues from that file.
+2. Compare them with the current values, show the differences, and ask the user.
+3. Write the old values. By default, skip the keys that somebody has changed since the mistake.
+
+dwcp_operator/undo does the work. This module parses the options, asks, and prints.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +97,7 @@ def undo(
     source: Source,
     timeout_s: float,
 ) -> None:
-    """Put back what REVISION changed, or the keys of a backup.
+    """Undo the changes of REVISION, or put back the keys from a backup.
 
     REVISION can be a range: 7..9, or 7.. for all from 7 on. The command saves the old values on
     this machine, shows what it would do, and asks. If it is interrupted, run it again.
@@ -146,7 +155,8 @@ def _resume(
         with progress("looking for newer keys"):
             old_values.resume(plan, target, connected)
     elif old_values.last is None and target.revision > plan.revision:
-        # The plan does not grow, or a rerun after a crash would undo the work of other writers.
+        # Newer revisions are not added to the plan. Otherwise, running the command again after a
+        # crash would also undo what others have written in the meantime.
         warn(
             f"this undo ends at revision {plan.revision}, which was the newest in its first run. "
             f"To undo later writes too, give the range {old_values.first}..{target.revision}"
@@ -190,7 +200,7 @@ def _print_summary(plan: Plan) -> None:
 
 
 def _print_data(plan: Plan, written: Revisions | None) -> None:
-    """For JSON and YAML: print the counts, and then each key that is not as before."""
+    """For JSON and YAML, print the counts, and then each key that does not have its old value."""
     if output_format() == "table":
         return
     revisions = {"first": written.first, "last": written.last} if written else None

@@ -1,4 +1,9 @@
-"""`dwcp verify`: checks the receipt of a write, and prints what it proves."""
+"""`dwcp verify`: checks the receipt of a write, and prints what it proves.
+
+A receipt is a file with a request, its result, and the signatures of the members that executed it.
+With it, a client can prove a write to somebody who has no access to the cluster. common/trust.py
+explains how the user says which cluster to trust.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +35,15 @@ from dwcp_cli.data.keys import lease_text
 def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Path) -> None:
     """Check a receipt from `dwcp put --receipt`, and print what it proves. Works offline.
 
-    Name the cluster with --genesis, --anchor or --data. Get them from a source that you trust, and
-    not with the receipt. Only --anchor and --data can show that the signers are still members.
+    Name the cluster with --genesis, --anchor or --data. Get these from a source that you trust, not
+    from the receipt's sender. Only --anchor and --data can show that the signers are still members.
     """
     trusted = load_trusted(genesis, anchor, data_dir)
     try:
         receipt, finding, _ = check_receipt(file.read_bytes(), trusted)
     except BadReceipt as error:
-        if str(error) == OTHER_FORMAT:  # it may well be genuine
+        # A receipt in another version's format may be genuine, so do not call it refuted.
+        if str(error) == OTHER_FORMAT:
             fail(EXIT_REFUSED, error)
         refute(error)
     if receipt.trust == "Crash":
@@ -55,6 +61,7 @@ def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Pat
 
 
 def _lines(request: operations.Operation, response: Any) -> Iterator[str]:
+    """Describe one executed request and its result."""
     match request:
         case operations.PutRequest(key, value, lease):
             leased = " with a lease" if lease else ""
@@ -79,8 +86,12 @@ def _quoted(data: bytes) -> str:
 
 
 def _in_json(value: object) -> object:
-    """Like msgspec.to_builtins, but with the names of fields, which the wire leaves out."""
+    """Like msgspec.to_builtins, but with field names even for structs that encode as arrays."""
     if isinstance(value, msgspec.Struct):
-        kind = {"type": tag} if (tag := value.__struct_config__.tag) else {}
-        return kind | {name: _in_json(one) for name, one in msgspec.structs.asdict(value).items()}
-    return list(map(_in_json, value)) if isinstance(value, tuple) else msgspec.to_builtins(value)
+        tag = value.__struct_config__.tag
+        kind = {"type": tag} if tag else {}
+        fields = msgspec.structs.asdict(value)
+        return kind | {name: _in_json(field) for name, field in fields.items()}
+    if isinstance(value, tuple):
+        return [_in_json(element) for element in value]
+    return msgspec.to_builtins(value)

@@ -1,4 +1,7 @@
-"""`dwcp watch`: verified changes of keys, printed as etcdctl prints them."""
+"""`dwcp watch`: prints the changes of keys as they happen, in the format of `etcdctl watch`.
+
+The client library verifies every change before this module sees it.
+"""
 
 from __future__ import annotations
 
@@ -48,14 +51,14 @@ def watch(
     """
 
     async def run(client: Client) -> None:
-        left = count
+        printed_events = 0
         low, high = interval(key, prefix=prefix)
         watching = client.watch(low, high, start_revision=revision, prev_kv=prev_kv)
         async with watching as responses:
             async for response in responses:
                 _print(response)
-                left = None if left is None else left - len(response.events)
-                if left is not None and left <= 0:
+                printed_events += len(response.events)
+                if count is not None and printed_events >= count:
                     return
 
     with until_the_reader_leaves(), suppress(KeyboardInterrupt):

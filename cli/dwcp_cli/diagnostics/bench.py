@@ -1,4 +1,8 @@
-"""`dwcp bench`: measures how fast a cluster answers."""
+"""`dwcp bench`: measures a cluster's throughput and latency.
+
+This module has the options and prints the results. workload.py generates the load. The client
+normally batches ("folds") several operations into one signed request, which is called an envelope.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,8 @@ EXIT_ERRORS: Final = 1
 @click.option("--seconds", type=Duration(0.1, 3600), default="10s", show_default=True)
 @click.option("--warmup", "warmup_s", type=Duration(0, 60), default="1s", show_default=True)
 @click.option("--keys", type=click.IntRange(1, 1_000_000), default=1000, show_default=True)
-@click.option("--serializable", is_flag=True, help="Allow stale reads: f+1 equal replies.")
-@click.option("--no-fold", is_flag=True, help="One operation in each envelope.")
+@click.option("--serializable", is_flag=True, help="Allow stale reads, which need fewer replies.")
+@click.option("--no-fold", is_flag=True, help="Do not batch operations into one signed request.")
 @RESULT
 @data_option(help="The cluster's directory.")
 def bench(
@@ -40,12 +44,13 @@ def bench(
     serializable: bool,
     no_fold: bool,
 ) -> None:
-    """Load the cluster with KIND and print operations per second and latencies.
+    """Send reads, writes or both, and print operations per second and latencies.
 
-    Writes keys that begin with "dwcp-bench/". Exit code 1 when there were errors.
+    The command writes keys that begin with "dwcp-bench/". It exits with 1 if there were errors.
 
-    `reads` counts the reads that skipped the log (fast, serializable), and why others did not.
-    It includes the warm-up, and so does `operations_per_envelope`.
+    In the result, `reads` counts the reads that did not need the replicated log (fast,
+    serializable). It counts the other reads by the reason why they needed it. `reads` and
+    `operations_per_envelope` include the warm-up.
     """
     benchmark = Benchmark(kind, clients, value_bytes, seconds, warmup_s, keys, serializable)
     try:
@@ -62,7 +67,9 @@ def bench(
 
 
 def _plain(value: object) -> object:
-    """Counts and lists without Python's brackets."""
+    """Format a list, or a dict of counts, without Python's brackets. An empty one becomes None."""
     if isinstance(value, dict):
         value = [f"{count} {kind}" for kind, count in value.items()]
-    return ", ".join(value) or None if isinstance(value, list) else value
+    if isinstance(value, list):
+        return ", ".join(value) if value else None
+    return value

@@ -1,4 +1,9 @@
-"""`dwcp evidence`: shows, exports and verifies proofs that members have lied."""
+"""`dwcp evidence`: shows, exports and verifies proofs that members have lied.
+
+Members sign their messages. If a member signs two messages that contradict each other, for example,
+those messages prove that it is faulty. Anyone can check such a proof with the epoch records: the
+chain of signed configurations that lists each member's key. The first record is the genesis.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +63,10 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
     from dwcp_replica.diagnostics.evidence import EvidenceError, load_chain, verify_file
 
     with exit_on(EXIT_NO_CLUSTER, BadCluster), exit_on(EXIT_REFUSED, EvidenceError):
-        chain = load_chain(genesis or data_dir / GENESIS_FILE, None if genesis else data_dir)
+        if genesis is None:
+            chain = load_chain(data_dir / GENESIS_FILE, data_dir)
+        else:
+            chain = load_chain(genesis, None)
     known = TrustedHistory.of(chain)
     try:
         proofs = verify_file(chain, file)
@@ -67,11 +75,13 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
     trusted = check_records(chain, known, anchor)
     findings = []
     for proof in proofs:
-        # A proof convicts a key, whoever holds it. Only the record says whose key that is.
+        # A proof shows only that a certain key signed a lie. The record says which member has that
+        # key, so the accusation is only as trustworthy as the record.
         record = chain.at(proof["epoch"])
         assert record is not None, "the proof was verified with it"
-        findings.append(trusted.judge_record(record))
-        proof["verdict"] = findings[-1].verdict.value
+        finding = trusted.judge_record(record)
+        findings.append(finding)
+        proof["verdict"] = finding.verdict.value
     _show(proofs)
     conclude(weakest(findings))
 

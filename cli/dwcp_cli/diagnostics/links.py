@@ -1,4 +1,9 @@
-"""`dwcp links`: the round trips between members, and the commit times that follow from them."""
+"""`dwcp links`: shows the round trips between members, and how long a write takes as a result.
+
+Each member measures its links to the others. From those measurements, the cluster can choose its
+mode: Datacenter or Hybrid, which run Raft, or Internet, which runs PBFT. This command asks every
+member for its report, so that the user can see why a mode was chosen, and which leader is fastest.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,8 @@ def links(data_dir: Path) -> None:
     from dwcp_replica.diagnostics.links import fetch_reports, links_tree
 
     with exit_on_admin_errors():
-        chain = asyncio.run(newest_chain(load_genesis(data_dir).record, data_dir, warn))
+        genesis = load_genesis(data_dir).record
+        chain = asyncio.run(newest_chain(genesis, data_dir, warn))
     reports = asyncio.run(fetch_reports(chain))
     if not reports:
         fail(EXIT_NO_ANSWER, "no member answers: check `dwcp status`")
@@ -66,7 +72,7 @@ def _cell(peer: PeerView | None) -> str:
 
 
 def describe_modes(reports: dict[str, StatusView]) -> list[str]:
-    """Say which mode runs, and why. If members differ, each sentence names those who say it."""
+    """Say which mode runs, and why. If the members disagree, say which of them reports what."""
     names: dict[str, list[str]] = {}
     for name, status in sorted(reports.items()):
         names.setdefault(_describe_mode(status), []).append(name)
@@ -77,9 +83,11 @@ def describe_modes(reports: dict[str, StatusView]) -> list[str]:
 
 def _describe_mode(status: StatusView) -> str:
     text = f"The cluster runs in {status.mode} mode, with {PROTOCOLS[status.protocol]}."
-    if (modes := status.modes) is None:
+    modes = status.modes
+    if modes is None:
         return text
-    if (rtt_us := modes.network.rtt_us) is not None:
+    rtt_us = modes.network.rtt_us
+    if rtt_us is not None:
         text += f" The median round trip to a quorum is {rtt_us / 1000:.2f} ms."
     if modes.fixed:
         return f"{text} The manifest has chosen {modes.decided:.20} mode."
@@ -95,12 +103,12 @@ def _predictions(predictions: list[dict[str, Any]]) -> str:
         return "No prediction: some link is down, or not measured yet. Check `dwcp status`."
     rows = [
         (
-            PROTOCOLS[one["protocol"]],
-            one["leader"],
-            f"{one['predicted_ms']:.2f} ms",
-            "" if one["measured_ms"] is None else f"{one['measured_ms']:.2f} ms",
+            PROTOCOLS[prediction["protocol"]],
+            prediction["leader"],
+            f"{prediction['predicted_ms']:.2f} ms",
+            "" if prediction["measured_ms"] is None else f"{prediction['measured_ms']:.2f} ms",
         )
-        for one in predictions
+        for prediction in predictions
     ]
     times = table(("protocol", "leader", "predicted", "measured"), rows, right_from=2)
     return f"Time to commit a write, for each protocol and leader:\n{times}"

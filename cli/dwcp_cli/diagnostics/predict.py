@@ -1,4 +1,9 @@
-"""`dwcp links predict`: estimates the latency of a planned cluster."""
+"""`dwcp links predict`: estimates the latency of a cluster before it is built.
+
+The user describes the planned locations (sites) and the network delays between them in a YAML file.
+The command prints one row for each protocol and leader. `commit_ms` is the time that the members
+need to commit a write, and `answer_ms` is the time until a client has its answer.
+"""
 
 from __future__ import annotations
 
@@ -46,18 +51,22 @@ def show_predictions(
         sites = load_sites(file)
         rows = [
             {
-                "protocol": one.protocol,
-                "leader": one.leader,
-                "site": sites.members[one.leader],
-                "commit_ms": round(one.commit_ms, 3),
-                "answer_ms": None if one.answer_ms is None else round(one.answer_ms, 3),
-                "measured_ms": None if measure_ms is None else measure_ms(sites, one),
+                "protocol": prediction.protocol,
+                "leader": prediction.leader,
+                "site": sites.members[prediction.leader],
+                "commit_ms": round(prediction.commit_ms, 3),
+                "answer_ms": None
+                if prediction.answer_ms is None
+                else round(prediction.answer_ms, 3),
+                "measured_ms": None if measure_ms is None else measure_ms(sites, prediction),
             }
-            for one in sites.predictions()
+            for prediction in sites.predictions()
         ]
     except SitesError as error:
         fail(EXIT_BAD_INPUT, f"{file}: {error}")
     keys = [key for key, value in rows[0].items() if value is not None]
-    cells = [[f"{row[k]:.1f}" if k.endswith("_ms") else row[k] for k in keys] for row in rows]
+    cells = [
+        [f"{row[key]:.1f}" if key.endswith("_ms") else row[key] for key in keys] for row in rows
+    ]
     headings = [key.replace("_", " ") for key in keys]
     show({"trust": sites.trust, "predictions": rows}, table(headings, cells, right_from=3))

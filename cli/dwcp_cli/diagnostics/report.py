@@ -1,4 +1,8 @@
-"""`dwcp report`: one archive for a bug report, without secrets."""
+"""`dwcp report`: writes one archive that a user can attach to a bug report.
+
+dwcp_operator/diagnostics/report.py collects the files and removes secrets from them. The status and
+the links come from child processes, so that their failure does not prevent the report.
+"""
 
 from __future__ import annotations
 
@@ -37,21 +41,21 @@ TARGET: Final = click.option(
 def report(data_dir: Path, target: Path | None) -> None:
     """Collect status, events, logs and versions in one archive for a bug report.
 
-    Secrets are removed. The archive lists its contents in README.txt. With a client's directory, it
-    has each member's report instead of logs and events.
+    Secrets are removed. The archive lists its contents in README.txt. If DIR is a client's
+    directory, the archive has each member's own status instead of logs and events.
     """
     from dwcp.wire.records import OTHER_FORMAT, has_other_format
     from dwcp_operator.admin.directory import load_genesis
     from dwcp_operator.diagnostics.report import client_files, local_files, output_of
 
     is_local = (data_dir / "cluster.json").exists()
-    # Check only the format: a damaged cluster needs its report most.
+    # Refuse only another version's format. A damaged cluster must still get its report.
     with suppress(OSError):
         if has_other_format((data_dir / "genesis.msgpack").read_bytes()):
             fail(EXIT_NO_CLUSTER, f"{data_dir}: {OTHER_FORMAT}")
     with exit_on_admin_errors(), progress("collecting"):
         if not is_local:
-            load_genesis(data_dir)
+            load_genesis(data_dir)  # fails if this is not a client's directory either
         files = {
             "status.json": output_of(*DWCP, "status", "-o", "json", "--data", str(data_dir)),
             "links.txt": output_of(*DWCP, "links", "--data", str(data_dir)),

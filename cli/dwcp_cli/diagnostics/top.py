@@ -1,4 +1,13 @@
-"""`dwcp top`: a cluster's members, speed and events, live in the terminal."""
+"""`dwcp top`: shows a cluster's members, speed and events live in the terminal.
+
+`Top` is a Textual app that redraws itself every second. It gets its data from a `TopSource`:
+
+    LocalSource      the directory of a cluster on this machine
+    ClientSource     a client's directory, which has only the files that are needed to connect
+    plugin/top.py    a cluster on Kubernetes
+
+The write rate is the growth of the store's revision between two updates.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +69,7 @@ def top(data_dir: Path) -> None:
     source_type = ClientSource if is_clients_directory(data_dir) else LocalSource
     with exit_on_admin_errors(), status_reader(data_dir) as read_status:
         source = source_type(data_dir, read_status)
-        source.status()
+        source.status()  # if there is no cluster, fail before the view takes over the terminal
         require_terminal("dwcp status --watch")
         Top(source).run()
 
@@ -84,7 +93,7 @@ class TopSource(Protocol):
         """The current status."""
 
     def genesis(self) -> EpochRecord | None:
-        """The record from which the members' keys follow, or None if it cannot be read."""
+        """The cluster's first configuration, for verifying answers. None if it cannot be read."""
 
     def reachable(self, endpoint: str) -> str:
         """The URL at which this machine reaches a member's endpoint."""
@@ -114,7 +123,7 @@ class LocalSource:
         self._status: dict[str, Any] = {}
 
     def status(self) -> dict[str, Any]:
-        """What `dwcp status` shows. Only the first call raises AdminError."""
+        """Read the status. The first call may raise AdminError. Later ones show it as summary."""
         try:
             self._status = self._read_status()
         except AdminError as error:
@@ -125,13 +134,13 @@ class LocalSource:
         return self._status
 
     def genesis(self) -> EpochRecord | None:
-        """The one in the directory."""
+        """Read the cluster's first configuration from the directory."""
         with suppress(AdminError):
             return load_genesis(self._data).record
         return None
 
     def reachable(self, endpoint: str) -> str:
-        """The endpoint itself."""
+        """Return the endpoint unchanged, because this machine connects to members directly."""
         return endpoint
 
     def new_events(self) -> list[str]:
@@ -139,7 +148,7 @@ class LocalSource:
         with (self._data / "supervisor.log").open("rb") as file:
             file.seek(self._read_bytes)
             new = file.read()
-        whole = new[: new.rfind(b"\n") + 1]
+        whole = new[: new.rfind(b"\n") + 1]  # an unfinished last line waits for the next call
         self._read_bytes += len(whole)
         return whole.decode(errors="replace").splitlines()
 
@@ -155,18 +164,23 @@ class LocalSource:
 
 
 class ClientSource(LocalSource):
-    """A client's directory. It has neither the supervisor's events nor the right to act."""
+    """A client's directory. A client cannot read the cluster's events or run actions."""
 
     actions = ()
     _shown = ""
 
     def new_events(self) -> list[str]:
-        """A line if the health, the epoch or the leader has changed."""
+        """Return a line if the health, the epoch, the term or the leader has changed."""
         keys = ("epoch", "term", "leader")
         parts = (f"{key} {self._status[key]}" for key in keys if self._status.get(key) is not None)
-        before, self._shown = self._shown, ", ".join([self._status["summary"], *parts])
-        first = [] if before else ["A client sees no events. These are the changes of the status:"]
-        return [] if before == self._shown else [*first, f"{time.strftime('%X')}  {self._shown}"]
+        before = self._shown
+        self._shown = ", ".join([self._status["summary"], *parts])
+        if self._shown == before:
+            return []
+        line = f"{time.strftime('%X')}  {self._shown}"
+        if not before:
+            return ["A client sees no events. These are the changes of the status:", line]
+        return [line]
 
 
 class Top(App[None]):
@@ -220,25 +234,32 @@ class Top(App[None]):
         status = await asyncio.to_thread(self._source.status)
         with suppress(NoMatches):  # the user has quit meanwhile
             self._show_status(status)
-            self._show_speed(await self._speed(status) if status.get("leader") else None)
-            for line in (await asyncio.to_thread(self._source.new_events))[-EVENTS_SHOWN:]:
+            speed = await self._speed(status) if status.get("leader") else None
+            self._show_speed(speed)
+            events = await asyncio.to_thread(self._source.new_events)
+            for line in events[-EVENTS_SHOWN:]:
                 self.query_one("#events", RichLog).write(cell_text(line))
 
     async def _speed(self, status: dict[str, Any]) -> Speed | None:
-        if self._chain is None and (genesis := await asyncio.to_thread(self._source.genesis)):
-            self._chain = RecordChain(genesis, Ed25519Verifier())
         if self._chain is None:
-            return None
+            genesis = await asyncio.to_thread(self._source.genesis)
+            if genesis is None:
+                return None
+            self._chain = RecordChain(genesis, Ed25519Verifier())
         return await ask_speed(
             self._http, self._chain, status, self._source.reachable, self._recent
         )
 
     def _show_status(self, status: dict[str, Any]) -> None:
-        conditions = ((c["type"], c["status"], c["message"]) for c in status.get("conditions", []))
-        problems = [text for kind, value, text in conditions if (kind, value) in PROBLEMS]
+        problems = [
+            condition["message"]
+            for condition in status.get("conditions", [])
+            if (condition["type"], condition["status"]) in PROBLEMS
+        ]
         problems = list(dict.fromkeys(problems))  # one cause often sets several conditions
-        problems += filter(None, [status.get("policy", {}).get("pending")])
-        # Members choose some of these texts, and invalid markup would end the program.
+        if pending := status.get("policy", {}).get("pending"):
+            problems.append(pending)
+        # `Text` is not parsed as markup. Otherwise a member could crash us with invalid markup.
         summary = Text.assemble(
             (f"{status['namespace']}/{status['cluster']}", "bold"),
             f"  {cell_text(status.get('summary') or '')}\n"
@@ -253,7 +274,8 @@ class Top(App[None]):
             problem = member.get("illness") or member.get("suspicion") or ""
             cells = (member.get(key) for key in ("role", "ready", "lag"))
             table.add_row(member["name"], *map(cell_text, cells), Text(cell_text(problem)))
-        sites, widget = status.get("sites") or (), self.query_one("#sites", Static)
+        sites = status.get("sites") or ()
+        widget = self.query_one("#sites", Static)
         troubles = (cell_text(site["problem"]) for site in sites if site.get("problem"))
         widget.update(Text("\n".join([sites_table(sites), *troubles])))
         widget.display = bool(sites)

@@ -1,8 +1,11 @@
-"""Measures how fast a cluster answers, in a closed loop: each client waits for its answer.
+"""Generates the load of the `bench` command, and measures how fast the cluster answers.
 
-All clients are tasks that share one `dwcp.Client`, which batches waiting operations into signed
-envelopes. Every answer is verified. An operation counts if it is answered between the warm-up and
-the end of the run, regardless of when it started. Errors after the end count too.
+Each simulated client is a task that sends one operation, waits for the answer, and sends the next.
+All tasks share one `dwcp.Client`. It batches ("folds") waiting operations into signed requests,
+called envelopes, and verifies every answer.
+
+An operation counts if its answer arrives after the warm-up and before the end of the run. An error
+counts even if it arrives after the end, so that a request that hangs is not overlooked.
 """
 
 from __future__ import annotations
@@ -78,9 +81,9 @@ class Benchmark:
     errors: Counter[str] = field(default_factory=Counter)
     answered: int = 0
     envelopes: int = 0
-    """Those of the load, without the ones that prepared it."""
+    """How many envelopes the load has sent, not counting those that wrote the initial keys."""
     records: list[EpochRecord] = field(default_factory=list)
-    """The epochs in which operations were counted."""
+    """The configurations that the cluster had during the measurement, in order."""
 
     async def run(
         self, client: Client, phase: Phase = lambda _name, _total_s: nullcontext()
@@ -91,14 +94,14 @@ class Benchmark:
             with phase("writing the keys", None):
                 await self._fill(client)
         began_s = time.perf_counter() + self.warmup_s
-        prepared = driver_of(client).envelopes
+        envelopes_before = driver_of(client).envelopes
         end_s = began_s + self.seconds
         with phase("measuring", self.warmup_s + self.seconds):
             async with asyncio.TaskGroup() as tasks:
                 for number in range(self.clients):
                     dice = random.Random(number)  # noqa: S311 no secret
                     tasks.create_task(self._run_client(client, dice, began_s, end_s))
-        self.envelopes = driver_of(client).envelopes - prepared
+        self.envelopes = driver_of(client).envelopes - envelopes_before
 
     async def _fill(self, client: Client) -> None:
         value = random.Random(0).randbytes(self.value_bytes)  # noqa: S311 no secret
@@ -176,14 +179,15 @@ def measure(benchmark: Benchmark, data_dir: Path, phase: Phase, *, fold: bool) -
 
 
 def _conditions(benchmark: Benchmark, client: Client, *, folded: bool) -> dict[str, object]:
-    """The conditions of the measurement. The genesis would say how the cluster began, not now."""
+    """Describe the cluster and the client as they were during the measurement."""
     driver = driver_of(client)
     records = benchmark.records or [client.record]
     unlogged = sum(driver.reads.get(kind, 0) for kind in ("fast", "serializable"))
     logged = benchmark.answered - unlogged
+    protocols = [protocol for protocol, _ in groupby(record.protocol for record in records)]
     return {
         "members": len(records[-1].members),
-        "protocol": ", then ".join(name for name, _ in groupby(r.protocol for r in records)),
+        "protocol": ", then ".join(protocols),
         "trust": records[-1].trust,
         "equal_replies_needed": driver.needed,
         "folded": folded,

@@ -1,4 +1,8 @@
-"""`kubectl dwcp audit` and `archive`: the commands of `dwcp`, with NAME in place of --data."""
+"""`kubectl dwcp audit` and `archive`: list who changed which key, and manage archives of that list.
+
+These are the commands of `dwcp`, adapted to Kubernetes. They take the cluster's NAME in place of
+--data, and get a client's key from a Secret. An auditor is a client with the right `audit`.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +15,15 @@ from dwcp_cli.plugin.data import on_kubernetes
 
 
 def _as_auditor(local: click.Command) -> click.Command:
-    """The plugin's form of a command for which any auditor will do. --client can be a filter."""
+    """Adapt a command so that it acts as the first auditor whose Secret the user may read.
+
+    Unlike `on_kubernetes`, this adds no --client, because `audit` uses that option as a filter.
+    """
 
     @click.command(local.name, help=local.help, epilog=local.epilog)
     @on_cluster
     def command(cluster: KubeCluster, **arguments: object) -> None:
-        assert local.callback is not None, "it is no group"
+        assert local.callback is not None, "every command has a function"
         is_offline = any(arguments.get(name) for name in ("offline", "genesis", "anchor"))
         if is_offline:
             cluster.needs_members = False

@@ -1,7 +1,8 @@
 """`kubectl dwcp restart`, `replace`, `hand-over`, `mode`, `hibernate` and `backup`.
 
-Each writes a resource, as a user could with kubectl, and then follows its status. The operator does
-the work, so the commands need no right to Pods or Secrets.
+Each command edits the DWCPCluster or creates a DWCPBackup, as a user could with kubectl. It then
+polls that resource's status until the change is done. The operator does the actual work, so the
+user needs no permissions for Pods or Secrets.
 """
 
 from __future__ import annotations
@@ -105,7 +106,8 @@ def backup(
     """
     if claim and like:
         raise click.UsageError("give either --claim or --like")
-    body = new_backup(cluster.raw, {"claim": claim} if claim else _store(cluster, like))
+    store = {"claim": claim} if claim else _store(cluster, like)
+    body = new_backup(cluster.raw, store)
     created = cluster.kubectl.request("POST", cluster.path("dwcpbackups"), body)
     name = created["metadata"]["name"]
     see = "see " + cluster.command_line(f"get dwcpbackup {name}")
@@ -115,7 +117,8 @@ def backup(
         return
 
     def is_done(now: Resource) -> bool:
-        if (complete := now.condition("Complete"))["reason"] == "Failed":
+        complete = now.condition("Complete")
+        if complete["reason"] == "Failed":
             raise ChangeError(f"{complete['message']}. The operator tries again: {see}")
         return complete["status"] == "True"
 
@@ -124,31 +127,36 @@ def backup(
 
 
 def _store(cluster: KubeCluster, like: str | None) -> Object:
-    """The storage and key of the DWCPBackup `like`, or else of all that the cluster has."""
+    """Copy the storage and key of the DWCPBackup `like`. Without it, all backups must agree."""
     if like is not None:
         others = [cluster.get(f"dwcpbackups/{like}")]
     else:
-        every = cluster.get("dwcpbackups")["items"]
-        others = [one for one in every if one["spec"]["cluster"] == cluster.name]
-        # Auditors can read an archive's storage, and must not find the values there.
+        in_namespace = cluster.get("dwcpbackups")["items"]
+        others = [other for other in in_namespace if other["spec"]["cluster"] == cluster.name]
+        # Skip audit archives. Auditors can read their storage, and must not see the stored values.
         others = [other for other in others if "auditClient" not in other["spec"]]
     if not others:
         advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for a bucket"
         raise KubeError(EXIT_BAD_INPUT, f"{cluster.name} has no storage for backups yet: {advice}")
     fields = ("claim", "bucket", "keySecretName")
-    first, *rest = ({k: v for k, v in one["spec"].items() if k in fields} for one in others)
-    if any(store != first for store in rest):
-        names = ", ".join(one["metadata"]["name"] for one in others)
+    stores = [
+        {field: value for field, value in other["spec"].items() if field in fields}
+        for other in others
+    ]
+    first = stores[0]
+    if any(store != first for store in stores):
+        names = ", ".join(other["metadata"]["name"] for other in others)
         advice = f"choose one with --like: {names}"
         raise KubeError(EXIT_BAD_INPUT, f"the DWCPBackups differ in storage or key; {advice}")
     return first
 
 
 def save(cluster: KubeCluster, change: ClusterChange, retries: int = CONFLICTS_MAX) -> Resource:
-    """Check and store a change. Returns the resource that it patched. Raises KubeError."""
+    """Check and store a change. Returns the resource as it was before. Raises KubeError."""
     now = Resource(cluster.raw)
     if not isinstance(change, Hibernate):
-        cluster.require_awake()  # its advice has the user's flags
+        cluster.require_awake()  # unlike `check`, this suggests a command with the user's flags
+    # With the version in the patch, Kubernetes answers 409 if the resource changed after our check.
     version = {"metadata": {"resourceVersion": now.raw["metadata"]["resourceVersion"]}}
     try:
         change.check(now)
@@ -165,7 +173,8 @@ def save(cluster: KubeCluster, change: ClusterChange, retries: int = CONFLICTS_M
 
 def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) -> None:
     """Save a change, and wait for it. Without a timeout, only say that it is requested."""
-    is_done = partial(change.is_done, save(cluster, change))
+    before = save(cluster, change)
+    is_done = partial(change.is_done, before)
     see = "see " + cluster.command_line(f"dwcp status {cluster.name}")
     if timeout_s is None:
         _warn_if_stale(cluster)
@@ -177,6 +186,7 @@ def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) 
 
 
 def _warn_if_stale(cluster: KubeCluster) -> None:
+    """Warn if the status is out of date, because then no operator may be running."""
     if problem := why_stale(cluster.raw, cluster.kubectl.answered_at_s):
         warn(problem)
 
@@ -184,12 +194,17 @@ def _warn_if_stale(cluster: KubeCluster) -> None:
 def _follow(
     cluster: KubeCluster, path: str, is_done: IsDone, timeout_s: float, see: str, condition: str
 ) -> Resource:
+    """Poll a resource until `is_done`. `see` tells the user where to look after a failure."""
+
+    def report(text: str) -> None:
+        say(cell_text(text))
+
     def read() -> Resource:
         raw = cluster.get(path)
         return Resource(raw, why_stale(raw, cluster.kubectl.answered_at_s))
 
     try:
         with if_interrupted(f"The operator continues: {see}."):
-            return wait_until(is_done, read, timeout_s, lambda t: say(cell_text(t)), see, condition)
+            return wait_until(is_done, read, timeout_s, report, see, condition)
     except ChangeError as error:
         raise KubeError(EXIT_REFUSED, cell_text(str(error))) from None

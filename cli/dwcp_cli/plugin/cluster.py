@@ -1,6 +1,11 @@
-"""One DWCPCluster as the plugin's commands use it, and the options that name it.
+"""Gives the commands of `kubectl dwcp` access to the DWCPCluster that the user has named.
 
-The resource stays a dict: the models load slowly, and refuse the fields of a newer operator.
+The decorator `on_cluster` looks up the resource, and passes a `KubeCluster` to the command. Through
+it, the command reads and patches the resource, gets a client's key from a Secret, and reaches the
+members' Pods through forwarded ports.
+
+The resource stays a plain dict. The operator's pydantic models are slow to load, and would refuse
+the fields that a newer operator has added.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ KUBECTL_OPTIONS: Final = stacked(
     _option("--kubeconfig", metavar="FILE", text="The kubeconfig file to use."),
     _option("--as", metavar="USER", text="The user to impersonate."),
 )
-"""They work before and after the command's name."""
+"""These options work both before and after the command's name."""
 CLIENT_OPTION: Final = _option(
     "--client",
     metavar="NAME",
@@ -53,7 +58,7 @@ CLIENT_OPTION: Final = _option(
 
 
 def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the argument NAME and kubectl's options. The command gets the KubeCluster first."""
+    """Add NAME and kubectl's options. The command gets a KubeCluster as its first argument."""
 
     @click.argument("name")
     @wraps(command)
@@ -80,7 +85,7 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
 def check_format(raw: Object) -> None:
     """Raise KubeError for a resource of an earlier format, whose clients are only names.
 
-    The genesis would show the format too, but the user may not have the right to read it.
+    The cluster's signed configuration names its format, but the user may not be allowed to read it.
     """
     if any(isinstance(entry, str) for entry in raw["spec"].get("clients", ())):
         from dwcp.wire.records import OTHER_FORMAT
@@ -89,7 +94,7 @@ def check_format(raw: Object) -> None:
 
 
 class KubeCluster:
-    """A cluster, and the ways to its members. `raw` is the resource as it was read last.
+    """A cluster on Kubernetes. `raw` is its resource, as it was last read.
 
     Methods raise KubeError.
     """
@@ -121,7 +126,7 @@ class KubeCluster:
         return self.raw
 
     def read_status(self) -> Object:
-        """Read the status as `dwcp status` prints it. A stale one is marked."""
+        """Read the status as `dwcp status` prints it. If it is out of date, the result says so."""
         from dwcp_operator.diagnostics.status import resource_status
 
         raw = self.read()  # unlike `kubectl get`, this also tells the API server's time
@@ -133,12 +138,12 @@ class KubeCluster:
         self.raw = self.kubectl.request("PATCH", path, patch)
 
     def command_line(self, words: str) -> str:
-        """`kubectl WORDS` to suggest. Without the user's flags, it could reach another cluster."""
+        """Format `kubectl WORDS` for a message, with the flags that select this cluster."""
         flags = (flag for flag in self.kubectl.command[1:] if not flag.startswith("--namespace="))
         return f"`kubectl {words} {shlex.join(['-n', self.namespace, *flags])}`"
 
     def plugin_command(self, command: str, *arguments: str) -> str:
-        """One of the plugin's commands for this cluster, to suggest."""
+        """Format one of the plugin's commands for a message, so that it acts on this cluster."""
         return self.command_line(shlex.join(["dwcp", command, self.name, *arguments]))
 
     def require_awake(self) -> None:
@@ -150,7 +155,7 @@ class KubeCluster:
     # --- the members ---------------------------------------------------------------------------
 
     def client_files(self) -> ClientFiles:
-        """A client's key and genesis from its Secret. Also raises BadCluster."""
+        """Read a client's key and the cluster's records from a Secret. Also raises BadCluster."""
         from msgspec.structs import replace
 
         from dwcp.directory import KeySource
@@ -160,6 +165,7 @@ class KubeCluster:
         self.require_awake()
         files = self._read_client_files()
         self.check_port_forward()
+        # With a key source, a running client can read its key again after a rotation.
         return replace(files, key_source=KeySource("its Secret", self._read_client_key))
 
     def _read_client_files(self) -> ClientFiles:
@@ -175,11 +181,12 @@ class KubeCluster:
             raise OSError(error.message) from None
 
     def client_secret(self) -> Object:
-        """The Secret of the chosen client, or else the first that the user may read."""
+        """Read the Secret of --client. By default, take the first one that the user may read."""
         entries = self.raw["spec"].get("clients", [{"name": "default", "audit": True}])
         clients = [entry["name"] for entry in entries]
         first, *others = clients
-        names = {first: f"{self.name}-client"} | {c: f"{self.name}-client-{c}" for c in others}
+        names = {first: f"{self.name}-client"}
+        names |= {other: f"{self.name}-client-{other}" for other in others}
         if self._client not in (None, *clients):
             raise KubeError(EXIT_BAD_INPUT, f"--client must be one of {', '.join(clients)}")
         if self.needs_auditor:
@@ -188,7 +195,8 @@ class KubeCluster:
             advice = "add {name: auditor, audit: true} to spec.clients"
             raise KubeError(EXIT_REFUSED, f"no client of {self.name} may audit: {advice}")
         refusals = []
-        for client in [self._client] if self._client else clients:
+        candidates = [self._client] if self._client else clients
+        for client in candidates:
             try:
                 return self.get(f"secrets/{names[client]}")
             except KubeError as error:
@@ -201,26 +209,29 @@ class KubeCluster:
         raise refusals[0]
 
     def check_port_forward(self) -> None:
-        """Fail now if the right is missing. A client would retry, and then report a timeout."""
+        """Fail if the user may not forward ports. A client would only report a timeout."""
         members = self.raw.get("status", {}).get("members") or [{"name": f"{self.name}-0"}]
         try:
             self.get(f"pods/{members[0]['name']}/portforward")
         except KubeError as error:
-            if error.status == 403:  # others say that this is no WebSocket, or the Pod is gone
+            # Other errors are expected: this request is not a WebSocket, and the Pod may be gone.
+            if error.status == 403:
                 raise
 
     def local_address(self, host: str, port: int) -> tuple[str, int]:
-        """Where to connect instead of a member's name in cluster DNS. Other names stay."""
+        """Map a member's DNS name to a forwarded local port. Other hosts are returned unchanged."""
         from dwcp_cli.plugin.port_forward import LOOPBACK, PortForward
 
         name = re.escape(self.name)
         member = re.match(rf"({name}-[a-z0-9-]+)\.{name}-members\.", host)
         if member is None:
             return host, port
-        if (member[1], port) not in self._forwards:
-            path = self.path(f"pods/{member[1]}/portforward?ports={port}")
-            self._forwards[member[1], port] = PortForward(self.kubectl.socket_path, path)
-        return LOOPBACK, self._forwards[member[1], port].server_address[1]
+        pod = member[1]
+        if (pod, port) not in self._forwards:
+            path = self.path(f"pods/{pod}/portforward?ports={port}")
+            self._forwards[pod, port] = PortForward(self.kubectl.socket_path, path)
+        local_port = self._forwards[pod, port].server_address[1]
+        return LOOPBACK, local_port
 
     def close(self) -> None:
         """Stop listening on the forwarded ports."""
@@ -230,7 +241,7 @@ class KubeCluster:
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Like asyncio.run, on a loop that reaches the members through forwarded ports.
 
-        Only the address changes. Clients still check certificates against the name or the record.
+        Only the address changes. Clients still verify each member's TLS certificate as usual.
         """
         import asyncio
 
@@ -240,7 +251,7 @@ class KubeCluster:
 
         class Loop(asyncio.SelectorEventLoop):
             def forwarded(self, host: str, port: int) -> tuple[str, int]:
-                """See `dwcp.net.dial.connect`."""
+                """`dwcp.net.dial.connect` calls this method before it opens a connection."""
                 return local_address(host, port)
 
         try:

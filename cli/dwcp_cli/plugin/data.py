@@ -1,4 +1,8 @@
-"""The commands for keys: those of `dwcp`, with NAME in place of --data."""
+"""`kubectl dwcp put`, `get`, `del`, `compact`, `txn` and `watch`.
+
+Each wraps the `dwcp` command of the same name, so both have the same options and output. The only
+difference is how they find the cluster: the plugin takes a DWCPCluster's NAME in place of --data.
+"""
 
 from __future__ import annotations
 
@@ -11,13 +15,13 @@ from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
 
 
 def on_kubernetes(local: click.Command, exit_help: str = keys.EXIT_HELP) -> click.Command:
-    """The plugin's form of a command that acts as a client."""
+    """Wrap a `dwcp` command, and pass it the cluster on Kubernetes as its `source`."""
 
     @click.command(local.name, help=local.help, epilog=exit_help.replace(" in DIR", ""))
     @on_cluster
     @CLIENT_OPTION
     def command(cluster: KubeCluster, **arguments: object) -> None:
-        assert local.callback is not None, "it is no group"
+        assert local.callback is not None, "every command has a function"
         local.callback(source=cluster, **arguments)
 
     command.params += [param for param in local.params if param.name != "source"]

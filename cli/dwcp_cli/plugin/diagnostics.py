@@ -1,4 +1,8 @@
-"""`kubectl dwcp status` and `report`."""
+"""`kubectl dwcp status` and `report`: show a cluster's health, and collect files for a bug report.
+
+Both get their data from the Kubernetes API, so they work even if no member answers. They print it
+with the code of the `dwcp` commands that have the same names.
+"""
 
 from __future__ import annotations
 

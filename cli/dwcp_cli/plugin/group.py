@@ -1,4 +1,8 @@
-"""The command group of `kubectl dwcp`."""
+"""The `kubectl dwcp` command itself: the table of the plugin's commands, and their examples.
+
+As in dwcp_cli/group.py, a command's module is imported only when the command runs, so that the
+plugin starts quickly. The paths in this table are relative to dwcp_cli.plugin.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +104,7 @@ def plugin() -> None:
 
 
 def main() -> None:
-    """Run the plugin. After SIGTERM it stops kubectl, too."""
+    """Run the plugin."""
+    # Turn SIGTERM into an exception, so that the clean-up code runs and stops `kubectl proxy`.
     signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
     plugin.main(prog_name="kubectl dwcp")

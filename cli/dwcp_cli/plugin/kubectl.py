@@ -1,7 +1,8 @@
-"""Reaches the Kubernetes API through kubectl, so that every way to sign in works as it does there.
+"""Sends the requests of `kubectl dwcp` to the Kubernetes API, through `kubectl proxy`.
 
-Python's Kubernetes library would write the user's private key to a temporary file, supports only
-some credential plugins, and takes a second to import.
+kubectl handles the credentials, so the plugin supports every login method that kubectl supports.
+We do not use Python's Kubernetes library. It writes the user's private key to a temporary file,
+supports only some credential plugins, and takes a second to import.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from dwcp_operator.cluster.freshness import server_time_s
 Object = dict[str, Any]
 ANSWER_S_MAX: Final = 30.0
 _LOG_LINE: Final = re.compile(r"^[IWE]\d{4} [\d:.]+ .*\n", re.MULTILINE)
-"""A line of kubectl's own log. It has one for every connection that ends."""
+"""Matches kubectl's own log lines. We hide them, because it logs every connection that ends."""
 _GUARD: Final = """
 trap '' HUP INT QUIT TERM
 folder=$1 input=$2
@@ -39,11 +40,14 @@ kill -KILL $!
 wait
 rm -r "$folder"
 """
-"""Runs a command until standard input ends, which also happens if this process is killed."""
+"""A shell script that runs the proxy, and kills it when the script's standard input is closed.
+
+That input is a pipe from this process. So even if we are killed, no proxy stays behind.
+"""
 
 
 class KubeError(click.ClickException):
-    """A failure that ends a command. `status` is that of the API server's answer, or 0."""
+    """A failure that ends a command. `status` is the API server's HTTP status, or 0."""
 
     def __init__(self, exit_code: int, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -52,7 +56,7 @@ class KubeError(click.ClickException):
 
 
 def refusal(status: int, body: bytes) -> KubeError:
-    """The error for an answer of the API server. If a right is missing, its message names it."""
+    """Make an error from the API server's answer. Its message names any missing permission."""
     try:
         message = str(json.loads(body)["message"])
     except (ValueError, KeyError, TypeError):
@@ -74,7 +78,7 @@ class _UnixConnection(http.client.HTTPConnection):
 
 
 class Kubectl:
-    """kubectl with the user's `flags`. Methods raise KubeError. Call `close` at the end.
+    """Runs kubectl with the user's `flags`. Methods raise KubeError. Call `close` at the end.
 
     Requests go through one `kubectl proxy`, which keeps and renews the credentials. Its socket is
     in a directory that only the user can open.
@@ -113,7 +117,8 @@ class Kubectl:
     def socket_path(self) -> str:
         """The proxy's socket. The first use starts the proxy."""
         with self._starting:
-            self._socket_path = self._socket_path or self._start_proxy()
+            if not self._socket_path:
+                self._socket_path = self._start_proxy()
         return self._socket_path
 
     def _start_proxy(self) -> str:
@@ -155,7 +160,7 @@ class Kubectl:
         body: Object | None = None,
         timeout_s: float | None = ANSWER_S_MAX,
     ) -> Iterator[http.client.HTTPResponse]:
-        """Like `request`, but the block reads the answer."""
+        """Like `request`, but yield the response for the caller to read."""
         connection = _UnixConnection(self.socket_path, timeout_s)
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         data = None if body is None else json.dumps(body)
@@ -173,7 +178,7 @@ class Kubectl:
 
 
 def _relay(errors: IO[bytes] | None, printed: list[str] | None) -> threading.Thread:
-    """Show kubectl's errors as they come, because a credential plugin may ask for a login there."""
+    """Copy kubectl's stderr to ours at once, because it may contain a prompt for a login."""
     assert errors is not None, "it is a pipe"
     descriptor = os.dup(errors.fileno())
     errors.close()
@@ -193,7 +198,7 @@ def _relay(errors: IO[bytes] | None, printed: list[str] | None) -> threading.Thr
 
 
 def _exit_code(message: str) -> int:
-    """Our exit code for an error of kubectl, whose own is always 1."""
+    """Choose an exit code from kubectl's error message. kubectl itself always exits with 1."""
     if re.search(r"Forbidden|Unauthorized|must be logged in|getting credentials", message):
         return EXIT_REFUSED
     if re.search(r"connection to the server|Unable to connect|Error from server", message):

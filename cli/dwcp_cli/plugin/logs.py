@@ -1,6 +1,8 @@
-"""`kubectl dwcp logs`: the logs of all members as one.
+"""`kubectl dwcp logs`: merges the logs of all members into one stream.
 
-`kubectl logs --selector` neither sorts the lines nor follows a Pod that is created again.
+`kubectl logs --selector` is not enough: it neither sorts the lines nor follows a Pod that is
+created again. This command first prints the existing lines, sorted by time. With --follow, it then
+runs a thread for each Pod, and prints new lines as they arrive.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ LINE_BYTES_MAX: Final = 64 * 1024
 
 class _Line(NamedTuple):
     stamp: str
-    """The node's time of the line. Its width is fixed, so it sorts as text."""
+    """When the node received the line. Stamps have a fixed width, so they can be sorted as text."""
     pod: str
     text: str
 
@@ -44,13 +46,14 @@ def logs(cluster: KubeCluster, *, follow: bool, tail: int | None) -> None:
     A line is cut after 64 KiB.
     """
     limit = {} if tail is None else {"tailLines": str(tail)}
-    last: dict[str, str] = {}
-    for line in heapq.merge(*(_so_far(cluster, pod, limit) for pod in _pods(cluster))):
-        last[line.pod] = line.stamp
+    last_stamps: dict[str, str] = {}
+    existing_logs = [_existing_lines(cluster, pod, limit) for pod in _pods(cluster)]
+    for line in heapq.merge(*existing_logs):
+        last_stamps[line.pod] = line.stamp
         _print(line)
     if follow:
         with suppress(KeyboardInterrupt):
-            _follow(cluster, last)
+            _follow(cluster, last_stamps)
 
 
 def _print(line: _Line) -> None:
@@ -65,19 +68,20 @@ def _pods(cluster: KubeCluster) -> list[str]:
 def _lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_Line]:
     asked = urlencode({"container": "replica", "timestamps": "true", **query})
     timeout_s = None if "follow" in query else ANSWER_S_MAX
-    with cluster.kubectl.stream(
-        "GET", cluster.path(f"pods/{pod}/log?{asked}"), None, timeout_s
-    ) as log:
+    path = cluster.path(f"pods/{pod}/log?{asked}")
+    with cluster.kubectl.stream("GET", path, None, timeout_s) as log:
         while line := log.readline(LINE_BYTES_MAX):
+            # Discard the rest of a long line. A compromised member could send an endless one.
             rest = line
-            while rest and not rest.endswith(b"\n"):  # a liar's line may never end
+            while rest and not rest.endswith(b"\n"):
                 rest = log.readline(LINE_BYTES_MAX)
             stamp, _, text = line.decode(errors="replace").rstrip("\n").partition(" ")
-            if stamp[:1].isdigit():  # else it is the node's remark that the container is gone
+            # A line without a time is the node's own remark that the container is gone.
+            if stamp[:1].isdigit():
                 yield _Line(stamp, pod, text)
 
 
-def _so_far(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_Line]:
+def _existing_lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_Line]:
     try:
         yield from _lines(cluster, pod, query)
     except KubeError as error:
@@ -86,19 +90,22 @@ def _so_far(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_
         warn(f"no log of {pod}: {error}")
 
 
-def _follow(cluster: KubeCluster, last: dict[str, str]) -> None:
+def _follow(cluster: KubeCluster, last_stamps: dict[str, str]) -> None:
     """Keep a thread reading each member's log, from the line after the last one printed."""
     waiting: queue.Queue[_Line] = queue.Queue(LINES_WAITING_MAX)
     readers: dict[str, threading.Thread] = {}
 
     def read(pod: str) -> None:
-        after = last.get(pod, "")
-        query = {"follow": "true"} | ({"sinceTime": after} if after else {})
-        with suppress(KubeError):  # the Pod is starting or gone, and the next list tells which
+        after = last_stamps.get(pod, "")
+        query = {"follow": "true"}
+        if after:
+            query["sinceTime"] = after
+        # The Pod may be starting or gone. If it still exists, the loop below starts a new reader.
+        with suppress(KubeError):
             for line in _lines(cluster, pod, query):
                 if line.stamp > after:  # sinceTime is rounded down to a second
                     waiting.put(line)
-                    last[pod] = line.stamp
+                    last_stamps[pod] = line.stamp
 
     while True:
         readers = {pod: reader for pod, reader in readers.items() if reader.is_alive()}

@@ -1,4 +1,4 @@
-"""Forwards local ports to the members' Pods.
+"""Forwards local ports to the members' Pods, so that `kubectl dwcp` can reach them from outside.
 
 Each connection gets its own WebSocket to the API server, which finds the Pod by name. So a forward
 has no state that a restart of the Pod could break. With `kubectl port-forward`, all connections
@@ -32,7 +32,8 @@ _DATA: Final = b"\0"
 class PortForward(socketserver.ThreadingTCPServer):
     """Listens on a free loopback port, in threads that end with the process.
 
-    `path` is the Pod's portforward resource. `problem` says why the last connection failed.
+    `socket_path` is the Unix socket of `kubectl proxy`, and `path` is the API path of the Pod's
+    portforward resource. `problem` says why the last connection failed.
     """
 
     daemon_threads = True
@@ -48,11 +49,11 @@ class PortForward(socketserver.ThreadingTCPServer):
 
     def _accept(self) -> None:
         with suppress(OSError):  # the socket was closed
-            while True:
+            while True:  # unlike `serve_forever`, this loop does not need half a second to stop
                 self.process_request(*self.get_request())
 
     def close(self) -> None:
-        """Stop listening. `serve_forever` and `shutdown` would take half a second for this."""
+        """Stop listening."""
         with suppress(OSError):
             self.socket.shutdown(socket.SHUT_RDWR)
         self.server_close()
@@ -78,7 +79,8 @@ class PortForward(socketserver.ThreadingTCPServer):
                     self._receive(tunnel, request)
         except InvalidStatus as error:
             answer = refusal(error.response.status_code, bytes(error.response.body))
-            # A Pod that is down comes back. Without a right, a long command would wait in silence.
+            # A Pod that is down usually comes back, but a missing permission does not fix itself.
+            # Warn about that, or a long-running command would wait without saying why.
             if answer.status in (401, 403) and answer.message != self.problem:
                 warn(cell_text(answer.message))
             self.problem = answer.message
@@ -90,6 +92,7 @@ class PortForward(socketserver.ThreadingTCPServer):
                 request.shutdown(socket.SHUT_RDWR)  # wakes the thread that reads it
 
     def _receive(self, tunnel: ClientConnection, local: socket.socket) -> None:
+        """Copy the Pod's data to the local socket. The other channel carries error messages."""
         begun: set[bytes] = set()
         while True:
             message = tunnel.recv(decode=False)

@@ -1,4 +1,9 @@
-"""`kubectl dwcp console` and `gateway`: servers on this machine, for a cluster on Kubernetes."""
+"""`kubectl dwcp console` and `gateway`: servers on this machine, for a cluster on Kubernetes.
+
+The gateway lets etcd's tools, such as etcdctl, use the cluster. The console is its web interface.
+Both listen on localhost and reach the members through forwarded ports, so the user does not have to
+deploy or expose anything.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`kubectl dwcp top`: the view of `dwcp top`, for a cluster on Kubernetes."""
+"""`kubectl dwcp top`: a live view of a cluster on Kubernetes, in the terminal.
+
+diagnostics/top.py draws the view, and this module supplies its data. The status and the events come
+from the Kubernetes API. The speed comes from the members, through forwarded ports. Their answers
+are verified with the help of the genesis, the cluster's first signed configuration.
+"""
 
 from __future__ import annotations
 
@@ -30,24 +35,28 @@ def top(cluster: KubeCluster) -> None:
 
 
 class _Source:
+    """Implements `TopSource`. Errors appear in the view instead of ending the program."""
+
     program = "kubectl dwcp"
     actions = (("r", "restart", "Restart members"), ("h", "hand-over", "Hand over"))
 
     def __init__(self, cluster: KubeCluster) -> None:
         self._cluster = cluster
         self._shown: set[tuple[str, str]] = set()
+        """The time and text of each event that the view already has."""
         self._refusals: list[tuple[str, str]] = []
+        """Our own errors, which are shown as events without a time."""
 
     def genesis(self) -> EpochRecord | None:
         cluster = self._cluster
         try:
             cluster.check_port_forward()
-            # Earlier clusters with this name may have left theirs.
-            for one in cluster.get(f"configmaps?labelSelector=dwcp.dev/cluster={cluster.name}")[
-                "items"
-            ]:
+            config_maps = cluster.get(f"configmaps?labelSelector=dwcp.dev/cluster={cluster.name}")
+            for config_map in config_maps["items"]:
                 with suppress(KeyError, msgspec.DecodeError):
-                    signed = decode_genesis(base64.b64decode(one["binaryData"]["record.msgpack"]))
+                    encoded = config_map["binaryData"]["record.msgpack"]
+                    signed = decode_genesis(base64.b64decode(encoded))
+                    # An earlier cluster with the same name may have left its genesis behind.
                     if signed.record.cluster_id.hex() == cluster.raw["status"]["clusterId"]:
                         return signed.record
         except KubeError as error:
@@ -75,8 +84,11 @@ class _Source:
         try:
             events = self._cluster.get(f"events?fieldSelector=involvedObject.uid={uid}")["items"]
             lines = {
-                (one["metadata"]["creationTimestamp"], f"{one['reason']}: {one.get('message', '')}")
-                for one in events
+                (
+                    event["metadata"]["creationTimestamp"],
+                    f"{event['reason']}: {event.get('message', '')}",
+                )
+                for event in events
             }
         except KubeError as error:
             lines = self._shown | {("", f"Events are not shown: {error}")}

@@ -1,4 +1,7 @@
-"""`dwcp console`: the web console for all clusters of a Kubernetes cluster."""
+"""`dwcp console`: serves the web interface for all DWCP clusters in one Kubernetes cluster.
+
+This is the entry point of the console's Pod. The server itself is in dwcp_console/standalone.py.
+"""
 
 from __future__ import annotations
 

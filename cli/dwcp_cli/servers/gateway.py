@@ -1,4 +1,9 @@
-"""`dwcp gateway`: etcd's API for programs that can't verify replies themselves."""
+"""`dwcp gateway`: serves etcd's API, and manages the logins of its users.
+
+A DWCP client signs its requests and verifies the members' replies. Programs that were written for
+etcd can do neither. The gateway does both for them, with the key of a DWCP client, so they must
+trust it. The server is in dwcp_gateway. This module only parses its options.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +40,7 @@ class HostPort(click.ParamType[tuple[str, int]]):
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> tuple[str, int]:
-        """Host and port; an IPv6 address is written in brackets."""
+        """Parse HOST:PORT. An IPv6 address is written in brackets."""
         try:
             return split_address(str(value))
         except ValueError as error:
@@ -63,8 +68,8 @@ class HostPort(click.ParamType[tuple[str, int]]):
 @click.option(
     "--advertise-dialed",
     is_flag=True,
-    help="Give each client the address that it has connected to instead, if its request names it. "
-    "Use this if clients reach the gateway at different addresses.",
+    help="Advertise to each client the address that the client itself has dialed, if its request "
+    "names that address. Use this if clients reach the gateway at different addresses.",
 )
 @timeout_option(7.0, "How long a request may take.", min_s=0.001, max_s=600)
 @TLS_OPTIONS
@@ -93,8 +98,8 @@ class HostPort(click.ParamType[tuple[str, int]]):
     type=Duration(),
     default="10m",
     show_default=True,
-    help="How often an idle watch that asked for progress notifications gets one. As in etcd, "
-    "less than 100ms counts as 100ms.",
+    help="How often to send a progress notification to an idle watch that asked for them. As in "
+    "etcd, less than 100ms counts as 100ms.",
 )
 @click.option(
     "--actions",
@@ -178,7 +183,8 @@ def gateway_user(name: str, client: str, certificate: bool) -> None:
     from dwcp_gateway.auth.user_file import BadUsersError, user_line
 
     try:
-        line = user_line(name, client, "" if certificate else hash_password(_password()))
+        password_hash = "" if certificate else hash_password(_password())
+        line = user_line(name, client, password_hash)
     except BadUsersError as error:
         raise click.UsageError(str(error)) from None
     show({"name": name, "client": client, "line": line}, line)

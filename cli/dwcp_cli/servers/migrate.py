@@ -1,4 +1,14 @@
-"""`dwcp migrate`: copy etcd's keys to DWCP, and move clients over without stopping them."""
+"""`dwcp migrate`: copies etcd's keys to DWCP, and moves clients over without stopping them.
+
+The two stores are called sides. Without a subcommand, the command copies the keys once. For a live
+migration, the user runs `proxy` in front of both sides. One side leads: it executes the writes, and
+the proxy copies them to the other side. The other subcommands are HTTP requests to that proxy:
+
+    etcd leads  -- cut-over -->  DWCP leads  -- finish -->  etcd is no longer written
+                <- roll-back --
+
+dwcp_gateway/migrate does the work.
+"""
 
 from __future__ import annotations
 
@@ -70,11 +80,14 @@ def _side_options(command: Callable[..., Any]) -> Callable[..., Any]:
                 return Endpoint((), cacert, cert, key, None)
             return Endpoint(tuple(urls.split(",")), cacert, cert, key, _login(user))
 
-        from_ = endpoint(source, "")
-        to = endpoint(target, "to_")
-        return command(sides=Sides(from_, to if target else None, data_dir), **rest)
+        etcd = endpoint(source, "")
+        gateway = endpoint(target, "to_")
+        sides = Sides(etcd, gateway if target else None, data_dir)
+        return command(sides=sides, **rest)
 
-    run.__doc__, run.__name__ = command.__doc__, command.__name__
+    # click takes the command's help and name from the function.
+    run.__doc__ = command.__doc__
+    run.__name__ = command.__name__
     return stacked(
         click.option(
             "--from", "source", metavar="URL[,URL...]", help="etcd's endpoints. Required."
@@ -169,7 +182,8 @@ def compare(control: tuple[str, int]) -> None:
     with progress("comparing"):
         comparison = _ask(control, "POST", "/compare")
     rows = [
-        (s, f"{comparison[s]['keys']:,}", comparison[s]["sha256"]) for s in ("leader", "follower")
+        (role, f"{comparison[role]['keys']:,}", comparison[role]["sha256"])
+        for role in ("leader", "follower")
     ]
     show(comparison, table(("store", "keys", "SHA-256"), rows))
     if not comparison["equal"]:
@@ -267,7 +281,7 @@ def _run(work: Coroutine[Any, Any, _Result], sides: Sides) -> _Result:
     from dwcp_runtime.event_loop import EventLoop
 
     if not sides.source.urls:
-        work.close()
+        work.close()  # otherwise Python warns that the coroutine was never awaited
         raise click.UsageError("--from is required, such as --from https://etcd:2379")
     try:
         with (
