@@ -318,7 +318,7 @@ def _load_manifest(file: Path | None, data_dir: Path) -> DWCPCluster:
 
     with exit_on(EXIT_NO_CLUSTER, LocalError), exit_on(EXIT_BAD_INPUT, ManifestError):
         if file is None:
-            return open_layout(data_dir)[2]
+            return open_layout(data_dir).manifest
         wanted = load_manifest(file)
     for warning in ignored_fields(wanted, Environment.LOCAL):
         click.echo(f"Warning: {cell_text(warning)}", err=True)

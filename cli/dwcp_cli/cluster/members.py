@@ -146,7 +146,7 @@ def local_cluster(data_dir: Path) -> Iterator[Layout]:
     from dwcp_operator.resource.manifest import ManifestError
 
     with exit_on(EXIT_NO_CLUSTER, LocalError, ManifestError):
-        layout = open_layout(data_dir)[0]
+        layout = open_layout(data_dir).layout
     refusals = (LocalError, NoFreePortsError, KeyFileError)
     with (
         exit_on(EXIT_REFUSED, *refusals),

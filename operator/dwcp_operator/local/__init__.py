@@ -1,1 +1,10 @@
-"""The operator's actions on local processes: `dwcp up` without Kubernetes."""
+"""Runs a cluster as processes on this machine, without Kubernetes. `dwcp up` uses this package.
+
+A process called the supervisor runs the same reconcile loop as the Kubernetes operator. Commands
+talk to it through files in the cluster's directory:
+
+    command  --> manifest.yaml -->  supervisor  --> starts and stops the members and the gateway
+    command  <--  status.json  <--  supervisor
+
+Start reading at layout.py for the files, and at supervisor.py for the loop.
+"""

@@ -1,4 +1,9 @@
-"""The supervisor process that `dwcp up --detach` leaves in the background."""
+"""The entry point of the supervisor that `dwcp up --detach` leaves in the background.
+
+The supervisor starts a local cluster's members and keeps them running. The parent process has
+already locked the cluster's directory, and passes the open lock file on. That leaves no moment in
+which a second supervisor could take the directory. Standard output goes to supervisor.log.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +16,8 @@ from pathlib import Path
 from dwcp_runtime.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
-    collect_rarely()  # else a tenth of the start is spent on looking for garbage among modules
+    # This comes before the other imports, or garbage collection takes a tenth of the start-up time.
+    collect_rarely()
 
 from dwcp_operator.cluster.observer import utc_now
 from dwcp_operator.local.errors import LocalError

@@ -1,4 +1,9 @@
-"""The web console's actions on a local cluster. They change the manifest, as `dwcp up -f` does."""
+"""Carries out the actions that an administrator starts in a local cluster's web console.
+
+The console lists the offered actions, shows a preview of the chosen one, and applies it when the
+user confirms. An action edits the stored manifest, as `dwcp up -f` does, and the supervisor process
+then changes the cluster. A backup is the exception: it is taken directly.
+"""
 
 from __future__ import annotations
 
@@ -26,32 +31,33 @@ from dwcp_operator.resource.manifest import ManifestError
 
 
 class LocalActions:
-    """Serves one request of an administrator. Creating it reads the list of processes."""
+    """Serves one request. The constructor blocks while it searches for the members' processes."""
 
     def __init__(self, data_dir: Path) -> None:
         try:
-            self._layout = open_layout(data_dir)[0]
+            self._layout = open_layout(data_dir).layout
             self._platform = read_only_platform(self._layout)
         except (LocalError, ManifestError) as error:
             refuse(str(error))
         self._backups = self._layout.root / "backups"
 
     async def offers(self) -> list[ActionOffer]:
-        """All actions."""
+        """List the actions that the console can offer."""
         return [*offers_of(read(self._layout)), ActionOffer("backup")]
 
     async def preview(self, action: Action) -> ActionPreview:
-        """Local backups have no resource."""
+        """Describe what an action would do, without changing anything."""
         if action.kind == "backup":
             return ActionPreview("", (*BACKUP_STEPS, f"saving the backup in {self._backups}"))
-        return (await self._view()).preview(action)
+        view = await self._view()
+        return view.preview(action)
 
     async def apply(self, action: Action) -> str:
         """Change the manifest, or take a backup."""
         if action.kind == "backup":
             return await asyncio.to_thread(self._back_up)
         view = await self._view()
-        view.confirmed_patch(action)
+        view.confirmed_patch(action)  # called only for its checks, which may refuse the action
         generation = view.cluster.metadata.generation
         try:
             await asyncio.to_thread(save, self._layout, change_of(action), generation)
@@ -64,7 +70,7 @@ class LocalActions:
             return await view_of(self._platform, http)
 
     def _back_up(self) -> str:
-        """Verifying a backup needs the replica's code and much memory, so a process does it."""
+        """Take a backup in a child process, because verifying it needs a lot of memory."""
         self._backups.mkdir(exist_ok=True, mode=0o700)
         module = (sys.executable, "-P", "-m", "dwcp_operator.backups")
         command = [*module, str(self._layout.root), str(self._backups)]

@@ -1,7 +1,12 @@
 """Saves a change in the manifest of a running local cluster, and waits for the supervisor.
 
-cluster/changes.py has the changes that both platforms share. Those of clients and of the admin key
-are here, because they are done when the directory's files work. Functions raise LocalError.
+The supervisor is the process that makes the cluster match its manifest. A change has three methods:
+`check` refuses it if it is not possible now, `patch` returns the edit of the manifest, and
+`is_done` tells whether it has taken effect. A key is "in force" once the cluster's newest signed
+configuration, the epoch record, lists it.
+
+cluster/changes.py has the changes that also work on Kubernetes. The changes of clients and of the
+admin key are here, because they read the directory's key files. Functions raise LocalError.
 """
 
 from __future__ import annotations
@@ -47,13 +52,18 @@ from dwcp_operator.resource.rules import FIRST_CLIENT
 
 def read(layout: Layout) -> Resource:
     """The stored manifest, with the supervisor's last status."""
-    # The manifest comes first: a name that it no longer lists as leaving is not in a later status.
-    cluster = open_layout(layout.root)[2].model_copy(update={"status": read_status(layout)})
+    # Read the manifest first, so that the status is at least as new. An older status could still
+    # show a member that has left, and that the manifest no longer lists as leaving.
+    manifest = open_layout(layout.root).manifest
+    cluster = manifest.model_copy(update={"status": read_status(layout)})
     return Resource(cluster.manifest())
 
 
 def save(layout: Layout, change: ClusterChange, generation: int | None = None) -> Resource:
-    """Check and store a change, only on top of `generation` if given. Returns what it patched."""
+    """Check and store a change, and return the resource as it was before.
+
+    If `generation` is given, the change is refused unless the manifest still has that generation.
+    """
     if find_supervisor(read_supervisor(layout)) is None:
         raise RefusedChangeError(f"no supervisor runs: run `dwcp up {layout.flag}` first")
     with changing(layout):
@@ -72,6 +82,7 @@ def save(layout: Layout, change: ClusterChange, generation: int | None = None) -
 
 
 def _sentence(error: Mapping[str, Any]) -> str:
+    """Turn one of pydantic's errors into a sentence that begins with the field's path."""
     where = ".".join(str(part) for part in error["loc"])
     value = f"={error['input']}" if isinstance(error["input"], str | int) else ""
     message = str(error["msg"]).removeprefix("Value error, ")
@@ -80,11 +91,12 @@ def _sentence(error: Mapping[str, Any]) -> str:
 
 def make(layout: Layout, change: ClusterChange, timeout_s: float, emit: Emit) -> Resource:
     """Save a change, and wait until it is done."""
-    return follow(layout, partial(change.is_done, save(layout, change)), timeout_s, emit)
+    before = save(layout, change)
+    return follow(layout, partial(change.is_done, before), timeout_s, emit)
 
 
 def follow(layout: Layout, is_done: IsDone, timeout_s: float, emit: Emit) -> Resource:
-    """Wait until the supervisor has seen the manifest, and `is_done`. `emit` gets the progress."""
+    """Wait until the supervisor has read the manifest and `is_done` holds. `emit` gets progress."""
     if find_outdated(read_supervisor(layout)) is not None:
         raise StartFailedError(
             "the change is saved, but the cluster runs another version of dwcp: upgrade it with "
@@ -113,7 +125,7 @@ class RotateAdminKey(ClusterChange):
     layout: Layout
 
     def check(self, now: Resource) -> None:
-        """Only the key in force can name the next one."""
+        """Refuse unless we have the current admin key, which must sign for its successor."""
         super().check(now)
         if control.newest_record(self.layout).has_sites:
             raise ChangeError("this cluster has sites and no admin key: change spec.policy")
@@ -129,9 +141,8 @@ class RotateAdminKey(ClusterChange):
         layout = self.layout
         if _lacks_key(layout, now, ROTATE_ADMIN_KEY_ANNOTATION) or layout.next_admin_key.exists():
             return False
-        return (
-            Ed25519Signer.load(layout.admin_key).public_key == control.newest_record(layout).admin
-        )
+        our_key = Ed25519Signer.load(layout.admin_key).public_key
+        return our_key == control.newest_record(layout).admin
 
 
 @dataclass(frozen=True)
@@ -172,16 +183,17 @@ class AddClient(ClusterChange):
         super().check(now)
         if self.name in _client_names(now):
             raise ChangeError(f"{self.name} is a client already: see `dwcp admin client list`")
-        if self.name in control.own_clients(self.layout):  # its old key would stay valid
+        # If the name came back before the revocation took effect, its old key would stay valid.
+        if self.name in control.own_clients(self.layout):
             raise ChangeError(f"{self.name} is still being revoked: try again in a moment")
 
     def patch(self, now: Resource) -> Tree:
-        """Add it to spec.clients."""
+        """Add the client to spec.clients."""
         entry = {"name": self.name, **asdict(self.rights)}
         return {"spec": {"clients": [*now.spec["clients"], entry]}}
 
     def is_done(self, _before: Resource, now: Resource) -> bool:
-        """True when an epoch names it."""
+        """True when the newest epoch record lists the client."""
         control.check_client(self.name, _client_names(now))
         return self.name in control.own_clients(self.layout)
 
@@ -194,7 +206,7 @@ class RevokeClient(ClusterChange):
     name: str
 
     def check(self, now: Resource) -> None:
-        """The client must exist, and must be neither the first nor that of the gateway."""
+        """Refuse an unknown client, the first client, and the client that the gateway uses."""
         super().check(now)
         control.check_client(self.name, _client_names(now))
         if self.name == _client_names(now)[0]:
@@ -206,18 +218,18 @@ class RevokeClient(ClusterChange):
             )
 
     def patch(self, now: Resource) -> Tree:
-        """Remove it from spec.clients."""
+        """Remove the client from spec.clients."""
         others = [entry for entry in now.spec["clients"] if entry["name"] != self.name]
         return {"spec": {"clients": others}}
 
     def is_done(self, _before: Resource, _now: Resource) -> bool:
-        """True as soon as the current epoch lacks it, whatever else is pending."""
+        """True once the newest epoch record omits the client, even if other changes are pending."""
         return self.name not in control.own_clients(self.layout)
 
 
 def _lacks_key(layout: Layout, now: Resource, request: str) -> bool:
     """True until the supervisor has written a key for the newest value of this annotation."""
-    return open_layout(layout.root)[1].key_requests.get(request) != now.annotations[request]
+    return open_layout(layout.root).file.key_requests.get(request) != now.annotations[request]
 
 
 def _client_names(resource: Resource) -> list[str]:

@@ -1,4 +1,12 @@
-"""Starts, stops and observes a local cluster, for `dwcp up`, `down` and `status`."""
+"""Starts, stops and observes a local cluster, for `dwcp up`, `down` and `status`.
+
+These functions run in the user's command. The cluster itself is run by a supervisor, which starts
+the members and the gateway (the server for etcd's API), and writes status.json. A command finds
+those processes through the cluster's directory, and waits for them by polling.
+
+An epoch record is a signed configuration that lists the members and clients. The first one is the
+genesis. If several organizations share a cluster, each runs one part of it, called a site.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +72,7 @@ POLL_S: Final = 0.05
 STRAGGLERS_S: Final = 10.0
 """How long a start waits for the last members, once the others serve."""
 DISPROVE_S: Final = 5.0
-"""How long a start waits for HistoryWentBack to end, once most members answer."""
+"""How long a start waits for an old HistoryWentBack alarm to clear, once most members answer."""
 
 
 # --- status ----------------------------------------------------------------------------------
@@ -73,9 +81,8 @@ DISPROVE_S: Final = 5.0
 async def observe(layout: Layout) -> ClusterStatus:
     """Ask the members for the cluster's status. This needs no supervisor. Raises LocalError."""
     async with open_session() as http:
-        status = await Reconciler(
-            read_only_platform(layout), http, OperatorMetrics()
-        ).current_status()
+        reconciler = Reconciler(read_only_platform(layout), http, OperatorMetrics())
+        status = await reconciler.current_status()
     assert status is not None, "the directory was opened"
     return status
 
@@ -83,7 +90,7 @@ async def observe(layout: Layout) -> ClusterStatus:
 def read_only_platform(layout: Layout) -> LocalPlatform:
     """A platform for observing the processes that run now. Raises LocalError, ManifestError."""
     processes = MemberProcesses(layout, lambda _: None)
-    processes.adopt(member.name for member in open_layout(layout.root)[1].members)
+    processes.adopt(member.name for member in open_layout(layout.root).file.members)
     return LocalPlatform(layout, processes, lambda _: None)
 
 
@@ -91,7 +98,8 @@ def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
     """The status as `dwcp status -o json` prints it, with the members' process ids."""
     processes = find_members(layout, (member.name for member in status.members))
     pids = {name: int(process.pid) for name, process in processes.items()}
-    supervised = find_supervisor(file := read_supervisor(layout)) is not None
+    file = read_supervisor(layout)
+    supervised = find_supervisor(file) is not None
     if not supervised:
         status = _without_supervisor(status, layout)
     elif file and file.problem:
@@ -99,11 +107,15 @@ def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
         shown = unusable(
             status.conditions, "ActionFailed", text, status.observed_generation, utc_now()
         )
-        # The members were just asked, so it is known whether they serve.
-        known = {str(c.type): c for c in status.conditions if c.type == "Available"}
-        conditions = tuple(known.get(c.type, c) for c in shown)
+        # Keep the real Available condition: it comes from the members, not from the failed round.
+        known = {
+            str(condition.type): condition
+            for condition in status.conditions
+            if condition.type == "Available"
+        }
+        conditions = tuple(known.get(condition.type, condition) for condition in shown)
         status = status.model_copy(update={"conditions": conditions, "summary": "Stalled"})
-    return status_tree(open_layout(layout.root)[1], status, pids, supervised=supervised)
+    return status_tree(open_layout(layout.root).file, status, pids, supervised=supervised)
 
 
 def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
@@ -116,11 +128,13 @@ def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
         "message": waiting or f"no supervisor runs: start it with `dwcp up {layout.flag}`",
     }
     updates = {"Progressing": idle, "Ready": idle}
-    # The advice for lost members would alarm after `dwcp down`.
+    # After `dwcp down`, the usual message about lost members would alarm the user for no reason.
     if status.replicas == 0 and status.policy is None and inconsistency_in(status) is None:
         updates["Available"] = {"message": f"no member runs: run `dwcp up {layout.flag}`"}
-    shown = (c for c in status.conditions if c.type != "Stalled")
-    conditions = tuple(c.model_copy(update=updates.get(c.type, {})) for c in shown)
+    shown = (condition for condition in status.conditions if condition.type != "Stalled")
+    conditions = tuple(
+        condition.model_copy(update=updates.get(condition.type, {})) for condition in shown
+    )
     return status.model_copy(update={"conditions": conditions})
 
 
@@ -139,13 +153,17 @@ def newest_record(layout: Layout) -> EpochRecord:
 def own_clients(layout: Layout, record: EpochRecord | None = None) -> dict[str, bytes]:
     """The public keys of this directory's current clients, by their names in the manifest."""
     record = record or newest_record(layout)
-    site = open_layout(layout.root)[2].spec.site if record.has_sites else None
-    end = f".{site.name}" if site else ""
-    return {c.name.removesuffix(end): c.key for c in record.clients if c.name.endswith(end)}
+    site = open_layout(layout.root).manifest.spec.site if record.has_sites else None
+    suffix = f".{site.name}" if site else ""
+    return {
+        client.name.removesuffix(suffix): client.key
+        for client in record.clients
+        if client.name.endswith(suffix)
+    }
 
 
 def wanted_key_files(data_dir: Path) -> list[Path]:
-    """The clients' key files, relative to the directory, without those that await a rotation."""
+    """List the clients' key files, relative to the directory. Skip keys that await a rotation."""
     layout, cluster_file, cluster = open_layout(data_dir)
     files = []
     for number, name in enumerate(cluster.spec.client_names):
@@ -157,9 +175,11 @@ def wanted_key_files(data_dir: Path) -> list[Path]:
 
 
 def waits_for_sites(status: ClusterStatus) -> str | None:
-    """The message, if nothing is left to do until somebody acts at another site."""
-    doing = (c for c in status.conditions if c.type == "Progressing")
-    return next((c.message for c in doing if c.reason == WaitReason.SITES), None)
+    """If this site is waiting for another site, return the message that says so."""
+    for condition in status.conditions:
+        if condition.type == "Progressing" and condition.reason == WaitReason.SITES:
+            return condition.message
+    return None
 
 
 def check_client(name: str, names: Collection[str]) -> None:
@@ -176,8 +196,8 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
 
     Raises RefusedChangeError, OSError.
     """
-    names = open_layout(layout.root)[2].spec.client_names
-    check_client(name, [one for one in own_clients(layout) if one in names])
+    names = open_layout(layout.root).manifest.spec.client_names
+    check_client(name, [client for client in own_clients(layout) if client in names])
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     has_files = any((directory / file).exists() for file in (CLIENT_KEY_FILE, GENESIS_FILE))
     if has_files and not _is_export_of(layout, name, directory):
@@ -194,12 +214,12 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     for path in (layout.genesis, layout.epochs):
         if path.exists():
             replace_file(directory / path.name, path.read_bytes(), mode=PUBLIC)
-    # The key comes last: a program that starts now would refuse a key that its records lack.
+    # Write the key last. A program that starts now would refuse a key that its records do not list.
     replace_file(directory / CLIENT_KEY_FILE, key)
 
 
 def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
-    """True if a directory has a key that this name has or once had in this cluster."""
+    """True if the directory holds an earlier export of this client, possibly with an older key."""
     try:
         exported = read_directory(directory)
         cluster = read_directory(layout.root)
@@ -208,29 +228,36 @@ def _is_export_of(layout: Layout, name: str, directory: Path) -> bool:
     if exported.genesis.record != cluster.genesis.record or Layout(directory).cluster_file.exists():
         return False
     records = [cluster.genesis.record, *(certified.record for certified in cluster.records)]
-    naming = [record for record in records if record.has_client(exported.key.public_key)]
-    return bool(naming) and own_clients(layout, naming[-1]).get(name) == exported.key.public_key
+    key = exported.key.public_key
+    for record in reversed(records):
+        if record.has_client(key):
+            return own_clients(layout, record).get(name) == key
+    return False
 
 
 # --- up --------------------------------------------------------------------------------------
 
 
 def check_machine(path: Path, wanted: DWCPCluster) -> None:
-    """Raise RefusedChangeError if members could not start with the manifest's machine."""
+    """Raise RefusedChangeError if members could not load the manifest's custom state machine."""
     layout = Layout(path.absolute())
     status = read_status(layout) if layout.cluster_file.exists() else None
     if wanted.spec.site is None and (problem := machine_problem(wanted, status)):
         raise RefusedChangeError(f"{problem}. Nothing was changed")
-    if (template := rollout(wanted, status).template).machine is None:
+    template = rollout(wanted, status).template
+    if template.machine is None:
         return
-    # Members inherit the PYTHONPATH of a running supervisor. With --help, a replica only checks.
+    # Try it in a child process: with --help, a replica loads the machine and exits. Members inherit
+    # the PYTHONPATH of a running supervisor, so the trial uses that supervisor's environment.
     parent = find_supervisor(read_supervisor(layout)) if status else None
     command = [sys.executable, "-P", "-m", REPLICA_MODULE, *template.arguments(), "--help"]
-    if status and status.machine and wanted.spec.site is None:  # other sites could lie about it
+    # A site does not rely on the versions in the status, because other sites could lie about them.
+    if status and status.machine and wanted.spec.site is None:
         for version in filter(None, (status.machine.version, status.oldest_machine_version)):
             command += ["--require", status.machine.name, str(version)]
-    with suppress(psutil.Error, OSError):  # then the first member finds out
-        env, cwd = (parent.environ(), parent.cwd()) if parent else (None, None)
+    with suppress(psutil.Error, OSError):  # without a trial, the first member reports any problem
+        env = parent.environ() if parent else None
+        cwd = parent.cwd() if parent else None
         done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=False)  # noqa: S603
         if done.returncode == EXIT_MACHINE:
             why = machine_cause(done.stderr.decode(errors="replace")).text
@@ -239,7 +266,7 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
 
 
 class _Start:
-    """Decides when a start is complete, and describes one that is not."""
+    """Decides when a command can stop waiting for a cluster to start, and describes the wait."""
 
     def __init__(self, timeout_s: float) -> None:
         self.deadline = time.monotonic() + timeout_s
@@ -249,14 +276,17 @@ class _Start:
         self._status: ClusterStatus | None = None
 
     def is_complete(self, status: ClusterStatus | None) -> bool:
-        """True if the cluster serves, and all members are ready or have had their time."""
+        """True if the cluster has started, or if waiting longer would not help."""
         self._status = status
-        if status is not None and (cause := inconsistency_in(status)) is not None:
+        if status is None:
+            return False
+        cause = inconsistency_in(status)
+        if cause is not None:
             may_be_over = cause.reason == InconsistencyReason.HISTORY_WENT_BACK
             return not may_be_over or self._has_heard_the_members(status)
-        if status is not None and (waits_for_sites(status) or status.summary == "Evicted"):
+        if waits_for_sites(status) or status.summary == "Evicted":
             return True
-        if status is None or available_reason(status) not in _SERVING:
+        if available_reason(status) not in _SERVING:
             return False
         now = time.monotonic()
         if self._stragglers_until is None:
@@ -267,13 +297,18 @@ class _Start:
         is_changing = any(
             condition.reason == WaitReason.SETTINGS for condition in status.conditions
         )
-        return not (_not_ready(status) or is_changing) or now >= self._stragglers_until
+        is_settled = not _not_ready(status) and not is_changing
+        return is_settled or now >= self._stragglers_until
 
     def _has_heard_the_members(self, status: ClusterStatus) -> bool:
-        """The finding may be from the last run. Members on the right volumes soon disprove it."""
+        """True once the members have had time to clear a HistoryWentBack alarm.
+
+        The alarm may be left from the last run. It ends soon if the members have the right data.
+        """
         now = time.monotonic()
         answering = sum(member.role in ("leader", "follower") for member in status.members)
-        if self._inconsistent_until is None or 2 * answering <= len(status.members):
+        has_majority = 2 * answering > len(status.members)
+        if self._inconsistent_until is None or not has_majority:
             self._inconsistent_until = min(now + DISPROVE_S, self.deadline - 1.0)
         return now >= self._inconsistent_until
 
@@ -283,12 +318,14 @@ class _Start:
         left_s = max(0, self.deadline - time.monotonic())
         line = f"waiting for {'all members' if has_quorum(status) else 'a quorum'}"
         line += f" ({left_s:.0f} s left)"
-        for one in status.conditions if status else ():
-            if one.reason == CauseReason.MACHINE:
-                return f"{line}: {one.message}"
-        if status is not None and status.policy is not None and status.policy.pending:
+        if status is None:
+            return line
+        for condition in status.conditions:
+            if condition.reason == CauseReason.MACHINE:
+                return f"{line}: {condition.message}"
+        if status.policy is not None and status.policy.pending:
             return f"{line}: {status.policy.pending}"
-        if status is None or not status.members:
+        if not status.members:
             return line
         if status.pending_clients and has_quorum(status):
             return f"{line} to change the clients {', '.join(status.pending_clients)}"
@@ -308,13 +345,14 @@ _SERVING: Final = (Reason.REQUESTS_SUCCEED, Reason.STORE_FULL)
 
 
 def _not_ready(status: ClusterStatus) -> list[str]:
-    return [one.name for one in status.members if not one.ready]
+    return [member.name for member in status.members if not member.ready]
 
 
 def _is_new(layout: Layout) -> bool:
-    """True for a cluster that has never run. Any other may be serving reads, or catching up.
+    """True for a cluster that has never run. Only such a cluster is stopped after a slow start.
 
-    A site keeps running too, because the other sites may be waiting for it.
+    An older cluster may be serving reads or catching up. A site never counts as new, because the
+    other sites may be waiting for it.
     """
     return not layout.genesis.exists() and not layout.site_key.exists()
 
@@ -322,7 +360,7 @@ def _is_new(layout: Layout) -> bool:
 async def run_here(
     layout: Layout, *, emit: Emit, on_available: Callable[[ClusterStatus], None], timeout_s: float
 ) -> None:
-    """Supervise in this process until a signal.
+    """Run the supervisor in this process, until a signal stops it.
 
     Raises StartFailedError if a new cluster does not start within `timeout_s`.
     """
@@ -335,13 +373,13 @@ async def run_here(
             on_available(status)
 
     def log(line: str) -> None:
-        """Also keep the event for `dwcp top` and `dwcp report`, unless the disk is full."""
-        with suppress(OSError, ValueError):  # or closed, after a cancellation
+        """Print an event, and append it to the log for `dwcp top` and `dwcp report`."""
+        with suppress(OSError, ValueError):  # the disk is full, or a cancellation closed the file
             log_file.write(f"{utc_now()} {line}\n".encode())
         with suppress(OSError):  # nobody reads our output any more
             emit(line)
 
-    # It stays open, so that the last line creates no file in a directory that was emptied.
+    # Open the log only once. Opening it for each line would recreate it after the user deleted it.
     log_file = layout.supervisor_log.open("ab", buffering=0)
     supervisor = Supervisor(layout, emit=log, on_status=on_status)
     run = asyncio.create_task(supervisor.run())
@@ -371,7 +409,9 @@ async def run_here(
 
 def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[bytes]:
     """Start a supervisor in the background, in a session of its own; it inherits the lock."""
-    forget_health(layout, open_layout(layout.root)[1])  # an earlier supervisor may have been killed
+    forget_health(
+        layout, open_layout(layout.root).file
+    )  # an earlier supervisor may have been killed
     command = [
         *(sys.executable, "-P", "-m", SUPERVISOR_MODULE),
         *("--data", str(layout.root)),
@@ -396,13 +436,17 @@ def wait_available(
     *,
     is_temporary: bool = False,
 ) -> ClusterStatus:
-    """Wait until the cluster serves. Raises StartFailedError, and stops a new or temporary one."""
+    """Wait until the cluster serves. Raises StartFailedError.
+
+    After a timeout, a new or temporary cluster is stopped. Any other cluster keeps running.
+    """
     start = _Start(timeout_s)
     report_at = time.monotonic() + PROGRESS_S
     while time.monotonic() < start.deadline:
         status = read_status(layout)
         if start.is_complete(status) and status is not None:
-            if (cause := inconsistency_in(status)) is not None and not is_temporary:
+            cause = inconsistency_in(status)
+            if cause is not None and not is_temporary:
                 advice = f"The cluster keeps running: stop it with `dwcp down {layout.flag}`"
                 raise StartFailedError(f"{cause.reason}: {cause.message}\n{advice}")
             return status
@@ -425,14 +469,15 @@ def wait_gateway(layout: Layout, port: int) -> bool:
     """Wait until the cluster's gateway answers on this port; False when it doesn't run there."""
     deadline = time.monotonic() + GATEWAY_S_MAX
     while time.monotonic() < deadline:
-        if answers(port):  # then the supervisor has noted its gateway, if that is who answers
+        if answers(port):
+            # Another program may have the port. If it is our gateway, gateway.json names it by now.
             return running_port(layout) == port
         time.sleep(POLL_S)
     return False
 
 
 def wait_stale_gateway_gone(layout: Layout, timeout_s: float) -> None:
-    """Wait until no gateway has the client of an older manifest. Raises StartFailedError."""
+    """Wait until no gateway runs with an older manifest's settings. Raises StartFailedError."""
     stale = find_stale_gateway(layout)
     if stale is not None and not wait_gone([stale], time.monotonic() + timeout_s):
         raise StartFailedError(
@@ -468,9 +513,9 @@ def down(layout: Layout) -> list[str]:
     # The format is not checked: the version that started the cluster may no longer be installed.
     cluster = read_cluster(layout.root)
     deadline = time.monotonic() + DOWN_S_MAX
-    names = [m.name for m in cluster.members]
+    names = [member.name for member in cluster.members]
     before = find_members(layout, names)
-    gateway = find_gateway(layout)  # the supervisor removes the file that names it
+    gateway = find_gateway(layout)  # find it now: a stopping supervisor removes gateway.json
     lines = []
     supervisor = find_supervisor(read_supervisor(layout))
     if supervisor is not None:
@@ -484,7 +529,7 @@ def down(layout: Layout) -> list[str]:
     if (orphan := find_gateway(layout)) is not None:
         gateway = orphan
         terminate(gateway)
-    # Members that had no supervisor, and those that were just being started by it.
+    # Members still run if they had no supervisor, or if it was just starting them.
     left = find_members(layout, names)
     for process in left.values():
         terminate(process)
@@ -493,13 +538,14 @@ def down(layout: Layout) -> list[str]:
         for process in stopping:
             kill(process)
         wait_gone(stopping, deadline)
-    lines += [f"{name} (pid {p.pid}) stopped" for name, p in sorted((before | left).items())]
+    for name, process in sorted((before | left).items()):
+        lines.append(f"{name} (pid {process.pid}) stopped")
     return lines
 
 
 def wait_gone(processes: list[psutil.Process], deadline: float) -> bool:
     """Return whether the processes ended before this time of the monotonic clock."""
-    while any(is_alive(p) for p in processes):
+    while any(is_alive(process) for process in processes):
         if time.monotonic() >= deadline:
             return False
         time.sleep(POLL_S)

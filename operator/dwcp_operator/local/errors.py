@@ -1,4 +1,7 @@
-"""Errors of local clusters. Every message says what to do."""
+"""The errors of clusters that run on this machine, without Kubernetes.
+
+Commands print these messages to the user without a traceback, so each message says what to do.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ class NotADataDirectoryError(LocalError):
 
 
 class AlreadyRunningError(LocalError):
-    """Another supervisor holds the data directory."""
+    """The cluster already runs: its supervisor process has locked the data directory."""
 
 
 class RefusedChangeError(LocalError):
@@ -20,4 +23,4 @@ class RefusedChangeError(LocalError):
 
 
 class StartFailedError(LocalError):
-    """The cluster did not become available in time."""
+    """The cluster did not start, or did not finish a change, in time."""

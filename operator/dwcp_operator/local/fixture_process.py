@@ -1,10 +1,13 @@
-"""The process behind the fixture in `dwcp.testing`. Its optional argument is a manifest.
+"""The process behind the pytest fixture in `dwcp.testing`. It gives each test an empty store.
 
-It creates a cluster of one member, and keeps a copy of the member's volume. For each line "reset"
-on its input, it starts the member from that copy, and prints the cluster's directory. So nothing
-remains of an earlier test, whatever the store holds. When the input ends, as it does if pytest is
-killed, it stops the member and deletes all files. Lines that begin with "dwcp_manifest:" are
-warnings for the user.
+Creating a cluster for each test would be slow. So this process creates one cluster with a single
+member, and keeps a copy of the member's data directory (its volume). The optional argument is the
+path of a manifest. pytest controls the process through its standard input:
+
+    the line "reset"    restart the member from the copy, and print the cluster's directory
+    end of input        stop the member and delete all files; this also happens if pytest is killed
+
+Output lines that begin with "dwcp_manifest:" are warnings for the user.
 """
 
 from __future__ import annotations
@@ -41,20 +44,27 @@ START_S_MAX: Final = 60.0
 
 
 def _wanted(given: ClusterSpec) -> DWCPCluster:
+    """Reduce the user's spec to a cluster of one member, without the fields that tests ignore."""
     used = applicability.without(given, applicability.NOT_IN_TESTS, applicability.KUBERNETES_ONLY)
     spec = used.manifest() | {"trust": "Crash", "replicas": 1}
     resource = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "test"}, "spec": spec}
     return DWCPCluster.model_validate(resource)
 
 
+def _is_ready(status: ClusterStatus) -> bool:
+    return any(
+        condition.type == "Ready" and condition.status == "True" for condition in status.conditions
+    )
+
+
 async def _create(layout: Layout) -> None:
-    """Run the cluster until it has all its settings."""
+    """Run the cluster until it is ready and has applied all its settings. Then stop it."""
     statuses = asyncio.Queue[ClusterStatus]()
     supervisor = Supervisor(layout, emit=lambda _: None, on_status=statuses.put_nowait)
     running = asyncio.create_task(supervisor.run())
     try:
         status = await statuses.get()
-        while not any(one.type == "Ready" and one.status == "True" for one in status.conditions):
+        while not _is_ready(status):
             status = await statuses.get()
     finally:
         supervisor.stop()
@@ -63,8 +73,9 @@ async def _create(layout: Layout) -> None:
 
 def main() -> None:
     """Create the cluster, and reset it whenever pytest asks."""
+    # The user's state machine may print. Send that to stderr, and keep stdout for our own answers.
     to_pytest = os.dup(1)
-    os.dup2(2, 1)  # a state machine may print
+    os.dup2(2, 1)
     logging.disable(logging.INFO)  # the member's log appears in pytest's output
     given = ClusterSpec()
     if len(sys.argv) > 1:
@@ -77,16 +88,17 @@ def main() -> None:
         check_machine(Path(folder), wanted)
         layout, _lock = prepare(Path(folder, "cluster"), wanted)
         asyncio.run(asyncio.wait_for(_create(layout), START_S_MAX))
-        cluster = open_layout(layout.root)[1]
+        cluster = open_layout(layout.root).file
         (place,) = cluster.members
         command = member_command(layout, cluster, place)
         volume = layout.volume(place.name)
         arguments = command[command.index(REPLICA_MODULE) + 1 :]
         empty = volume.rename(Path(folder, "empty"))
         while sys.stdin.readline() == "reset\n":
-            running.close()
-            running.callback(shutil.rmtree, shutil.copytree(empty, volume))
-            # A new interpreter would spend most of its time on imports.
+            running.close()  # kills the previous test's member, and deletes its volume
+            shutil.copytree(empty, volume)
+            running.callback(shutil.rmtree, volume)
+            # Fork, because a new interpreter would spend most of its time on imports.
             member = multiprocessing.get_context("fork").Process(None, run_member, args=[arguments])
             member.start()
             running.callback(member.join)

@@ -1,4 +1,16 @@
-"""Runs a gateway for a local cluster, on etcd's usual port."""
+"""Keeps a local cluster's gateway running. The gateway serves etcd's API and the web console.
+
+The supervisor, which manages the cluster's processes, calls `LocalGateway.ensure_running` after
+each round of its loop. Each call takes one step:
+
+    no process                     adopt a gateway that still runs, or start one
+    the process has exited         note that; a later call starts it again, after a backoff
+    its port or settings are old   ask it to stop
+    it answers for the first time  print its address
+
+Commands choose the port by writing a file, with `request_port`. The gateway signs requests with the
+key of one of the cluster's clients, so everyone who uses it gets that client's rights.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +49,7 @@ from dwcp_runtime.files import replace_file
 
 NAME: Final = "gateway"
 EXPOSE: Final = "DWCP_GATEWAY_EXPOSE"
-"""With the value 1, the gateway listens on all IPv4 addresses, as a container's port requires."""
+"""If this variable is 1, the gateway listens on all IPv4 addresses. Containers need that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +88,7 @@ def gateway_settings(layout: Layout, cluster: DWCPCluster) -> GatewaySettings:
 
 
 def gateway_key_file(directory: Path) -> str:
-    """The key for a gateway in a cluster's or a client's directory. Raises LocalError."""
+    """The key file that a gateway uses in a cluster's or client's directory. Raises LocalError."""
     if not Layout(directory).cluster_file.exists():
         return CLIENT_KEY_FILE
     layout, _, cluster = open_layout(directory)
@@ -103,7 +115,7 @@ class LocalGateway:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
         A gateway that runs with other settings is restarted. It reads a rotated key by itself.
-        `settings` is None until the manifest was read. No gateway starts without its client.
+        `settings` is None until the manifest has been read, and no gateway starts before that.
         """
         self._follow_request()
         if settings is None or self._port is None or not self._layout.genesis.exists():
@@ -123,7 +135,7 @@ class LocalGateway:
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
 
     def _may_start(self, settings: GatewaySettings) -> bool:
-        """True if the newest epoch has its key, with no more rights than the manifest gives."""
+        """True if the cluster accepts the gateway's key, with at most the manifest's rights."""
         try:
             files = read_directory(self._layout.root, settings.key_file)
         except BadCluster:  # the status reports missing files
@@ -133,7 +145,7 @@ class LocalGateway:
         return rights is not None and not exceeds(rights, settings.rights)
 
     def _follow_request(self) -> None:
-        """Take the port from `request_port`. Each request counts, also for the same port."""
+        """Read the port from `request_port`. Requesting the same port again makes us retry it."""
         try:
             written_ns = self._layout.gateway_port.stat().st_mtime_ns
             if written_ns == self._requested_ns:
@@ -149,17 +161,17 @@ class LocalGateway:
             self._answers = False
 
     def stop(self) -> None:
-        """Ask it to stop, if it runs."""
+        """Ask the gateway to stop, even if an earlier supervisor has started it."""
         if self._process is not None:
             terminate(self._process.process)
-        elif (left := find_gateway(self._layout)) is not None:  # by a supervisor that was killed
-            terminate(left)
+        elif (orphan := find_gateway(self._layout)) is not None:
+            terminate(orphan)
         self._layout.gateway_file.unlink(missing_ok=True)
 
     def _start(self, port: int, settings: GatewaySettings, revision: str) -> None:
-        left = find_gateway(self._layout)
-        if left is not None:
-            self._process = MemberProcess(left, None)
+        orphan = find_gateway(self._layout)
+        if orphan is not None:
+            self._process = MemberProcess(orphan, None)
             return
         was_waiting = self._is_waiting
         self._is_waiting = not self._may_start(settings)
@@ -167,13 +179,12 @@ class LocalGateway:
             if not was_waiting:
                 self._emit("the gateway waits until its client's key and rights are in force")
             return
-        if time.monotonic() - self._stopped_at < (restart_delay_ms(self._attempts, 1) or 0) / 1000:
+        delay_ms = restart_delay_ms(self._attempts, 1) or 0
+        if time.monotonic() - self._stopped_at < delay_ms / 1000:
             return
         if not ports.is_free(port):
-            self._port, self.problem = (
-                None,
-                f"{port_in_use(self._layout, port)}, or `--gateway off`",
-            )
+            self.problem = f"{port_in_use(self._layout, port)}, or `--gateway off`"
+            self._port = None  # do not try again until the user requests a port
             self._emit(self.problem)
             return
         host = ports.LOOPBACK
@@ -200,8 +211,9 @@ class LocalGateway:
         self._emit(f"the gateway stopped (exit code {code}) and is started again")
         if code not in (0, None):
             self.problem = f"the gateway is down (exit code {code}): see {self._layout.log(NAME)}"
-        for line in last_lines(self._layout.log(NAME), 3) if code != 0 else ():
-            self._emit(f"gateway said: {line[:400]}")
+        if code != 0:
+            for line in last_lines(self._layout.log(NAME), 3):
+                self._emit(f"gateway said: {line[:400]}")
 
 
 def find_gateway(layout: Layout) -> psutil.Process | None:
@@ -214,14 +226,16 @@ def find_stale_gateway(layout: Layout) -> psutil.Process | None:
     gateway = find_gateway(layout)
     if gateway is None:
         return None
-    wanted = gateway_settings(layout, open_layout(layout.root)[2])
+    wanted = gateway_settings(layout, open_layout(layout.root).manifest)
     is_current = MemberProcess(gateway, None).revision.endswith(f" {wanted.revision}")
     return None if is_current else gateway
 
 
 def port_of(gateway: psutil.Process) -> int:
     """The port that a gateway was started with. Raises psutil.Error, KeyError once it has ended."""
-    return int(dict(pairwise(gateway.cmdline()))["--listen"].rpartition(":")[2])
+    options = dict(pairwise(gateway.cmdline()))
+    _, _, port = options["--listen"].rpartition(":")
+    return int(port)
 
 
 def running_port(layout: Layout) -> int | None:
@@ -244,9 +258,12 @@ def requested_port(layout: Layout) -> int | None:
 
 
 def port_in_use(layout: Layout, port: int) -> str:
-    """The message for a port that another program has, with a port that is free."""
-    nearby = range(port + 2, min(port + 100, 65_536))  # etcd's peers use the next one
-    free = next(filter(ports.is_free, nearby), None) or ports.choose(1)[0]
+    """Say that another program uses the port, and suggest a free one."""
+    # Skip port + 1. If the other program is etcd, it uses that port for its peers.
+    nearby = range(port + 2, min(port + 100, 65_536))
+    free = next(filter(ports.is_free, nearby), None)
+    if free is None:
+        (free,) = ports.choose(1)
     return (
         f"port {port} is in use, so the gateway for etcd's clients and the console cannot listen "
         f"there: use another port with `dwcp up --gateway {free} {layout.flag}`"

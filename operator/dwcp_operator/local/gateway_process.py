@@ -1,7 +1,10 @@
-"""A gateway with its web console. `dwcp gateway` calls `run`, and the supervisor runs this module.
+"""Runs a gateway, which serves etcd's API, together with the web console on the same port.
 
-The console shows the status that the supervisor writes, and its actions change the manifest. That
-is why the parts are put together here, and not in the gateway's package.
+`dwcp gateway` calls `run`. The supervisor, which manages a local cluster's processes, starts this
+module as a program.
+
+The console shows the status that the supervisor writes, and its actions change the manifest. The
+gateway's own package knows neither file, so the two servers are put together here.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import asyncio
 import json
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -36,7 +39,7 @@ if TYPE_CHECKING:
     from dwcp_operator.local.actions import LocalActions
 
 STATUS_AGE_S_MAX: Final = 30
-"""A supervisor touches its status after every round. An older one is no longer true."""
+"""A supervisor touches status.json after every round. An older file means that it has stopped."""
 UNSUPERVISED: Final = {
     "type": "Ready",
     "status": "False",
@@ -67,19 +70,22 @@ def _print_addresses(url: str) -> None:
 
 
 class _Actions:
-    """Loads the planner when a user opens the actions: that takes a second, and few need it."""
+    """Imports `LocalActions` on first use. The import takes a second, and few users need it."""
 
     def __init__(self, data_dir: Path) -> None:
         self._data_dir = data_dir
 
     async def offers(self) -> list[ActionOffer]:
-        return await (await asyncio.to_thread(self._open)).offers()
+        actions = await asyncio.to_thread(self._open)
+        return await actions.offers()
 
     async def preview(self, action: Action) -> ActionPreview:
-        return await (await asyncio.to_thread(self._open)).preview(action)
+        actions = await asyncio.to_thread(self._open)
+        return await actions.preview(action)
 
     async def apply(self, action: Action) -> str:
-        return await (await asyncio.to_thread(self._open)).apply(action)
+        actions = await asyncio.to_thread(self._open)
+        return await actions.apply(action)
 
     def _open(self) -> LocalActions:
         from dwcp_operator.local.actions import LocalActions
@@ -98,20 +104,22 @@ async def _read_status(data_dir: Path) -> Mapping[str, Any]:
     return status if is_current else {**status, "modeReason": "", "conditions": [UNSUPERVISED]}
 
 
+def _expiry(name: str, path: Path, *, is_authority: bool) -> Iterator[CertificateExpiry]:
+    """Yield when a certificate expires, unless its file cannot be read."""
+    with suppress(OSError):
+        validity = validity_of(path.read_bytes(), time.time(), is_authority=is_authority)
+        if validity:
+            yield CertificateExpiry(name, time_text(validity.end_s), time_text(validity.renew_by_s))
+
+
 def _read_maintenance(data_dir: Path, tls: TlsFiles | None) -> Maintenance:
     """The certificates that this gateway uses and, for a local cluster, the last backup."""
-    files = {"The members' authority": (data_dir / "ca.crt", True)}
+    certificates = list(_expiry("The members' authority", data_dir / "ca.crt", is_authority=True))
     if tls is not None:
-        files["This gateway"] = tls.certificate, False
+        certificates += _expiry("This gateway", tls.certificate, is_authority=False)
     if tls is not None and tls.authority is not None:
-        files["The authority of this gateway's users"] = tls.authority, True
-    certificates = []
-    for name, (path, is_authority) in files.items():
-        with suppress(OSError):
-            if one := validity_of(path.read_bytes(), time.time(), is_authority=is_authority):
-                certificates.append(
-                    CertificateExpiry(name, *map(time_text, (one.end_s, one.renew_by_s)))
-                )
+        name = "The authority of this gateway's users"
+        certificates += _expiry(name, tls.authority, is_authority=True)
     if not (data_dir / "status.json").exists():  # a client's directory
         return Maintenance(certificates=tuple(certificates))
     backup = None
@@ -136,6 +144,7 @@ def main() -> int:
         arguments.data, listen, progress_notify_ms=notify_ms, key_file=arguments.key_file
     )
     report = partial(print, flush=True)
+    # Exit if the user deletes the cluster's directory.
     with DirectoryWatch(arguments.data / "supervisor.lock", report, process.EXIT_NO_CLUSTER):
         return run(options, actions=True)
 

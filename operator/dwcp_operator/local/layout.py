@@ -1,4 +1,15 @@
-"""The directory of a local cluster: its layout, and how it is created and opened."""
+"""The directory of a local cluster: which files it has, and how it is created, opened and changed.
+
+The directory takes the place of the Kubernetes API. Commands store the wanted state in
+manifest.yaml. A process called the supervisor reads that file, and runs the members accordingly.
+`Layout` names every file, `prepare` creates the directory, and `apply` stores an edited manifest.
+
+An epoch record is a signed configuration that lists the members and clients. The first one is the
+genesis. A cluster is "founded" once it has a genesis, and some fields are fixed from then on.
+
+If several organizations share a cluster, each runs one part, called a site, in its own directory.
+All of them sign a policy that lists the sites.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 import msgspec
 import yaml
@@ -48,7 +59,7 @@ from dwcp_runtime.gitignore import GITIGNORE, ignore_data_directory
 
 
 class MemberPorts(Struct, frozen=True, rename="camel"):
-    """A member's name and its two ports. Only the member of a site has another `host`."""
+    """A member's name and its two ports. `host` is the loopback address, except at a site."""
 
     name: str
     client_port: int
@@ -77,34 +88,32 @@ class MemberPorts(Struct, frozen=True, rename="camel"):
 
 
 class ClusterFile(Struct, frozen=True, rename="camel"):
-    """cluster.json: a local cluster's id (in hex) and ports.
-
-    `members` are all running replicas. The epoch record says which of them vote. `key_requests` are
-    the rotation annotations for which clients and the admin got their newest keys. `stopped` are
-    replicas that are no longer wanted, and still have their key.
-    """
+    """The content of cluster.json: a local cluster's name, its id in hex, and its ports."""
 
     format: int
     name: str
     namespace: str
     cluster_id: str
     members: tuple[MemberPorts, ...]
+    """All replicas that should run. The epoch record says which of them vote."""
     key_requests: dict[str, str] = msgspec.field(default_factory=dict)
+    """For each annotation that requests a key rotation, the last value that was carried out."""
     stopped: tuple[MemberPorts, ...] = ()
+    """Replicas that are no longer wanted, but still have their key."""
 
     @property
     def taken_ports(self) -> set[int]:
         """The ports of all members."""
         every = (*self.members, *self.stopped)
-        return {port for m in every for port in m.own_ports}
+        return {port for member in every for port in member.own_ports}
 
     def member(self, name: str) -> MemberPorts:
         """The ports of a member of this cluster."""
-        return next(m for m in self.members if m.name == name)
+        return next(member for member in self.members if member.name == name)
 
 
 class Layout:
-    """Paths in the data directory (absolute)."""
+    """The paths of the files in a cluster's directory."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -115,9 +124,9 @@ class Layout:
         self.manifest = root / "manifest.yaml"
         """The manifest as applied."""
         self.admin_key = root / "admin.key"
-        """The private key that signs the genesis and orders."""
+        """The private key that signs the genesis and later changes of the configuration."""
         self.next_admin_key = root / "admin.next.key"
-        """Its successor, during a rotation."""
+        """The next admin key, during a rotation."""
         self.site_key = root / "site.key"
         """The private key of spec.site."""
         self.record = root / "genesis-record.msgpack"
@@ -139,14 +148,14 @@ class Layout:
         self.gateway_file = root / "gateway.json"
         """Process id and start time of the gateway."""
         self.gateway_port = root / "gateway-port"
-        """A port or `off`, which replaces the one that the running supervisor was started with."""
+        """The port that the user wants for the gateway (the server for etcd's API), or `off`."""
         self.lock = root / "supervisor.lock"
         """Held by the supervisor while it runs."""
         self.status = root / "status.json"
         """The status that the supervisor wrote last."""
 
     def client_key(self, number: int, name: str) -> Path:
-        """A client's private key: the first client's is where `dwcp.Client` looks for it."""
+        """A client's private key. Client 0 gets the file that `dwcp.Client` reads by default."""
         return self.root / "client.key" if number == 0 else self.root / "clients" / f"{name}.key"
 
     def volume(self, member: str) -> Path:
@@ -162,11 +171,19 @@ class Layout:
         return self.root / "logs" / f"{member}.log"
 
 
-def open_layout(path: Path) -> tuple[Layout, ClusterFile, DWCPCluster]:
-    """An existing data directory. Raises NotADataDirectoryError."""
+class OpenedCluster(NamedTuple):
+    """A cluster's directory, with the content of its cluster.json and its manifest.yaml."""
+
+    layout: Layout
+    file: ClusterFile
+    manifest: DWCPCluster
+
+
+def open_layout(path: Path) -> OpenedCluster:
+    """Read an existing data directory. Raises NotADataDirectoryError."""
     check_format(path)
     layout = Layout(path.absolute())
-    return layout, read_cluster(path), load_manifest(layout.manifest)
+    return OpenedCluster(layout, read_cluster(path), load_manifest(layout.manifest))
 
 
 def check_format(path: Path) -> None:
@@ -277,8 +294,11 @@ def _is_founded(layout: Layout) -> bool:
 
 
 def _starts_over(layout: Layout, wanted: DWCPCluster) -> bool:
-    """True if a fixed field is corrected before the founding. Raises RefusedChangeError."""
-    before = open_layout(layout.root)[2]
+    """True if the cluster must be created again, to correct a fixed field.
+
+    That is possible only before it is founded. Raises RefusedChangeError.
+    """
+    before = open_layout(layout.root).manifest
     return not _is_founded(layout) and bool(_fixed_changes(layout, before, wanted))
 
 
@@ -309,9 +329,11 @@ def _check_prepared_restore(layout: Layout, spec: ClusterSpec) -> None:
 
 
 def _take_backup(layout: Layout, spec: ClusterSpec) -> None:
+    """Verify the backup to restore, copy it into the directory, and record where it came from."""
     from dwcp_operator.local.restore import check_backup  # loads half of the replica
 
-    replace_file(layout.origin, msgspec.msgpack.encode(check_backup(spec, layout.backup)))
+    origin = check_backup(spec, layout.backup)
+    replace_file(layout.origin, msgspec.msgpack.encode(origin))
 
 
 def _check_fields(wanted: DWCPCluster) -> None:
@@ -320,6 +342,7 @@ def _check_fields(wanted: DWCPCluster) -> None:
 
 
 def _check_unused(path: Path) -> None:
+    """Refuse a directory with other files than a restore or an interrupted start leaves."""
     known = {
         GITIGNORE,
         "gateway-port",
@@ -332,31 +355,34 @@ def _check_unused(path: Path) -> None:
         "client.key",
         "clients",
     }
-    drafts = {draft.name for draft in path.glob(DRAFTS)}  # of an interrupted first start
-    if not path.is_dir() or any(p.name not in known | drafts for p in path.iterdir()):
+    drafts = {draft.name for draft in path.glob(DRAFTS)}  # half-written temporary files
+    if not path.is_dir() or any(entry.name not in known | drafts for entry in path.iterdir()):
         raise NotADataDirectoryError(
             f"{path} holds something else: name an empty or new directory with --data"
         )
 
 
 def _make(layout: Layout, wanted: DWCPCluster) -> None:
+    """Write the files of a new cluster."""
     names = () if wanted.spec.site else wanted.member_names  # a site has fixed ports
     if wanted.spec.restore is not None:
         _take_backup(layout, wanted.spec)
-    else:  # an interrupted start with another manifest may have left it
+    else:  # an interrupted start with another manifest may have left this file
         layout.origin.unlink(missing_ok=True)
     chosen = ports.choose(2 * len(names)) if names else ()
-    pairs = zip(names, chosen[: len(names)], chosen[len(names) :], strict=True)
+    client_ports = chosen[: len(names)]
+    peer_ports = chosen[len(names) :]
+    members = zip(names, client_ports, peer_ports, strict=True)
     cluster = ClusterFile(
         format=STATE_FORMAT,
         name=wanted.metadata.name,
         namespace=wanted.metadata.namespace,
         cluster_id=secrets.token_hex(CLUSTER_ID_BYTES),
-        members=tuple(MemberPorts(*pair) for pair in pairs),
+        members=tuple(MemberPorts(name, client, peer) for name, client, peer in members),
     )
     annotations = {APPLIED_ANNOTATION: _as_applied(wanted), **wanted.metadata.annotations}
     _store_manifest(layout, _with(wanted, wanted.spec, annotations), 1)
-    # The cluster file comes last: with it, everything that `open_layout` reads is there.
+    # Write cluster.json last. Its existence tells other commands that the directory is complete.
     store_cluster(layout, cluster)
 
 
@@ -380,10 +406,10 @@ def apply(layout: Layout, wanted: DWCPCluster, announce: Announce = lambda _: No
 
 
 def preview(layout: Layout, wanted: DWCPCluster) -> Update:
-    """What `apply` would do. Raises RefusedChangeError."""
+    """Compute what `apply` would do, by a three-way merge (merge.py). Raises RefusedChangeError."""
     _check_fields(wanted)
-    before = open_layout(layout.root)[2]
-    if wanted == before:  # the stored manifest itself, and not the user's file
+    before = open_layout(layout.root).manifest
+    if wanted == before:  # the user has named no file, so `wanted` is the stored manifest
         return Update(before, [], [], [])
     current = before.spec.manifest()
     asked = wanted.spec.manifest()
@@ -403,7 +429,8 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     new = _merged_annotations(applied.get("annotations", {}), old, named)
     cluster = _with(wanted, spec, {**new, APPLIED_ANNOTATION: _as_applied(wanted)})
     _check_change(layout, before, cluster)
-    # A local cluster has a gateway without spec.gateway, too. So its defaults are no change.
+    # A local cluster has a gateway even without spec.gateway. So do not report it as a change if
+    # that field appears with its default values.
     gateway = {"gateway": ClusterSpec.model_validate({"gateway": {}}).manifest()["gateway"]}
     changes = merge.describe_changes(gateway | current, gateway | spec.manifest())
     changes += [
@@ -417,13 +444,18 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
 
 
 def _as_applied(wanted: DWCPCluster) -> str:
+    """Encode the user's manifest for an annotation. It is the base of the next merge."""
     return json.dumps({**wanted.spec.manifest(), "annotations": _without_applied(wanted)})
 
 
 def _merged_annotations(
     applied: dict[str, str], current: dict[str, str], named: dict[str, str]
 ) -> dict[str, str]:
-    """Apply the file's edits. Only a pause is ever removed: for others, any change is an order."""
+    """Apply the user's edits of annotations. `named` are the annotations in the user's file.
+
+    Only the annotation that pauses the cluster is ever removed. Any change of another annotation,
+    even its removal, would request an action such as a restart.
+    """
     merged = current | {key: value for key, value in named.items() if applied.get(key) != value}
     if PAUSED_ANNOTATION in applied and PAUSED_ANNOTATION not in named:
         merged.pop(PAUSED_ANNOTATION, None)
@@ -432,10 +464,10 @@ def _merged_annotations(
 
 def replace_manifest(layout: Layout, wanted: DWCPCluster) -> int:
     """Store a manifest for the supervisor, and return its generation. Raises RefusedChangeError."""
-    before = open_layout(layout.root)[2]
+    before = open_layout(layout.root).manifest
     _check_change(layout, before, wanted)
     generation = before.metadata.generation
-    if (before.spec, _without_applied(before)) != (wanted.spec, _without_applied(wanted)):
+    if before.spec != wanted.spec or _without_applied(before) != _without_applied(wanted):
         generation += 1
     if wanted != before:
         _store_manifest(layout, wanted, generation)
@@ -450,7 +482,7 @@ def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> N
 
 def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> tuple[str, ...]:
     """The changes that a founded cluster refuses. Raises RefusedChangeError for other mistakes."""
-    cluster = open_layout(layout.root)[1]
+    cluster = open_layout(layout.root).file
     _check_fields(wanted)
     for field, held, asked in (
         ("metadata.name", cluster.name, wanted.metadata.name),
@@ -468,7 +500,11 @@ def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> 
 
 
 def _without_applied(cluster: DWCPCluster) -> dict[str, str]:
-    return {k: v for k, v in cluster.metadata.annotations.items() if k != APPLIED_ANNOTATION}
+    return {
+        key: value
+        for key, value in cluster.metadata.annotations.items()
+        if key != APPLIED_ANNOTATION
+    }
 
 
 def _with(cluster: DWCPCluster, spec: ClusterSpec, annotations: dict[str, str]) -> DWCPCluster:
@@ -500,8 +536,8 @@ def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> Non
 class SupervisorFile(Struct, frozen=True):
     """supervisor.json or gateway.json: a process id, its Unix start time, and its DWCP version.
 
-    The start time that the system reports changes when the wall clock is set. `boot_start` does not
-    (processes.boot_start), so it identifies the process unless it is empty.
+    Process ids are reused, so the start time is needed to recognize a process. `started` changes
+    when somebody sets the wall clock. `boot_start` does not, so it is preferred unless it is empty.
     """
 
     pid: int
@@ -523,7 +559,7 @@ def read_process(file: Path) -> SupervisorFile | None:
     """Read supervisor.json or gateway.json. Returns None if it is missing, damaged or copied."""
     try:
         named = msgspec.json.decode(file.read_bytes(), type=SupervisorFile)
-        # In a copy of the directory, it names a process of the original.
+        # If the directory was copied, the file names a process of the original cluster.
         return named if named.directory in ("", directory_id(file.parent)) else None
     except (FileNotFoundError, msgspec.DecodeError):
         return None
@@ -537,7 +573,7 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
     site = spec.site
     has_begun = layout.record.exists() or layout.genesis.exists()
     old = before.site if before else None
-    # With another name and another address, this is no correction, but another site's manifest.
+    # The user may correct the name or the address. If both differ, this is another site's manifest.
     if old and (site is None or (site.name != old.name and site.address != old.address)):
         raise RefusedChangeError(
             f"{layout.root} belongs to the site {old.name}: keep spec.site.name, or name "
@@ -552,7 +588,7 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
         )
     newest = _newest_record(layout) if has_begun else None
     if newest and newest.has_sites:
-        return  # a site may approve its own eviction, or its next key
+        return  # a later policy may omit our key: a site can approve its own eviction or a new key
     key = _public_key(layout.site_key)
     is_creator = has_begun and layout.admin_key.exists()
     if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
@@ -578,7 +614,7 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
 
 
 def policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """What this site adds to a first policy: its `line`, and the `origin` of a recovery."""
+    """The lines that this site adds to the first policy. After a recovery, one names the backup."""
     assert spec.site is not None, "asked for a site"
     lines = {"line": policy_line(spec.site, _public_key(layout.site_key))}
     if spec.restore is not None and not layout.genesis.exists():

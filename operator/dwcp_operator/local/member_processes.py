@@ -1,4 +1,9 @@
-"""The members' processes of one cluster, and their restart counts."""
+"""Tracks the processes of a local cluster's members, as a kubelet tracks containers.
+
+The reconcile loop decides when a member starts or stops. This module carries that out, and records
+the facts that the loop needs: whether the process runs, why it exited, and how often it has failed
+in a row. plan/backoff.py computes the delay before the next start from that count.
+"""
 
 from __future__ import annotations
 
@@ -21,18 +26,17 @@ STOP_S_MAX: Final = 7.0
 
 @dataclass(slots=True)
 class Run:
-    """A member's process, its consecutive exits, and since when it is ready or stopping.
-
-    `attempts` and `last_exit` are as in plan.backoff; times are seconds of time.monotonic().
-    """
+    """The state of one member's process. Times are in seconds of time.monotonic()."""
 
     process: MemberProcess | None = None
     attempts: int = 0
+    """How often the member has failed in a row. A requested stop does not count."""
     last_exit: int | None = None
     stopped_at: float = 0.0
     ready_since: float | None = None
     stop_asked_at: float | None = None
     cause: Cause | None = None
+    """The reason for the last exit, if the member's log gives one."""
 
 
 class MemberProcesses:
@@ -58,16 +62,19 @@ class MemberProcesses:
         return not all(run.process and run.process.running() for run in self._runs.values())
 
     def poll(self, name: str) -> Run:
-        """The current state of a member's process. Detects that it has stopped."""
+        """Return the state of a member's process. If it has just exited, record and report that."""
         run = self._runs.setdefault(name, Run())
         now = time.monotonic()
         if run.process is not None and not run.process.running():
             code = run.process.exit_code
             attempts = run.attempts if run.stop_asked_at is not None else run.attempts + 1
-            run = self._runs[name] = Run(None, attempts, code, now)
+            run = Run(attempts=attempts, last_exit=code, stopped_at=now)
+            self._runs[name] = run
             self._emit(f"{name} stopped ({_describe(code)})")
             if code == EXIT_MACHINE:
-                run.attempts = min(attempts, 4)  # corrected code is picked up within 8 s
+                # The user's state machine has failed. Limit the backoff, so that corrected code is
+                # picked up within 8 s.
+                run.attempts = min(attempts, 4)
                 run.cause = machine_cause("\n".join(last_lines(self._layout.log(name), 20)))
                 self._emit(f"{name} said: {run.cause.text}")
             elif code == EXIT_STUCK:
@@ -104,7 +111,8 @@ class MemberProcesses:
             return
         taken = [port for port in member.own_ports if not ports.is_free(port)]
         if taken:
-            run.attempts, run.stopped_at = run.attempts + 1, time.monotonic()
+            run.attempts += 1
+            run.stopped_at = time.monotonic()
             self._emit(f"{member.name} cannot start: another process has port {taken[0]}: stop it")
             return
         log = self._layout.log(member.name)

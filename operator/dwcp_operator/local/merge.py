@@ -1,8 +1,14 @@
 """Merges a manifest into a cluster's spec, and describes what that changes.
 
 Commands such as `dwcp scale` and `dwcp admin client add` change the spec, but not the user's file.
-So only what the user has changed in the file since it was last applied counts, as in a three-way
-merge of text. All specs here are trees with their defaults filled in.
+Applying that file again must not undo their changes. So this is a three-way merge, as in Git:
+
+    applied    the user's file when it was last applied    replicas: 4    mode: Auto
+    current    the cluster's spec now                      replicas: 7    mode: Auto
+    wanted     the user's file now                         replicas: 4    mode: Internet
+    result                                                 replicas: 7    mode: Internet
+
+All specs here are nested dicts with their defaults filled in.
 """
 
 from __future__ import annotations
@@ -18,13 +24,14 @@ Tree = dict[str, Any]
 
 
 def merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
-    """The current spec, with the changes that lead from the last applied spec to the wanted one."""
+    """Return `current` with the edits that the user has made between `applied` and `wanted`."""
     spec = _merged(_keyed(applied), _keyed(current), _keyed(wanted))
     clients = spec["clients"]
-    # An edit of its rights must not bring back a client that a command has revoked.
-    for name in _keyed(applied)["clients"].keys() - _keyed(current)["clients"].keys():
+    # A client that a command has revoked stays revoked, even if the user has edited its rights.
+    revoked = _keyed(applied)["clients"].keys() - _keyed(current)["clients"].keys()
+    for name in revoked:
         clients.pop(name, None)
-    # The first name has a meaning, so the file's order counts.
+    # Keep the file's order, because the first client is the default one.
     names = dict.fromkeys([*_keyed(wanted)["clients"], *clients])
     spec["clients"] = [clients[name].manifest() for name in names if name in clients]
     return spec
@@ -38,13 +45,18 @@ def _merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
         asked = wanted.get(key)
         if isinstance(now, dict) and isinstance(asked, dict):
             tree[key] = _merged(was or {}, now, asked)
-        elif (value := now if asked == was else asked) is not None:
+            continue
+        value = now if asked == was else asked
+        if value is not None:
             tree[key] = value
     return tree
 
 
 def _keyed(spec: Tree) -> Tree:
-    """The spec with clients and their rights by name. Each client's rights stay in one piece."""
+    """Turn the spec's list of clients into a dict by name, so that each is merged separately.
+
+    Each client becomes an object and not a dict, so that a merge never mixes two sets of rights.
+    """
     clients = {entry["name"]: ClientSpec.model_validate(entry) for entry in spec["clients"]}
     return spec | {"clients": clients}
 
@@ -54,8 +66,8 @@ def describe_changes(before: Tree, after: Tree) -> list[str]:
     lines = list(_changed_clients(_keyed(before)["clients"], _keyed(after)["clients"]))
     for path, old, new in _differences("spec", before, after):
         if path in ("spec.policy.sites", "spec.policy.prefixes"):
-            lines += [f"{path}: - {_shown(item)}" for item in old or () if item not in new]
-            lines += [f"{path}: + {_shown(item)}" for item in new if item not in (old or ())]
+            lines += [f"{path}: - {_shown(entry)}" for entry in old or () if entry not in new]
+            lines += [f"{path}: + {_shown(entry)}" for entry in new if entry not in (old or ())]
         elif path != "spec.clients":
             lines.append(f"{path}: {_shown(old)} -> {_shown(new)}")
     return lines
@@ -87,19 +99,26 @@ def kept_clients(asked: Tree, spec: Tree) -> list[str]:
     return lines
 
 
-def differing_fields(one: Tree, other: Tree) -> list[str]:
-    """The fields in which two specs differ, such as spec.replicas."""
-    paths = (path for path, _, _ in _differences("spec", _keyed(one), _keyed(other)))
-    return list(dict.fromkeys(".".join(path.split(".")[:2]) for path in paths))
+def differing_fields(first: Tree, second: Tree) -> list[str]:
+    """The top-level fields in which two specs differ, such as spec.replicas."""
+    paths = (path for path, _, _ in _differences("spec", _keyed(first), _keyed(second)))
+    fields = (".".join(path.split(".")[:2]) for path in paths)
+    return list(dict.fromkeys(fields))
 
 
 def _differences(path: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
-    if old != new and isinstance(new, dict) and (old is None or isinstance(old, dict)):
-        for key in {**(old or {}), **new}:
-            yield from _differences(f"{path}.{key}", (old or {}).get(key), new.get(key))
-    elif old != new:
+    """Yield the path, the old value and the new value of each difference."""
+    if old == new:
+        return
+    if isinstance(new, dict) and (old is None or isinstance(old, dict)):
+        old_fields = old or {}
+        for key in old_fields | new:
+            yield from _differences(f"{path}.{key}", old_fields.get(key), new.get(key))
+    else:
         yield path, old, new
 
 
 def _shown(value: object) -> str:
-    return "absent" if value is None else value if isinstance(value, str) else json.dumps(value)
+    if value is None:
+        return "absent"
+    return value if isinstance(value, str) else json.dumps(value)

@@ -1,7 +1,19 @@
-"""A cluster on this machine, as the reconcile loop sees it (dwcp_operator/platform.py).
+"""Lets the operator's reconcile loop manage a cluster on this machine.
 
-Members are processes, volumes are directories, and the resource is manifest.yaml. The supervisor is
-the only one that writes cluster.json and status.json; commands change the manifest.
+The loop knows only the interface in dwcp_operator/platform.py, which Kubernetes implements too.
+Here, members are processes, volumes are directories, secrets are files, and the resource is
+manifest.yaml. Commands change that manifest. Only the supervisor, the process that runs the loop,
+updates cluster.json and status.json.
+
+The cluster's signed configuration is the epoch record, and the first record is the genesis. An
+order is a signed request for a new record. A replica that is no longer wanted leaves in steps:
+
+    orphan     it is neither a member nor joining, but its process may still run
+    stopped    it keeps its key and ports, because a pending order could still make it a member
+    former     its key is erased, and its directory stays for a while, for debugging
+
+If several organizations share a cluster, each runs one part, called a site. A site has a fixed
+address with a few pairs of ports, called slots.
 """
 
 from __future__ import annotations
@@ -99,7 +111,7 @@ class LocalPlatform:
         """The current state. Its manifest lacks the fields that apply only to Kubernetes."""
         members = self._cluster.member_names if self._members is None else self._members
         everyone = (*members, *self._joining)
-        stopped = (m.name for m in self._file.stopped if m.name not in everyone)
+        stopped = (member.name for member in self._file.stopped if member.name not in everyone)
         return ClusterState(
             cluster=self._cluster,
             cluster_id=self._file.cluster_id,
@@ -108,7 +120,9 @@ class LocalPlatform:
             members=members,
             joining=self._joining,
             refusals=self._refusals,
-            orphans=tuple(m.name for m in self._file.members if m.name not in everyone),
+            orphans=tuple(
+                member.name for member in self._file.members if member.name not in everyone
+            ),
             retained={name: str(self._layout.volume(name)) for name in stopped},
         )
 
@@ -137,11 +151,11 @@ class LocalPlatform:
         return True
 
     async def have_keys_changed(self) -> bool:
-        """False: keys are read from their files whenever they are used."""
+        """Always False, because keys are read from their files whenever they are used."""
         return False
 
     def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
-        """The whole status."""
+        """Return the status as it would be stored. A file keeps all of its fields."""
         return status.manifest()
 
     async def write_status(self, status: ClusterStatus) -> bool:
@@ -155,14 +169,16 @@ class LocalPlatform:
         return True
 
     def confirm_status(self) -> None:
-        """Touch status.json if it is still true. `dwcp status` does not believe an old file."""
+        """Touch status.json if it is up to date, because `dwcp status` ignores an old file."""
         if self._is_file_current:
             with suppress(OSError):
                 os.utime(self._layout.status)
 
     def note_ready(self) -> None:
         """Record which members are ready, and remove tokens that are no longer needed."""
-        for member in self.status.members if self.status is not None else ():
+        if self.status is None:
+            return
+        for member in self.status.members:
             if self._ports(member.name) is None:
                 continue  # another site runs it
             self._processes.note_ready(member.name, ready=member.ready)
@@ -183,7 +199,7 @@ class LocalPlatform:
         self.problem = problem
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
-        """Retire the stopped replicas that no order can make members any more."""
+        """Yield a task to retire each stopped replica that can no longer become a member."""
         known = seen.observed.membership
         if known is not None and known.is_current and seen.inconsistency is None:
             finished = {*never_joined(seen.observed), *known.used.difference(known.members)}
@@ -192,13 +208,13 @@ class LocalPlatform:
                     yield f"key of {name}", self._retire(name)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """A gateway that is down."""
+        """Report the gateway, the server for etcd's API, if it is down."""
         del seen
         if self.gateway_problem:
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateway down", self.gateway_problem)
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
-        """None, as there are no supporting objects."""
+        """Yield nothing. Only on Kubernetes does a cluster wait for other objects."""
         del seen
         return iter(())
 
@@ -217,7 +233,8 @@ class LocalPlatform:
         self._joining = joining
 
     def _ports(self, name: str) -> MemberPorts | None:
-        return next((m for m in (*self._file.members, *self._file.stopped) if m.name == name), None)
+        replicas = (*self._file.members, *self._file.stopped)
+        return next((replica for replica in replicas if replica.name == name), None)
 
     def member(self, name: str) -> MemberObserved:
         """The state of the member's directory and process."""
@@ -242,7 +259,7 @@ class LocalPlatform:
         )
 
     def _must_move(self, name: str) -> bool:
-        """True if the site's address was corrected before any record names the member."""
+        """True if the user corrected the site's address before the genesis was written."""
         site = self._cluster.spec.site
         place = self._ports(name)
         if site is None or place is None or self._stored_genesis is not None:
@@ -250,21 +267,29 @@ class LocalPlatform:
         return place.client_url not in slot_urls(site.address)
 
     def _take_slot(self, name: str, address: str) -> None:
-        """Raises ActionError. A port that another program has is reported at the start."""
+        """Give a member the first slot that no other member has. Raises ActionError.
+
+        If another program uses one of its ports, that is reported when the member starts.
+        """
         others = _without(self._file.members, name)
         taken = {port for member in others for port in member.own_ports}
-        port = next((one for one in slot_ports(address) if taken.isdisjoint((one, one + 1))), None)
+        free_slots = (
+            first for first in slot_ports(address) if taken.isdisjoint((first, first + 1))
+        )
+        port = next(free_slots, None)
         if port is None:
             raise ActionError(f"all ports of {address} are in use: replace fewer members at once")
-        place = MemberPorts(name, port, port + 1, host=split_address(address)[0])
+        host, _ = split_address(address)
+        place = MemberPorts(name, port, port + 1, host=host)
         self._store(members=(*others, place))
 
     def _has_volume(self, name: str) -> bool:
         volume = self._layout.volume(name)
         # A member whose directory was emptied has forgotten its votes, and could vote twice if it
         # started again. So an empty directory counts as a lost volume.
-        began = self._genesis() is not None and name not in self._joining
-        return (volume / WRITTEN_LAST if began else volume).exists() and bool(self._ports(name))
+        may_have_voted = self._genesis() is not None and name not in self._joining
+        required = volume / WRITTEN_LAST if may_have_voted else volume
+        return required.exists() and self._ports(name) is not None
 
     def contact(self, name: str) -> MemberContact:
         """The member's ports on localhost. It has none until its volume is created."""
@@ -279,9 +304,10 @@ class LocalPlatform:
 
     async def ensure_volume(self, name: str) -> None:
         """Choose ports, and create the directory. Local volumes have no size."""
-        # Without a genesis, which may only be lost, it could be a former member's directory.
+        # A replica that never joined may have left a directory with this name. Delete it only for
+        # a joining replica: if the genesis is lost, we may be asked for a former member's name.
         if name in self._joining and (self._layout.volume(name) / FORMER_FILE).exists():
-            shutil.rmtree(self._layout.volume(name))  # a learner that never joined had this name
+            shutil.rmtree(self._layout.volume(name))
         if (site := self._cluster.spec.site) and self._ports(name) is None:
             self._take_slot(name, site.address)
         elif self._ports(name) is None:
@@ -292,7 +318,7 @@ class LocalPlatform:
         make_directory(self._layout.volume(name), 0o700)
 
     async def keep_volume(self, name: str) -> None:
-        """Do nothing: a directory fits every manifest, so no edit deletes it."""
+        """Do nothing. No edit of the manifest deletes a directory, so it needs no protection."""
 
     def _store(self, **changes: object) -> None:
         self._file = msgspec.structs.replace(self._file, **changes)
@@ -312,7 +338,7 @@ class LocalPlatform:
         place = self._ports(name)
         if place is None:
             raise ActionError(f"{name} has no ports: its volume comes first")
-        if place in self._file.stopped:  # the order that names it took effect after all
+        if place in self._file.stopped:  # a pending order has made it a member after all
             stopped = _without(self._file.stopped, name)
             self._store(members=(*self._file.members, place), stopped=stopped)
         if not published:
@@ -334,7 +360,7 @@ class LocalPlatform:
         return self._processes.stop(name)
 
     async def note_move(self, name: str, place: object) -> None:
-        """Nothing moves on one machine."""
+        """Do nothing, because there is no other machine to move a member to."""
 
     def resting_zones(self) -> frozenset[str | None]:
         """One machine has no zones."""
@@ -352,20 +378,22 @@ class LocalPlatform:
         return False
 
     async def allow_drain(self, *, is_allowed: bool) -> bool:
-        """False: nobody drains a host."""
+        """Always False, because only Kubernetes drains nodes."""
         del is_allowed
         return False
 
     async def _retire(self, name: str) -> None:
-        """Erase a replica's key and mark its directory. Delete all but the newest marked ones."""
+        """Erase a replica's key and mark it as former. Delete the oldest former directories."""
         volume = self._layout.volume(name)
-        # Stolen keys of enough former members could certify a false successor of their epoch.
+        # A thief with the keys of enough former members could sign a false epoch record.
         (volume / IDENTITY_FILE).unlink(missing_ok=True)
         if volume.is_dir():
             (volume / FORMER_FILE).touch()
         self._store(stopped=_without(self._file.stopped, name))
-        marks = sorted(volume.parent.glob(f"*/{FORMER_FILE}"), key=lambda m: m.stat().st_mtime_ns)
-        for old in (mark.parent for mark in marks[:-FORMER_KEPT]):
+        marks = list(volume.parent.glob(f"*/{FORMER_FILE}"))
+        marks.sort(key=lambda mark: mark.stat().st_mtime_ns)
+        for mark in marks[:-FORMER_KEPT]:
+            old = mark.parent
             if self._ports(old.name) is None:
                 shutil.rmtree(old, ignore_errors=True)
                 for log in self._layout.log(old.name).parent.glob(f"{old.name}.log*"):
@@ -378,7 +406,9 @@ class LocalPlatform:
         layout = self._layout
         is_first = name.owner == self._cluster.spec.client_names[0]
         match name.kind:
-            case "admin":  # in this order, a reader cannot miss a key that is being promoted
+            case "admin":
+                # A rotation moves the next key into admin.key. A reader that looks at the next key
+                # first cannot miss it during that move.
                 return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}
             case "site":
                 return {name.file: layout.site_key}
@@ -389,7 +419,7 @@ class LocalPlatform:
         return {}  # clients read the data directory itself, so nothing is published
 
     def secret(self, name: SecretId) -> Secret:
-        """Read the secret's files. Its request is in cluster.json."""
+        """Read the secret's files, and the last rotation request that was carried out for it."""
         paths = self._paths(name)
         request = self._file.key_requests.get(name.annotation)
         files = {file: data for file, path in paths.items() if (data := _read(path)) is not None}
@@ -416,12 +446,12 @@ class LocalPlatform:
         await self.put_secret(name, {})
 
     def authority(self) -> bytes | None:
-        """None: the epoch records pin the members' certificates."""
+        """Return None. No certificate authority is needed: the epoch records pin certificates."""
 
     # --- genesis ---------------------------------------------------------------------------------
 
     def _genesis(self) -> StoredGenesis | None:
-        """The published genesis, or else the record that not all members have signed yet."""
+        """Read the genesis. Until all members have signed it, read its draft instead."""
         for path in (self._layout.genesis, self._layout.record):
             if (content := _read(path)) is not None:
                 published = content if path == self._layout.genesis else None
@@ -438,7 +468,7 @@ class LocalPlatform:
             replace_file(self._layout.epochs, epochs, mode=PUBLIC)
 
     async def store_history(self, history: bytes) -> None:
-        """Replace the file in the data directory."""
+        """Replace the history file in the data directory."""
         replace_file(self._layout.root / HISTORY_FILE, history, mode=PUBLIC)
 
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:

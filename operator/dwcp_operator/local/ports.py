@@ -1,4 +1,8 @@
-"""Finds free ports for members, below the ephemeral port range."""
+"""Finds free ports for the members of a local cluster.
+
+A member keeps its ports across restarts. So they are chosen below the ephemeral range, where the
+system could give them to an outgoing connection while the member is down.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ class NoFreePortsError(OSError):
 def is_free(port: int) -> bool:
     """True when a server could listen on this loopback port now."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # As servers do: a port whose old connections are in TIME_WAIT is free for a listener.
+        # Servers set this option too. With it, old connections in TIME_WAIT do not block the port.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((LOOPBACK, port))
@@ -33,8 +37,9 @@ def is_free(port: int) -> bool:
 def _reserve(port: int) -> bool:
     """Keep other clusters from choosing a free port for about a minute. False if it is not free.
 
-    A member listens only seconds after its ports were chosen. So this leaves a closed connection
-    in TIME_WAIT on the port. That stops the next probe, but not a server, which sets SO_REUSEADDR.
+    A member starts to listen a few seconds after its ports were chosen. To bridge that gap, this
+    leaves a closed connection in TIME_WAIT on the port. Another call of this function then fails
+    to bind the port. The member succeeds, because it sets SO_REUSEADDR before it binds.
     """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as listener:

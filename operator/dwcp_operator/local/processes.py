@@ -1,7 +1,11 @@
-"""Finds, starts and stops member processes, without relying on a process id alone.
+"""Finds, starts and stops the processes of a local cluster, and reads and rotates their logs.
 
-A process belongs to a member if its command line runs the replica on that member's volume. psutil
-checks the start time before it sends a signal, so a reused process id is never signalled.
+Members can outlive the supervisor process that started them, so commands and later supervisors must
+find them again. A stored process id is not enough for that, because the system reuses ids.
+
+A process is a member if its command line runs the replica on that member's directory (its volume).
+The supervisor and the gateway are recognized by their id together with their start time. psutil
+also checks the start time before it sends a signal.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from dwcp_runtime.files import PUBLIC, replace_file
 
 VERSION: Final = version("dwcp")
 REVISION: Final = "DWCP_REVISION"
-"""The variable that tells a later supervisor which revision the process runs."""
+"""An environment variable that tells a later supervisor which settings a process started with."""
 REPLICA_MODULE: Final = "dwcp_replica"
 SUPERVISOR_MODULE: Final = "dwcp_operator.local"
 
@@ -56,7 +60,7 @@ def runs_on(command_line: list[str], volume: Path) -> bool:
 
 
 def _is_same(named: Path, volume: Path) -> bool:
-    """A directory can have several names: on macOS, /tmp is a link, and case does not matter."""
+    """True if both paths name one directory. They can differ in links or, on macOS, in case."""
     try:
         return named == volume or (named.is_absolute() and named.samefile(volume))
     except OSError:
@@ -79,7 +83,7 @@ def find_members(layout: Layout, names: Iterable[str]) -> dict[str, psutil.Proce
 
 
 def file_of(process: psutil.Process, layout: Layout) -> SupervisorFile:
-    """What `find_supervisor` needs to recognize this process."""
+    """Describe a process so that `find_supervisor` can recognize it later."""
     return SupervisorFile(
         process.pid,
         process.create_time(),
@@ -112,7 +116,7 @@ def find_outdated(file: SupervisorFile | None) -> psutil.Process | None:
 
 
 def is_alive(process: psutil.Process) -> bool:
-    """True while it runs; a zombie does not."""
+    """True if the process runs. A zombie counts as ended."""
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.Error:
@@ -143,7 +147,8 @@ class MemberProcess:
         self.process = process
         self.revision = _revision(process) if revision is None else revision
         self._child = child
-        self._started_s = time.monotonic() - (0.0 if child is not None else _age_s(process))
+        age_s = _age_s(process) if child is None else 0.0
+        self._started_s = time.monotonic() - age_s
 
     @classmethod
     def start(
@@ -173,28 +178,28 @@ class MemberProcess:
 
     @property
     def pid(self) -> int:
-        """Its process id."""
+        """The process id."""
         return int(self.process.pid)
 
     def running(self) -> bool:
-        """True while it runs."""
+        """True until the process has exited."""
         if self._child is not None:
             return self._child.poll() is None
         return is_alive(self.process)
 
     def age_ms(self) -> int:
-        """Milliseconds since it was started, up to a second off."""
+        """Milliseconds since the process started, accurate to about a second."""
         return int((time.monotonic() - self._started_s) * 1000)
 
     @property
     def exit_code(self) -> int | None:
-        """Its exit code, negative for a signal; None while it runs or if it is not our child."""
+        """The exit code, negative for a signal. None if the process runs or is not our child."""
         return None if self._child is None else self._child.poll()
 
 
 def _age_s(process: psutil.Process) -> float:
     try:
-        # A new object: psutil caches the start time, which changes when the wall clock is set.
+        # Use a new object. psutil caches the start time, which changes when the wall clock is set.
         return max(0.0, time.time() - float(psutil.Process(process.pid).create_time()))
     except psutil.Error:
         return 0.0

@@ -1,4 +1,9 @@
-"""Verifies the backup from which a local cluster is restored, before anything is created."""
+"""Verifies the backup from which a local cluster is restored, before the cluster is created.
+
+A manifest names the backup in spec.bootstrap, together with the genesis hash, which identifies the
+old cluster. The result is an `Origin`: a description of the restored data, which becomes part of
+the new cluster's first configuration. This module is slow to load, so it is imported on demand.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +26,16 @@ _log = logging.getLogger(__name__)
 
 
 def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
-    """Verify that spec.bootstrap fits, and write it to `copy`. Raises RefusedChangeError."""
+    """Verify the spec's backup, and write it to `copy`. Raises RefusedChangeError."""
     source = spec.restore
+    # If several sites share the cluster, their policy says at which revision all of them start.
     agreed = spec.policy.origin if spec.policy else None
     assert source is not None, "the cluster starts from a backup"
     assert source.file is not None, "a local cluster refuses all other sources"
     trusted = TrustedHistory(bytes.fromhex(source.genesis_hash), machines=spec.machine_names)
-    # `dwcp backup restore` and `dwcp recover` have judged their file by the old cluster's records.
-    # A second verdict, from the genesis hash alone, would contradict theirs.
+    # If the file is already in place, `dwcp backup restore` or `dwcp recover` has verified it with
+    # all of the old cluster's records. We know only the genesis hash, so our warnings could
+    # contradict what that command has told the user.
     is_judged = Path(source.file).resolve() == copy.resolve()
     warn = _log.debug if is_judged else _log.warning
     sources = Sources(trusted, warn, revision=agreed.revision if agreed else None)

@@ -1,7 +1,8 @@
-"""status.json: the supervisor's last status, as `dwcp status -o json` prints it.
+"""Reads and writes a local cluster's status.json, which has the format of `dwcp status -o json`.
 
-The next supervisor reads it, as an operator reads the status of a resource. Losing it in a crash of
-the machine costs little, so it is written without fsync.
+The supervisor, the process that manages the members, writes the file. Commands and the web console
+read it. The next supervisor reads it too, as a Kubernetes operator reads a resource's status.
+Losing the file in a power failure costs little, so it is written without fsync.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ _FIELDS = frozenset(field.alias or name for name, field in ClusterStatus.model_f
 def status_tree(
     file: ClusterFile, status: ClusterStatus, pids: Mapping[str, int], *, supervised: bool = True
 ) -> dict[str, Any]:
-    """The status with the cluster's name, process ids, and replicas that are not members."""
+    """Add the cluster's name, the process ids, and any replicas that are joining or leaving."""
     tree = status.manifest()
     names = {member.name for member in status.members}
     return {
         "cluster": file.name,
         "namespace": file.namespace,
-        **{k: tree.get(k) for k in ("mode", "epoch", "term", "leader")},
+        **dict.fromkeys(("mode", "epoch", "term", "leader")),  # null, unless `tree` has them
         **tree,
         "supervised": supervised,
         "learners": [member.name for member in file.members if member.name not in names],
@@ -51,18 +52,21 @@ def read_status(layout: Layout) -> ClusterStatus | None:
     """The last status that a supervisor wrote, or None if it is missing or unreadable."""
     try:
         tree = msgspec.json.decode(layout.status.read_bytes(), type=dict[str, object])
+        # Remove what `status_tree` has added.
         known = {key: value for key, value in tree.items() if key in _FIELDS and value is not None}
         members = msgspec.convert(known.get("members", []), list[dict[str, object]])
-        known["members"] = [{k: v for k, v in one.items() if k != "pid"} for one in members]
+        for member in members:
+            member.pop("pid", None)
+        known["members"] = members
         return ClusterStatus.model_validate(known)
     except (FileNotFoundError, msgspec.MsgspecError, ValidationError):
         return None
 
 
 def forget_health(layout: Layout, file: ClusterFile) -> None:
-    """Clear the cluster's health from the status, and keep what a new supervisor needs."""
+    """Clear the health from the status, so that a new start does not seem to be complete."""
     status = read_status(layout)
     if status is not None:
-        members = tuple(m.model_copy(update={"ready": False}) for m in status.members)
+        members = tuple(member.model_copy(update={"ready": False}) for member in status.members)
         update = {"members": members, "conditions": (), "observed_generation": 0}
         write_status(layout, file, status.model_copy(update=update), {})

@@ -1,4 +1,10 @@
-"""Runs the reconcile loop of a local cluster, and stops its members at the end."""
+"""The supervisor: the process that keeps a cluster on this machine running.
+
+It runs the same reconcile loop as the Kubernetes operator. Each round compares the members with the
+manifest, acts on the differences, and writes the status. Between rounds, the supervisor rotates the
+logs and looks after the gateway, which serves etcd's API. A round that fails is repeated after a
+pause, and the members keep running.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +46,7 @@ WRITE_S: Final = 1.0
 class Supervisor:
     """One cluster's supervisor. `run` returns after `stop`, once all members have exited.
 
-    `emit` gets a line for each event, `on_status` every status that is written.
+    `emit` is called with a line for each event. `on_status` is called after each round.
 
     Only `stop` stops the members. If the supervisor ends in any other way, they keep running, and
     the next one takes them over. If the directory disappears, each process exits by itself.
@@ -61,7 +67,7 @@ class Supervisor:
         self._watch = DirectoryWatch(layout.lock, emit, exit_code=1)
         self._gateway = LocalGateway(layout, emit)
         self._processes = MemberProcesses(layout, emit)
-        forget_health(layout, open_layout(layout.root)[1])  # before the platform reads the status
+        forget_health(layout, open_layout(layout.root).file)  # before the platform reads the status
         self._platform = LocalPlatform(layout, self._processes, emit)
         self._stop = asyncio.Event()
 
@@ -78,7 +84,7 @@ class Supervisor:
             await self._supervise()
 
     async def _supervise(self) -> None:
-        file = open_layout(self._layout.root)[1]
+        file = open_layout(self._layout.root).file
         replace_file(self._layout.supervisor_file, msgspec.json.encode(self._ours))
         try:
             self._processes.adopt(member.name for member in file.members)
@@ -86,7 +92,8 @@ class Supervisor:
                 try:
                     async with open_session() as http:
                         await self._reconcile(http)
-                except Exception as error:  # noqa: BLE001 - in a container, members would end with us
+                except Exception as error:  # noqa: BLE001
+                    # Do not crash: in a container, the members would end together with us.
                     await self._after_failure(error)
             await self._stop_members()
         finally:
@@ -94,15 +101,18 @@ class Supervisor:
 
     async def _after_failure(self, error: Exception) -> None:
         """Report and wait. The next round gets a new reconciler, as on Kubernetes."""
-        for line in () if self._failed_rounds else traceback.format_exc().splitlines():
-            self._emit(line)
+        if self._failed_rounds == 0:  # one traceback is enough for a series of failures
+            for line in traceback.format_exc().splitlines():
+                self._emit(line)
         self._emit(f"a round failed and is repeated; the members keep running: {error!r:.300}")
         self._show_problem(f"{error!r:.300}")
         await self._pause(AFTER_ERROR.wait_s(self._failed_rounds))
         self._failed_rounds += 1
 
     def _show_problem(self, problem: str) -> None:
-        if (ours := msgspec.structs.replace(self._ours, problem=problem)) != self._ours:
+        """Store the problem in supervisor.json for commands to show. An empty text clears it."""
+        ours = msgspec.structs.replace(self._ours, problem=problem)
+        if ours != self._ours:
             with suppress(OSError):  # the next round tries again
                 replace_file(self._layout.supervisor_file, msgspec.json.encode(ours))
                 self._ours = ours
@@ -129,7 +139,8 @@ class Supervisor:
                 self._show_problem(self._platform.problem)
                 busy = delay_s is not None and delay_s < IDLE_S
                 await self._pause(BUSY_POLL_S if busy else IDLE_POLL_S)
-                # A round costs each member a signed status. These checks cost them nothing.
+                # In each round, every member must sign a status. So wait longer, unless these
+                # cheap local checks show that there is work to do.
                 if not (busy or self._platform.has_changed() or self._processes.has_stopped()):
                     await self._pause(IDLE_S - IDLE_POLL_S)
             await reconciler.store_last_position()
@@ -144,6 +155,9 @@ class Supervisor:
         """Ask all members to stop; those that take too long are killed."""
         self._gateway.stop()
         until = time.monotonic() + STOP_S_MAX + 1.0
-        while (left := self._processes.stop_all()) and time.monotonic() < until:  # noqa: ASYNC110
-            await asyncio.sleep(0.05)  # their exits are polled: adopted ones are not our children
+        # Poll, because we cannot wait for members that an earlier supervisor has started.
+        left = self._processes.stop_all()
+        while left and time.monotonic() < until:
+            await asyncio.sleep(0.05)
+            left = self._processes.stop_all()
         self._emit(f"still running: {', '.join(left)}" if left else "all members stopped")

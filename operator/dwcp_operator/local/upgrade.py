@@ -1,4 +1,15 @@
-"""`dwcp restart`: restart the members, and replace a supervisor or gateway of another version."""
+"""The steps of `dwcp restart`, which also upgrades a local cluster to the installed version.
+
+After the user installs a new version, the running processes still have the old code. They are
+replaced in this order:
+
+1. The supervisor, which manages the other processes. It is killed, because a normal stop would
+   also stop the members.
+2. The members. The new supervisor restarts them one at a time.
+3. The gateway, which serves etcd's API.
+
+A supervisor or gateway that already runs this version is left alone.
+"""
 
 from __future__ import annotations
 
@@ -31,13 +42,13 @@ from dwcp_replica.durable.datadir import check_version
 from dwcp_replica.durable.faults import ForeignDirectory
 
 SERVICE: Final = "DWCP_SERVICE"
-"""Set to 1 by a service manager that restarts a killed supervisor, and keeps its members."""
+"""This variable is 1 if a service manager, such as systemd, restarts a killed supervisor."""
 
 
 def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
     """Move all processes of a running cluster to this version. Raises LocalError."""
     try:
-        for member in open_layout(layout.root)[1].members:
+        for member in open_layout(layout.root).file.members:
             check_version(layout.volume(member.name))
     except ForeignDirectory as error:
         raise RefusedChangeError(str(error)) from None
@@ -47,15 +58,18 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
         raise RefusedChangeError(
             "another version of `dwcp up` runs in the foreground: stop it, and start it again"
         )
-    # The request comes first, so that a new supervisor restarts each member only once.
-    is_done = partial(Restart().is_done, changes.save(layout, Restart()))
+    # Save the request first. Otherwise the new supervisor could restart each member twice: once
+    # for the new version, and once for the request.
+    before = changes.save(layout, Restart())
+    is_done = partial(Restart().is_done, before)
     if supervisor is not None:
         emit("upgrading the supervisor")
         replace = _replace_service if is_foreground else _replace_supervisor
         replace(layout, supervisor, time.monotonic() + timeout_s)
     now = changes.follow(layout, is_done, timeout_s, emit)
     # The gateway comes last: a new one may send requests that old members don't know.
-    if (gateway := find_outdated(read_process(layout.gateway_file))) is not None:
+    gateway = find_outdated(read_process(layout.gateway_file))
+    if gateway is not None:
         emit("upgrading the gateway")
         port = port_of(gateway)
         terminate(gateway)  # the supervisor starts it again
@@ -70,7 +84,8 @@ def _is_service(supervisor: psutil.Process) -> bool:
 
 
 def _replace_service(layout: Layout, old: psutil.Process, deadline: float) -> None:
-    kill(old)  # a supervisor that we started ourselves would run outside the service
+    # Let the service manager start the new supervisor. If we did, it would run outside the service.
+    kill(old)
     while find_supervisor(read_supervisor(layout)) in (None, old):
         if time.monotonic() > deadline:
             raise StartFailedError(
@@ -91,7 +106,7 @@ def _take_lock(layout: Layout, deadline: float) -> SupervisorLock:
 def _replace_supervisor(layout: Layout, old: psutil.Process, deadline: float) -> None:
     kill(old)  # on SIGTERM, it would stop all members
     control.wait_gone([old], deadline)
-    lock = _take_lock(layout, deadline)  # free once the last of its threads has ended
+    lock = _take_lock(layout, deadline)  # the old process holds it until its last thread has ended
     new = control.start_detached(layout, lock)
     lock.release()
     while find_supervisor(read_supervisor(layout)) is None:
