@@ -11,7 +11,6 @@ the hidden options are meant for that.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import json
 import re
 import sys
@@ -23,12 +22,9 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 import click
-from msgspec.structs import replace
 
-from dwcp.directory import EPOCHS_FILE
 from dwcp.errors import BadCluster
 from dwcp.trust_sources import load_history
-from dwcp.trusted_history import weakest
 from dwcp_cli.cluster.lifecycle import up
 from dwcp_cli.common.exit_codes import (
     EXIT_BAD_INPUT,
@@ -219,12 +215,7 @@ def create(
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series, warn)
                 row = attempt.run(policy, timeout_s, stopped, _print_removed)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
-            if isinstance(error, BackupError | OSError):
-                code = EXIT_REFUSED
-            elif attempt is None:
-                code = EXIT_NO_CLUSTER
-            else:
-                code = EXIT_NO_ANSWER
+            code = _exit_code(error, has_found_cluster=attempt is not None)
             row = {"error": explain(error)[:3000]}
             print_error(error)
         else:
@@ -235,6 +226,12 @@ def create(
             sys.exit(code)
         # After a failure, try again within a minute.
         time.sleep(min(every_s, 60) if code else every_s)
+
+
+def _exit_code(error: Exception, *, has_found_cluster: bool) -> int:
+    if isinstance(error, BackupError | OSError):
+        return EXIT_REFUSED
+    return EXIT_NO_ANSWER if has_found_cluster else EXIT_NO_CLUSTER
 
 
 def _check_destination(location: str) -> None:
@@ -294,7 +291,7 @@ def verify(
     that is proven is enough. If the records in --data have changed since the last backup, an
     unproven backup causes only a warning.
     """
-    from dwcp_operator.backups.verification import verify_all
+    from dwcp_operator.backups.verification import is_excused, judge_all, judge_recent, verify_all
 
     trusted = load_trusted(genesis, anchor, data_dir, _TRUST_ADVICE).with_machines(machines)
     with exit_on(EXIT_REFUSED, BackupError, OSError):
@@ -311,21 +308,14 @@ def verify(
             fail(EXIT_REFUSED, f"no good backup was written in the last {max_age_s:.0f} s")
     if verification.errors:
         sys.exit(EXIT_REFUSED)
-    finding = weakest(chain.finding for chain in chains)
     if max_age_s is None:
-        conclude(trusted.proven("every backup above") if finding.is_proven else finding)
-    elif any(chain.finding.is_proven for chain in chains):
-        conclude(trusted.proven("a recent backup"))
-    elif finding.needs_consent and _has_newer_records(data_dir, chains[-1].written_s):
-        # No backup has been due since. This excuse ends --max-age after the change.
+        conclude(judge_all(chains, trusted))
+        return
+    finding = judge_recent(chains, trusted)
+    if is_excused(finding, chains[-1], data_dir):
         warn(f"{finding}. The records have changed since it was written: take a new backup")
     else:
         conclude(finding)
-
-
-def _has_newer_records(data_dir: Path, written_s: float) -> bool:
-    records = data_dir / EPOCHS_FILE
-    return records.exists() and records.stat().st_mtime >= written_s
 
 
 @backup.command()
@@ -484,7 +474,7 @@ def serve(
     Several sources are joined as for `export`. A SOURCE can also be the https URL of another such
     server. Without --genesis or --data, any cluster's sources are accepted, but not a mixture.
     """
-    from dwcp_operator.backups.server import serve_backup
+    from dwcp_operator.backups.server import prepare_backup, serve_backup
     from dwcp_operator.backups.sources import Sources
     from dwcp_runtime.certificates import TlsFiles
 
@@ -497,11 +487,8 @@ def serve(
     ):
         key = encryption.read_key(key_file)
         sources = Sources(trusted, warn, key, at, revision, tls, accepts_unproven=accepts_unproven)
-        verified = sources.assemble(names, file := Path(scratch, "backup"))
-        compared = dataclasses.replace(sources, accepts_unproven=True)  # their data is not used
-        for name in compare:
-            verified.check_contains(compared.assemble([name], Path(scratch, "own")))
-        origin = replace(verified.origin, loss=verified.accepted_loss)
+        file = Path(scratch, "backup")
+        origin = prepare_backup(sources, names, compare, file)
         click.echo(f"serving entry {origin.index} on {join_address(*listen)}")
         asyncio.run(serve_backup(file, origin, *listen, origin_port, TlsFiles.in_directory(tls)))
 

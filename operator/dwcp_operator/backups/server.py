@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import signal
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -12,7 +13,23 @@ from aiohttp import web
 from prometheus_client import CollectorRegistry
 
 from dwcp.wire.records import Origin
+from dwcp_operator.backups.sources import Sources
 from dwcp_runtime.certificates import TlsFiles, TlsMonitor, renewing_context
+
+
+def prepare_backup(
+    sources: Sources, names: tuple[str, ...], compare: tuple[str, ...], file: Path
+) -> Origin:
+    """Verify and join the named sources into `file`, which must be in a temporary directory.
+
+    Fails if a source in `compare` has more data. Raises BackupError, AdminError, OSError.
+    """
+    verified = sources.assemble(names, file)
+    # The compared sources may be unproven, because their data is never served.
+    compared = dataclasses.replace(sources, accepts_unproven=True)
+    for name in compare:
+        verified.check_contains(compared.assemble([name], file.with_name("own")))
+    return msgspec.structs.replace(verified.origin, loss=verified.accepted_loss)
 
 
 async def serve_backup(

@@ -9,9 +9,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
-from dwcp.trusted_history import Finding, TrustedHistory, Verdict
+from dwcp.directory import EPOCHS_FILE
+from dwcp.trusted_history import Finding, TrustedHistory, Verdict, weakest
 from dwcp_operator.backups.catalog import Catalog
 from dwcp_operator.backups.errors import BackupError, RefutedBackupError
 from dwcp_operator.backups.replay import Replay
@@ -61,3 +63,28 @@ def verify_all(
             verification.restorable.append(RestorableChain(verified.finding, chain.last.written_s))
             on_verdict(verified.row(url, chain.size_bytes))
     return verification
+
+
+def judge_all(chains: list[RestorableChain], trusted: TrustedHistory) -> Finding:
+    """Give one verdict for all chains. It is `proven` only if each of them is proven."""
+    finding = weakest(chain.finding for chain in chains)
+    return trusted.proven("every backup above") if finding.is_proven else finding
+
+
+def judge_recent(chains: list[RestorableChain], trusted: TrustedHistory) -> Finding:
+    """Give one verdict for the recent chains. One proven chain is enough to restore from."""
+    if any(chain.finding.is_proven for chain in chains):
+        return trusted.proven("a recent backup")
+    return weakest(chain.finding for chain in chains)
+
+
+def is_excused(finding: Finding, newest: RestorableChain, data_dir: Path) -> bool:
+    """True if a recent backup is unproven, but the cluster's records have changed since.
+
+    Replacing members can make a good backup unproven before the next one is due. That should not
+    fail a regular check. The excuse ends when the backup is no longer recent.
+    """
+    if finding.is_proven or not finding.needs_consent:
+        return False
+    records = data_dir / EPOCHS_FILE
+    return records.exists() and records.stat().st_mtime >= newest.written_s
