@@ -77,14 +77,18 @@ SECTIONS: Final[Sections] = {
     "Connect other programs": {
         "gateway": Lazy("servers.gateway:gateway", "Serve etcd's API, and manage its logins."),
         "migrate": Lazy("servers.migrate:migrate", "Move from etcd to DWCP."),
-        "console": Lazy("servers.console:console", "Serve the web console on Kubernetes."),
         "completion": Lazy("completion:completion", "Set up tab completion in your shell."),
     },
     TRIALS: {
         "bench": Lazy("diagnostics.bench:bench", "Measure a cluster's speed."),
     },
 }
-COMMANDS: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
+HIDDEN: Final = {
+    "console": Lazy("servers.console:console", "Serve the web console on Kubernetes."),
+}
+"""Only the operator's Pods run these commands, so `--help` and tab completion leave them out."""
+_LISTED: Final = {name: lazy for section in SECTIONS.values() for name, lazy in section.items()}
+COMMANDS: Final = _LISTED | HIDDEN
 CHECKOUT_ONLY: Final = ("demo", "sim", "torture")
 """These commands inject faults, so they are not released. They exist only in a Git checkout."""
 
@@ -125,6 +129,8 @@ def short_helps(sections: Sections) -> dict[str, dict[str, str]]:
 class LazyGroup(click.Group):
     """A group of the commands in the table, and of those that other packages add."""
 
+    hidden_names: tuple[str, ...] = tuple(HIDDEN)
+
     def sections(self) -> dict[str, dict[str, str]]:
         """Each command's line in `--help`, by heading. Loads no built-in command."""
         lines = short_helps(SECTIONS)
@@ -137,8 +143,9 @@ class LazyGroup(click.Group):
         return [*EXAMPLES, *plugins()]
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's interface
-        """The names of all commands, in the table's order."""
-        return [name for section in self.sections().values() for name in section]
+        """The names of all commands, in the table's order. The hidden ones come last."""
+        listed = [name for section in self.sections().values() for name in section]
+        return [*listed, *self.hidden_names]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Load one command. Return None if the name is unknown."""

@@ -113,3 +113,10 @@ def test_exit_codes_are_in_the_help() -> None:
     for command in ("put", "get", "del"):
         output = CliRunner().invoke(dwcp, [command, "--help"]).output
         assert " ".join(EXIT_HELP.split()) in " ".join(output.split())
+
+
+@pytest.mark.parametrize("path", ["console", "backup serve"])
+def test_commands_that_only_the_operator_runs_exist_but_are_not_listed(path: str) -> None:
+    *parents, name = path.split()
+    assert f"\n  {name} " not in CliRunner().invoke(dwcp, [*parents, "--help"]).output
+    assert f"Usage: dwcp {path}" in CliRunner().invoke(dwcp, [*parents, name, "--help"]).output

@@ -436,7 +436,7 @@ def restore(
     context.invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
 
 
-@backup.command()
+@backup.command(hidden=True)
 @_sources
 @click.option("--compare", multiple=True, metavar="SOURCE", help="Fail if this one has more data.")
 @data_option(default=None, show_default=False, callback=None, help="The old cluster's records.")
@@ -470,6 +470,8 @@ def serve(
     accepts_unproven: bool,
 ) -> None:
     """Check SOURCE, then serve it to the members of a cluster that is restored from it.
+
+    The operator runs this command in a Pod. For a local cluster, use `restore`.
 
     Several sources are joined as for `export`. A SOURCE can also be the https URL of another such
     server. Without --genesis or --data, any cluster's sources are accepted, but not a mixture.

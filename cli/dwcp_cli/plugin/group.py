@@ -86,6 +86,8 @@ def _command(name: str) -> click.Command:
 
 
 class _PluginGroup(LazyGroup):
+    hidden_names = ()
+
     def sections(self) -> dict[str, dict[str, str]]:
         return short_helps(SECTIONS)
 
