@@ -19,7 +19,12 @@ EXAMPLES: Final[dict[str, list[str]]] = {
     "scale": ["--replicas 7"],
     "status": ["--watch", "--data ./staging -o yaml"],
     "top": ["--data ./staging"],
-    "put": ["greeting hello", "workers/a busy --lease 694d7a1c", "bill/7 paid --receipt 7.receipt"],
+    "put": [
+        "greeting hello",
+        "balance -5",
+        "workers/a busy --lease 694d7a1c",
+        "bill/7 paid --receipt 7.receipt",
+    ],
     "verify": ["7.receipt --data ./client", "7.receipt --anchor anchor.json"],
     "get": [
         "greeting",

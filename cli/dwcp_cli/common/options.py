@@ -18,6 +18,7 @@ from dwcp_runtime.durations import NUMBER, UNITS_MS, parse_ms
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 EXISTING_FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
+_NEGATIVE_NUMBER: Final = re.compile(r"-(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
 
 
 def _unless_copy(context: click.Context, _: click.Parameter, path: Path | None) -> Path | None:
@@ -132,6 +133,20 @@ NEW_DIR: Final = click.option(
     metavar="DIR",
     help="A new directory, for the new cluster.",
 )
+
+
+class WithNegativeNumbers(click.Command):
+    """A command whose arguments may be negative numbers. click would take -5 for an option."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the command line. Unknown options are still refused."""
+        # click can treat unknown options as arguments, but then `put key --prev-kw` would store
+        # the typo as the value. So first let click check the line without the numbers' signs.
+        unsigned = [word[1:] if _NEGATIVE_NUMBER.fullmatch(word) else word for word in args]
+        if unsigned != args:
+            self.make_parser(ctx).parse_args(unsigned)
+            ctx.ignore_unknown_options = True
+        return super().parse_args(ctx, args)
 
 
 class WithSubcommands(click.Group):

@@ -32,7 +32,7 @@ from dwcp.results import DocumentList
 from dwcp.wire.documents.gossip import sign_read_token
 from dwcp_cli.common.exit_codes import EXIT_NO_CLUSTER, EXIT_REFUSED, exit_on, fail
 from dwcp_cli.common.interrupt import if_interrupted
-from dwcp_cli.common.options import data_option, stacked, timeout_option
+from dwcp_cli.common.options import WithNegativeNumbers, data_option, stacked, timeout_option
 from dwcp_cli.common.output import JSON_RESULT, OUTPUT, RESULT, cell_text, show, warn
 from dwcp_cli.data.keys import until_the_reader_leaves
 
@@ -291,7 +291,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
     _with_client(data_dir, timeout_s, via, run)
 
 
-@doc.command(epilog=EPILOG)
+@doc.command(cls=WithNegativeNumbers, epilog=EPILOG)
 @click.argument("name")
 @click.argument("path")
 @click.argument("value", metavar="JSON")

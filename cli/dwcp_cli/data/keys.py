@@ -32,7 +32,7 @@ from dwcp.wire.operations import KeyValue
 from dwcp.wire.reasons import Reason
 from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, EXIT_REFUSED, fail
 from dwcp_cli.common.interrupt import if_interrupted
-from dwcp_cli.common.options import SOURCE, stacked, timeout_option
+from dwcp_cli.common.options import SOURCE, WithNegativeNumbers, stacked, timeout_option
 from dwcp_cli.common.output import RESULT, output_format, show
 from dwcp_runtime.files import replacing
 
@@ -102,7 +102,7 @@ RECEIPT: Final = click.option(
 )
 
 
-@click.command(epilog=EXIT_HELP)
+@click.command(cls=WithNegativeNumbers, epilog=EXIT_HELP)
 @click.argument("key")
 @click.argument("value")
 @click.option("--lease", type=LEASE_ID, default="0", help="Attach it to this lease (hexadecimal).")
@@ -111,7 +111,10 @@ RECEIPT: Final = click.option(
 @options
 @if_interrupted(MAY_BE_EXECUTED)
 def put(key: str, value: str, *, lease: int, prev_kv: bool, **common: Any) -> None:
-    """Write VALUE under KEY. If VALUE is "-", it is read from standard input."""
+    """Write VALUE under KEY. If VALUE is "-", it is read from standard input.
+
+    KEY and VALUE can be negative numbers. If other text starts with a dash, put -- before KEY.
+    """
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     name = os.fsencode(key)
     result = write(
@@ -122,7 +125,7 @@ def put(key: str, value: str, *, lease: int, prev_kv: bool, **common: Any) -> No
     print_result(result.header, fields, "OK", previous)
 
 
-@click.command(epilog=EXIT_HELP)
+@click.command(cls=WithNegativeNumbers, epilog=EXIT_HELP)
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
 @click.option(
@@ -186,7 +189,7 @@ def get(
         with_client(source, timeout_s, run)
 
 
-@click.command(name="del", epilog=EXIT_HELP)
+@click.command(name="del", cls=WithNegativeNumbers, epilog=EXIT_HELP)
 @click.argument("key", required=False)
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY, which cannot be empty.")
 @click.option("--all", "all_keys", is_flag=True, help="Every key in the store. Give no KEY.")

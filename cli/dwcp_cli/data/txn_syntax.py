@@ -29,7 +29,7 @@ from dwcp.wire.operations import (
     TxnOperation,
     TxnRequest,
 )
-from dwcp_cli.common.options import stacked
+from dwcp_cli.common.options import WithNegativeNumbers, stacked
 from dwcp_cli.data.keys import LEASE_ID
 
 SECTIONS: Final = ("conditions", "requests if they hold", "requests if they do not")
@@ -178,7 +178,7 @@ def _span(key: str, range_end: str, *, prefix: bool, from_key: bool) -> tuple[by
     return _bytes(key), _bytes(range_end)
 
 
-@click.command()
+@click.command(cls=WithNegativeNumbers)
 @click.argument("key")
 @click.argument("value")
 @click.option("--lease", type=LEASE_ID, default="0")
@@ -196,7 +196,7 @@ _SPAN: Final = stacked(
 )
 
 
-@click.command()
+@click.command(cls=WithNegativeNumbers)
 @_SPAN
 @click.option("--limit", type=_INT64, default=0)
 @click.option("--rev", type=_INT64, default=0)
@@ -205,7 +205,7 @@ def _get(limit: int, rev: int, *, keys_only: bool, **span: Any) -> RangeRequest:
     return RangeRequest(*_span(**span), limit, rev, keys_only=keys_only)
 
 
-@click.command()
+@click.command(cls=WithNegativeNumbers)
 @_SPAN
 @click.option("--prev-kv", is_flag=True)
 @click.option("--all", "all_keys", is_flag=True)

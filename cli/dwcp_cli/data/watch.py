@@ -13,6 +13,7 @@ import click
 
 from dwcp.client import Client
 from dwcp.results import WatchResponse
+from dwcp_cli.common.options import WithNegativeNumbers
 from dwcp_cli.common.output import output_format, show
 from dwcp_cli.data.keys import (
     EXIT_HELP,
@@ -26,7 +27,7 @@ from dwcp_cli.data.keys import (
 )
 
 
-@click.command(epilog=EXIT_HELP)
+@click.command(cls=WithNegativeNumbers, epilog=EXIT_HELP)
 @click.argument("key")
 @click.option("--prefix", is_flag=True, help="All keys that start with KEY.")
 @click.option(

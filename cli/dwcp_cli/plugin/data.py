@@ -17,7 +17,9 @@ from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
 def on_kubernetes(local: click.Command, exit_help: str = keys.EXIT_HELP) -> click.Command:
     """Wrap a `dwcp` command, and pass it the cluster on Kubernetes as its `source`."""
 
-    @click.command(local.name, help=local.help, epilog=exit_help.replace(" in DIR", ""))
+    @click.command(
+        local.name, cls=type(local), help=local.help, epilog=exit_help.replace(" in DIR", "")
+    )
     @on_cluster
     @CLIENT_OPTION
     def command(cluster: KubeCluster, **arguments: object) -> None:

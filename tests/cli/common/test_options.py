@@ -55,3 +55,41 @@ def test_a_wrong_duration_is_refused_with_the_reason() -> None:
     for text, reason in reasons.items():
         with pytest.raises(click.BadParameter, match=reason):
             Duration(2, 60, whole=True)(text)
+
+
+def parsed(line: str) -> dict[str, object]:
+    """The parameters that a command line sets. The command does not run."""
+    program, *words = line.split()
+    command: click.Command | None = plugin if program == "kubectl-dwcp" else dwcp
+    while isinstance(command, click.Group):
+        command = command.get_command(click.Context(command), words.pop(0))
+    assert command is not None
+    with command.make_context(program, words) as context:
+        return context.params
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("dwcp put n -5", {"key": "n", "value": "-5"}),
+        (
+            "dwcp put -1 -o json -2.5e-3 --prev-kv",
+            {"key": "-1", "value": "-2.5e-3", "prev_kv": True},
+        ),
+        ("dwcp put -- -5 --prev-kv", {"key": "-5", "value": "--prev-kv"}),
+        ("dwcp get -5", {"key": "-5"}),
+        ("dwcp del -5", {"key": "-5"}),
+        ("dwcp watch -5", {"key": "-5"}),
+        ("dwcp doc settle notes count -5", {"value": "-5"}),
+        ("kubectl-dwcp put demo n -5 -n prod", {"name": "demo", "key": "n", "value": "-5"}),
+    ],
+)
+def test_a_negative_number_is_an_argument(line: str, expected: dict[str, object]) -> None:
+    assert expected.items() <= parsed(line).items()
+
+
+@pytest.mark.parametrize("command", ["dwcp put", "kubectl-dwcp put demo"])
+@pytest.mark.parametrize("words", ["n --prev-kw", "-5 --prev-kw", "-5 -x", "n -5x"])
+def test_a_mistyped_option_does_not_become_a_value(command: str, words: str) -> None:
+    with pytest.raises(click.NoSuchOption):
+        parsed(f"{command} {words}")

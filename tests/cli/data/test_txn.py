@@ -89,3 +89,7 @@ def test_one_branch_runs(shared: Local, tmp_path: Path) -> None:
 
 def test_deleting_every_key_can_be_asked_for() -> None:
     assert parse(["", 'del "" --prefix --all']).success == (DeleteRangeRequest(b"\0", b"\0"),)
+
+
+def test_a_request_takes_a_negative_number() -> None:
+    assert parse(["", "put n -5"]).success == (PutRequest(b"n", b"-5"),)
