@@ -101,7 +101,7 @@ def _with_sites(inner: _Applier) -> _Applier:
     return apply
 
 
-def _with_quota(rules: OperationRules, inner: _Applier) -> _Applier:
+def _with_quota(rules: OperationRules[Any, Result], inner: _Applier) -> _Applier:
     """Refuse new data beyond the quota, and end the alarm when the data has shrunk."""
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
@@ -120,7 +120,7 @@ def _with_quota(rules: OperationRules, inner: _Applier) -> _Applier:
     return apply
 
 
-def _with_checks(rules: OperationRules, inner: _Applier) -> _Applier:
+def _with_checks(rules: OperationRules[Any, Result], inner: _Applier) -> _Applier:
     """Refuse an operation that is invalid, that its client may not send, or that CORRUPT stops."""
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
@@ -134,7 +134,7 @@ def _with_checks(rules: OperationRules, inner: _Applier) -> _Applier:
     return apply
 
 
-def _metered(rules: OperationRules) -> _Applier:
+def _metered(rules: OperationRules[Any, Result]) -> _Applier:
     """Execute an operation, and limit and charge its answer."""
     execute = rules.execute
     assert execute is not None, "the key-value store executes this operation"

@@ -1,7 +1,13 @@
 """The table of operations: how each one is checked, executed, charged and audited.
 
-The layers in keystore.py and the audit trail read this table. The messages are in
-dwcp.wire.operations, which also says which of them only read, because clients need to know that.
+Each kind of request, such as a put, has one `OperationRules` row at the end of this module. The
+functions that the rows name come before them. keystore.py reads the table to execute a request, and
+trail.py reads it to describe the request in the audit trail.
+
+A row is generic in its request and its response, so mypy checks that its functions fit together.
+
+The messages themselves are in dwcp.wire.operations. That module also says which of them only read,
+because clients need to know that too.
 """
 
 from __future__ import annotations
@@ -9,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, get_args
+from typing import Any, Final, Generic, TypedDict, TypeVar, get_args
 
 import msgspec
 
@@ -26,14 +32,26 @@ from dwcp.wire.reasons import Reason
 from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store.failures import PERMISSION_DENIED
 from dwcp_replica.store.kv import browse, txn
-from dwcp_replica.store.kv.access import AccessRule, AccessTable, Caller
+from dwcp_replica.store.kv.access import AccessTable, Caller
 from dwcp_replica.store.kv.frontiers import documents_max
 from dwcp_replica.store.kv.ranges import Ranges
 from dwcp_replica.store.kv.tables import Tables
 from dwcp_replica.store.layout import NO_CHANGE, clamped
 from dwcp_replica.store.meter import WorkMeter
 
-_by_keys = AccessTable.may_use_keys
+_Request = TypeVar("_Request")
+_Response = TypeVar("_Response")
+
+
+class AuditFields(TypedDict, total=False):
+    """The fields of a `TrailChange` that depend on the kind of operation."""
+
+    operation: str
+    key: bytes
+    range_end: bytes
+    lease: int
+    outcome: str
+    detail: tuple[Detail, str | int]
 
 
 def _admins(_table: AccessTable, caller: Caller, _operation: object) -> bool:
@@ -48,55 +66,213 @@ def _anyone(*_: object) -> bool:
     return True
 
 
+def _versions_bytes(_tables: Tables, response: object) -> int:
+    return txn.answer_bytes(response)
+
+
+def _no_fields(*_: object) -> AuditFields:
+    return {}
+
+
 @dataclass(frozen=True, slots=True)
-class OperationRules:
+class OperationRules(Generic[_Request, _Response]):
     """Everything that the store knows about one kind of operation."""
 
-    execute: Callable[[Tables, Any, int, bytes], Result] | None
-    """Also gets the largest size of the answer, and the client. None if it concerns no `Tables`:
-    then store.py or member_operations.py executes it, and only `audit` and `since` apply."""
-    who: AccessRule = _admins
-    check: Callable[[Any, WorkMeter], Failure | None] | None = None
-    """Finds what is invalid in any state."""
+    kind: type[_Request]
+    execute: Callable[[Tables, _Request, int, bytes], _Response | Failure] | None
+    """Executes a request. The last arguments are the answer's size limit and the client's key.
+
+    It is None if store.py or member_operations.py executes the operation. In that case, only
+    `audit` and `since` apply.
+    """
+    who: Callable[[AccessTable, Caller, _Request], bool] = _admins
+    """Decides whether a client may send the request."""
+    check: Callable[[_Request, WorkMeter], Failure | None] | None = None
+    """Refuses a request that is invalid whatever the store contains."""
     adds_data: bool = False
-    """True if the quotas can refuse it."""
+    """True if the quotas can refuse the operation."""
     despite_corrupt: bool = False
-    """True if it runs during the CORRUPT alarm, as all reads do."""
-    answer_bytes: Callable[[Tables, Any], int] = lambda _, result: txn.answer_bytes(result)
-    """The size of a result. By default, that of its versions if a transaction can have it, or 0."""
+    """True if the operation is allowed during the CORRUPT alarm. Reads are always allowed."""
+    answer_bytes: Callable[[Tables, _Response], int] = _versions_bytes
+    """Measures a response. The default counts the keys that a put, range or delete returns."""
     returns_settings: bool = False
-    """True if the size is that of the result's encoding instead, which takes more work."""
-    audit: Callable[[Any, Any], dict[str, Any]] | None = lambda *_: {}
-    """Gets a write that has added nothing to `Mvcc.changed`, and its result. Returns fields of its
-    `TrailChange`, without values, payloads or passwords. None if the trail leaves it out."""
+    """True if the response is measured by encoding it, which is slower than `answer_bytes`."""
+    audit: Callable[[_Request, Result], AuditFields] | None = _no_fields
+    """Describes a write that changed no key. It is None if the trail leaves the operation out.
+
+    The fields must not contain values, payloads or passwords. Changed keys need no description,
+    because the trail takes them from `Mvcc.changed`.
+    """
     since: int = 1
-    """The cluster version that added it. This is not checked inside transactions."""
+    """The cluster version that added the operation. This is not checked inside transactions."""
 
 
-# --- execution ------------------------------------------------------------------------------------
+# --- keys -----------------------------------------------------------------------------------------
 
 
-def _status(store: Tables, *_: object) -> Result:
-    head = store.keys.head
-    disks = store.disks.state
+def _put(
+    tables: Tables, request: wire.PutRequest, bytes_max: int, _client: bytes
+) -> wire.PutResponse | Failure:
+    failure = tables.keys.check_put(request)
+    if failure is not None:
+        return failure
+    return tables.keys.put(request, bytes_max)
+
+
+def _range(
+    tables: Tables, request: wire.RangeRequest, bytes_max: int, _client: bytes
+) -> wire.RangeResponse | Failure:
+    return Ranges(tables.keys).read(request, bytes_max)
+
+
+def _delete_range(
+    tables: Tables, request: wire.DeleteRangeRequest, bytes_max: int, _client: bytes
+) -> wire.DeleteRangeResponse | Failure:
+    return tables.keys.delete_range(request, bytes_max)
+
+
+def _transact(
+    tables: Tables, request: wire.TxnRequest, bytes_max: int, _client: bytes
+) -> wire.TxnResponse | Failure:
+    return tables.transactions.execute(request, bytes_max)
+
+
+def _transact_bytes(tables: Tables, _response: wire.TxnResponse) -> int:
+    return tables.transactions.answer_bytes
+
+
+def _page(tables: Tables, request: wire.PageRequest, *_: object) -> wire.PageResponse | Failure:
+    failure = tables.keys.check_range(request)
+    if failure is not None:
+        return failure
+    return Ranges(tables.keys).page(request)
+
+
+def _page_bytes(_tables: Tables, response: wire.PageResponse) -> int:
+    return len(response.kvs) + len(response.next_key)
+
+
+def _list_keys(tables: Tables, request: wire.ListRequest, *_: object) -> wire.ListResponse:
+    return browse.list_keys(tables.keys, request)
+
+
+def _list_keys_bytes(_tables: Tables, response: wire.ListResponse) -> int:
+    return browse.list_bytes(response)
+
+
+def _history(tables: Tables, request: wire.HistoryRequest, *_: object) -> wire.HistoryResponse:
+    return browse.history(tables.keys, request)
+
+
+def _history_bytes(_tables: Tables, response: wire.HistoryResponse) -> int:
+    return browse.history_bytes(response)
+
+
+def _last_changes(
+    tables: Tables, request: wire.LastChangesRequest, *_: object
+) -> wire.LastChangesResponse:
+    return browse.last_changes(tables.keys, request)
+
+
+def _last_changes_bytes(_tables: Tables, response: wire.LastChangesResponse) -> int:
+    return len(response.changes) * LAST_CHANGE_BYTES
+
+
+def _list_changes(
+    tables: Tables, request: wire.ChangesRequest, *_: object
+) -> wire.ChangesResponse | Failure:
+    return browse.list_changes(tables.keys, request)
+
+
+def _list_changes_bytes(_tables: Tables, response: wire.ChangesResponse) -> int:
+    return sum(map(browse.change_bytes, response.changes))
+
+
+# --- leases ---------------------------------------------------------------------------------------
+
+
+def _grant(
+    tables: Tables, request: wire.LeaseGrantRequest, _bytes_max: int, client: bytes
+) -> wire.LeaseGrantResponse | Failure:
+    return tables.leases.grant(request, tables.access.of(client).owner)
+
+
+def _revoke(
+    tables: Tables, request: wire.LeaseRevokeRequest, *_: object
+) -> wire.LeaseRevokeResponse | Failure:
+    return tables.leases.revoke(request)
+
+
+def _keep_alive(
+    tables: Tables, request: wire.LeaseKeepAliveRequest, *_: object
+) -> wire.LeaseKeepAliveResponse:
+    return tables.leases.keep_alive(request)
+
+
+def _time_to_live(
+    tables: Tables, request: wire.LeaseTimeToLiveRequest, *_: object
+) -> wire.LeaseTimeToLiveResponse:
+    return tables.leases.time_to_live(request)
+
+
+def _time_to_live_bytes(_tables: Tables, response: wire.LeaseTimeToLiveResponse) -> int:
+    return sum(map(len, response.keys))
+
+
+def _list_leases(
+    tables: Tables, _request: wire.LeaseLeasesRequest, *_: object
+) -> wire.LeaseLeasesResponse:
+    return tables.leases.list()
+
+
+def _list_leases_bytes(_tables: Tables, response: wire.LeaseLeasesResponse) -> int:
+    return len(response.leases) * LEASE_ID_BYTES
+
+
+# --- maintenance ----------------------------------------------------------------------------------
+
+
+def _status(tables: Tables, _request: wire.StatusRequest, *_: object) -> wire.StatusResponse:
+    head = tables.keys.head
+    disks = tables.disks.state
     return wire.StatusResponse(
-        db_size=store.quota.size_bytes,
-        quota_bytes=store.quota.quota_bytes,
+        db_size=tables.quota.size_bytes,
+        quota_bytes=tables.quota.quota_bytes,
         compact_revision=max(0, head.compacted),
         leases=head.leases,
-        alarms=store.quota.alarms,
+        alarms=tables.quota.alarms,
         file_bytes=disks.file_bytes,
         is_defragmenting=disks.defragmented < head.defragments,
         freed_revision=head.collected[0] - 1,
     )
 
 
-def _alarm(store: Tables, request: wire.AlarmRequest, *_: object) -> Result:
+def _hash_history(
+    tables: Tables, request: wire.HashKVRequest, *_: object
+) -> wire.HashKVResponse | Failure:
+    return tables.keys.hash(request)
+
+
+def _defragment(
+    tables: Tables, _request: wire.DefragmentRequest, *_: object
+) -> wire.DefragmentResponse:
+    tables.keys.head.ask_to_defragment()
+    return wire.DefragmentResponse()
+
+
+def _compact(
+    tables: Tables, request: wire.CompactionRequest, *_: object
+) -> wire.CompactionResponse | Failure:
+    return tables.keys.compact(request)
+
+
+def _alarm(tables: Tables, request: wire.AlarmRequest, *_: object) -> wire.AlarmResponse | Failure:
     """Like etcd, answer with the alarms that were listed, raised or cleared."""
-    head = store.keys.head
+    head = tables.keys.head
     active = head.alarms
     if request.action == "GET":
-        return wire.AlarmResponse(tuple(one for one in active if request.alarm in ("NONE", one)))
+        listed = tuple(alarm for alarm in active if request.alarm in ("NONE", alarm))
+        return wire.AlarmResponse(listed)
     if request.alarm == "NONE":
         return Failure(Code.INVALID_ARGUMENT, Reason.ALARM_NOT_PROVIDED)
     if request.action == "ACTIVATE":
@@ -108,28 +284,59 @@ def _alarm(store: Tables, request: wire.AlarmRequest, *_: object) -> Result:
     return wire.AlarmResponse((request.alarm,) if is_cleared else ())
 
 
-def _defragment(store: Tables, *_: object) -> Result:
-    store.keys.head.ask_to_defragment()
-    return wire.DefragmentResponse()
+# --- the gateways' users --------------------------------------------------------------------------
 
 
-def _get_accounts(store: Tables, one: accounts.AccountsGetRequest, _: int, client: bytes) -> Result:
-    return store.accounts.get(one, is_admin=not client or store.access.may_administer(client))
+def _set_accounts(
+    tables: Tables, request: accounts.AccountsSetRequest, *_: object
+) -> accounts.AccountsResponse | Failure:
+    return tables.accounts.set(request)
 
 
-def _create_document(
-    store: Tables, one: names.DocumentCreateRequest, _: int, client: bytes
-) -> Result:
-    store.note_document(one)
-    if store.frontiers.agreed(one.document) is None:  # the result does not show this
-        key = document_key(one.document)
-        store.keys.changed.append(TrailChange(store.revision, "document_create", key))
-    owner, owners = store.access.document_owner(client)
-    count_max = documents_max(store.quota.quota_bytes) // owners
-    return store.frontiers.create(one.document, owner, count_max)
+def _get_accounts(
+    tables: Tables, request: accounts.AccountsGetRequest, _bytes_max: int, client: bytes
+) -> accounts.AccountsResponse:
+    is_admin = not client or tables.access.may_administer(client)
+    return tables.accounts.get(request, is_admin=is_admin)
 
 
-def _edit_document(store: Tables, request: wire.DocumentRequest, _: int, client: bytes) -> Result:
+# --- the audit trail and its archives -------------------------------------------------------------
+
+
+def _read_trail(tables: Tables, request: audit.TrailRequest, *_: object) -> audit.TrailPage:
+    return tables.archives.pages.read(request)
+
+
+def _list_archives(
+    tables: Tables, request: audit.ArchiveListRequest, *_: object
+) -> audit.ArchiveList:
+    return tables.archives.find(request)
+
+
+def _prepare_archive(
+    tables: Tables, request: audit.ArchivePrepareRequest, _bytes_max: int, client: bytes
+) -> audit.ArchivePrepared | Failure:
+    return tables.archives.prepare(request, client)
+
+
+def _commit_archive(
+    tables: Tables, request: audit.ArchiveCommitRequest, _bytes_max: int, client: bytes
+) -> audit.ArchiveCommitted | Failure:
+    return tables.archives.commit(request, client)
+
+
+def _forget_archive(
+    tables: Tables, request: audit.ArchiveForgetRequest, _bytes_max: int, client: bytes
+) -> audit.ArchiveList | Failure:
+    return tables.archives.forget(request, client)
+
+
+# --- documents ------------------------------------------------------------------------------------
+
+
+def _edit_document(
+    tables: Tables, request: wire.DocumentRequest, _bytes_max: int, client: bytes
+) -> wire.DocumentResponse | Failure:
     for data in request.operations:
         try:
             author = decode_operation(data).author
@@ -139,192 +346,257 @@ def _edit_document(store: Tables, request: wire.DocumentRequest, _: int, client:
         # such an edit in. After a rotation, a client sends its own older edits by gossip.
         if author != client:
             return PERMISSION_DENIED
-    store.note_document(request)
+    tables.note_document(request)
     return wire.DocumentResponse()
 
 
-def _delete_document(store: Tables, one: names.DocumentDeleteRequest, *_: object) -> Result:
-    store.note_document(one)
-    return store.frontiers.delete(one.document)
+def _create_document(
+    tables: Tables, request: names.DocumentCreateRequest, _bytes_max: int, client: bytes
+) -> frontiers.FrontierResponse | Failure:
+    tables.note_document(request)
+    if tables.frontiers.agreed(request.document) is None:
+        # The result does not show whether the document is new, so tell the audit trail here.
+        key = document_key(request.document)
+        tables.keys.changed.append(TrailChange(tables.revision, "document_create", key))
+    owner, owners = tables.access.document_owner(client)
+    count_max = documents_max(tables.quota.quota_bytes) // owners
+    return tables.frontiers.create(request.document, owner, count_max)
 
 
-# --- the audit trail ------------------------------------------------------------------------------
+def _delete_document(
+    tables: Tables, request: names.DocumentDeleteRequest, *_: object
+) -> names.DocumentNames:
+    tables.note_document(request)
+    return tables.frontiers.delete(request.document)
 
 
-def _audit_delete(one: wire.DeleteRangeRequest, _: Result) -> dict[str, Any]:
-    key = clamped(one.key)
-    end = clamped(one.range_end)
+def _list_documents(
+    tables: Tables, request: names.DocumentListRequest, _bytes_max: int, client: bytes
+) -> names.DocumentNames:
+    return tables.frontiers.names(request, partial(tables.access.may_list, client))
+
+
+def _get_frontier(
+    tables: Tables, request: frontiers.FrontierGetRequest, *_: object
+) -> frontiers.FrontierResponse:
+    return tables.frontiers.get(request.document)
+
+
+def _set_strategies(
+    tables: Tables, request: strategies.StrategiesSetRequest, *_: object
+) -> strategies.StrategiesResponse | Failure:
+    return tables.strategies.set(request)
+
+
+def _get_strategies(
+    tables: Tables, _request: strategies.StrategiesGetRequest, *_: object
+) -> strategies.StrategiesResponse:
+    return tables.strategies.get()
+
+
+# --- descriptions for the audit trail -------------------------------------------------------------
+
+
+def _audit_put(request: wire.PutRequest, _: Result) -> AuditFields:
+    return {"key": clamped(request.key), "lease": request.lease}
+
+
+def _audit_delete(request: wire.DeleteRangeRequest, _: Result) -> AuditFields:
+    key = clamped(request.key)
+    end = clamped(request.range_end)
     return {"operation": "delete", "key": key, "range_end": end, "outcome": NO_CHANGE}
 
 
-def _audit_document(one: Any, result: Result) -> dict[str, Any]:
-    was_deleted = type(result) is names.DocumentNames and result.names
-    return {"key": document_key(one.document), "outcome": OK if was_deleted else NO_CHANGE}
+def _audit_grant(request: wire.LeaseGrantRequest, result: Result) -> AuditFields:
+    if type(result) is wire.LeaseGrantResponse:
+        return {"lease": result.id}  # the store may have chosen the id
+    return {"lease": request.id}
 
 
-def _audit_accounts(one: accounts.AccountsSetRequest, _: Result) -> dict[str, Any]:
-    state = Detail.AUTH_ON if one.enabled else Detail.AUTH_OFF
-    return {"detail": (state, one.summary)}
+def _audit_revoke(request: wire.LeaseRevokeRequest, _: Result) -> AuditFields:
+    return {"lease": request.id}
 
 
-def _audit_alarm(request: wire.AlarmRequest, _: Result) -> dict[str, Any]:
+def _audit_compaction(request: wire.CompactionRequest, _: Result) -> AuditFields:
+    return {"detail": (Detail.BELOW_REVISION, request.revision)}
+
+
+def _audit_forget_archive(request: audit.ArchiveForgetRequest, _: Result) -> AuditFields:
+    return {"detail": (Detail.ARCHIVE, request.id.hex())}
+
+
+def _audit_document(
+    request: names.DocumentCreateRequest | names.DocumentDeleteRequest, result: Result
+) -> AuditFields:
+    was_deleted = type(result) is names.DocumentNames and bool(result.names)
+    return {"key": document_key(request.document), "outcome": OK if was_deleted else NO_CHANGE}
+
+
+def _audit_accounts(request: accounts.AccountsSetRequest, _: Result) -> AuditFields:
+    state = Detail.AUTH_ON if request.enabled else Detail.AUTH_OFF
+    return {"detail": (state, request.summary)}
+
+
+def _audit_alarm(request: wire.AlarmRequest, _: Result) -> AuditFields:
     action = Detail.ACTIVATE if request.action == "ACTIVATE" else Detail.DEACTIVATE
     return {"detail": (action, request.alarm)}
 
 
 # --- the table ------------------------------------------------------------------------------------
 
-OPERATIONS: Final[dict[type, OperationRules]] = {
+# Do not annotate this tuple. A type that fits all rows contains `Any`, and mypy would then stop
+# comparing the functions of a row with each other.
+_KEY_STORE_ROWS: Final = (
     # keys
-    wire.PutRequest: OperationRules(
-        lambda s, one, size, _: s.keys.check_put(one) or s.keys.put(one, size),
-        _by_keys,
-        txn.check_put,
+    OperationRules(
+        wire.PutRequest,
+        _put,
+        who=AccessTable.may_use_keys,
+        check=txn.check_put,
         adds_data=True,
-        audit=lambda one, _: {"key": clamped(one.key), "lease": one.lease},
+        audit=_audit_put,
     ),
-    wire.RangeRequest: OperationRules(
-        lambda s, one, size, _: Ranges(s.keys).read(one, size), _by_keys, txn.check_key
-    ),
-    wire.DeleteRangeRequest: OperationRules(
-        lambda s, one, size, _: s.keys.delete_range(one, size),
-        _by_keys,
-        txn.check_key,
+    OperationRules(wire.RangeRequest, _range, who=AccessTable.may_use_keys, check=txn.check_key),
+    OperationRules(
+        wire.DeleteRangeRequest,
+        _delete_range,
+        who=AccessTable.may_use_keys,
+        check=txn.check_key,
         audit=_audit_delete,
     ),
-    wire.TxnRequest: OperationRules(  # the trail has its puts and deletes
-        lambda s, one, size, _: s.transactions.execute(one, size),
-        AccessTable.may_transact,
-        txn.check_txn,
+    OperationRules(
+        wire.TxnRequest,
+        _transact,
+        who=AccessTable.may_transact,
+        check=txn.check_txn,
         adds_data=True,
-        answer_bytes=lambda s, _: s.transactions.answer_bytes,
+        answer_bytes=_transact_bytes,
     ),
-    wire.PageRequest: OperationRules(
-        lambda s, one, *_: s.keys.check_range(one) or Ranges(s.keys).page(one),
-        _by_keys,
-        txn.check_key,
-        answer_bytes=lambda _, page: len(page.kvs) + len(page.next_key),
+    OperationRules(
+        wire.PageRequest,
+        _page,
+        who=AccessTable.may_use_keys,
+        check=txn.check_key,
+        answer_bytes=_page_bytes,
     ),
-    wire.ListRequest: OperationRules(
-        lambda s, one, *_: browse.list_keys(s.keys, one),
-        _by_keys,
-        answer_bytes=lambda _, result: browse.list_bytes(result),
+    OperationRules(
+        wire.ListRequest, _list_keys, who=AccessTable.may_use_keys, answer_bytes=_list_keys_bytes
     ),
-    wire.HistoryRequest: OperationRules(
-        lambda s, one, *_: browse.history(s.keys, one),
-        _by_keys,
-        answer_bytes=lambda _, result: browse.history_bytes(result),
+    OperationRules(
+        wire.HistoryRequest, _history, who=AccessTable.may_use_keys, answer_bytes=_history_bytes
     ),
-    wire.LastChangesRequest: OperationRules(
-        lambda store, request, *_: browse.last_changes(store.keys, request),
-        AccessTable.may_read_each,
-        answer_bytes=lambda _, result: len(result.changes) * LAST_CHANGE_BYTES,
+    OperationRules(
+        wire.LastChangesRequest,
+        _last_changes,
+        who=AccessTable.may_read_each,
+        answer_bytes=_last_changes_bytes,
     ),
-    wire.ChangesRequest: OperationRules(
-        lambda store, request, *_: browse.list_changes(store.keys, request),
-        _by_keys,
-        answer_bytes=lambda _, page: sum(map(browse.change_bytes, page.changes)),
+    OperationRules(
+        wire.ChangesRequest,
+        _list_changes,
+        who=AccessTable.may_use_keys,
+        answer_bytes=_list_changes_bytes,
     ),
     # leases
-    wire.LeaseGrantRequest: OperationRules(
-        lambda s, one, _, client: s.leases.grant(one, s.access.of(client).owner),
-        AccessTable.may_grant,
+    OperationRules(
+        wire.LeaseGrantRequest,
+        _grant,
+        who=AccessTable.may_grant,
         adds_data=True,
-        audit=lambda one, result: {"lease": one.id if type(result) is Failure else result.id},
+        audit=_audit_grant,
     ),
-    wire.LeaseRevokeRequest: OperationRules(
-        lambda s, one, *_: s.leases.revoke(one),
-        AccessTable.may_revoke,
-        audit=lambda one, _: {"lease": one.id},
+    OperationRules(
+        wire.LeaseRevokeRequest, _revoke, who=AccessTable.may_revoke, audit=_audit_revoke
     ),
-    wire.LeaseKeepAliveRequest: OperationRules(
-        lambda s, one, *_: s.leases.keep_alive(one),
-        AccessTable.may_renew,
-        despite_corrupt=True,  # leases go on expiring
+    OperationRules(
+        wire.LeaseKeepAliveRequest,
+        _keep_alive,
+        who=AccessTable.may_renew,
+        despite_corrupt=True,  # leases go on expiring during the alarm
         audit=None,
     ),
-    wire.LeaseTimeToLiveRequest: OperationRules(
-        lambda s, one, *_: s.leases.time_to_live(one),
-        AccessTable.may_see_lease,
-        answer_bytes=lambda _, result: sum(map(len, result.keys)),
+    OperationRules(
+        wire.LeaseTimeToLiveRequest,
+        _time_to_live,
+        who=AccessTable.may_see_lease,
+        answer_bytes=_time_to_live_bytes,
     ),
-    wire.LeaseLeasesRequest: OperationRules(
-        lambda s, *_: s.leases.list(),
-        AccessTable.may_list_leases,
-        answer_bytes=lambda _, result: len(result.leases) * LEASE_ID_BYTES,
+    OperationRules(
+        wire.LeaseLeasesRequest,
+        _list_leases,
+        who=AccessTable.may_list_leases,
+        answer_bytes=_list_leases_bytes,
     ),
     # maintenance
-    wire.StatusRequest: OperationRules(_status, _anyone),
-    wire.HashKVRequest: OperationRules(lambda s, one, *_: s.keys.hash(one)),
-    wire.DefragmentRequest: OperationRules(_defragment),
-    wire.CompactionRequest: OperationRules(
-        lambda s, one, *_: s.keys.compact(one),
-        audit=lambda one, _: {"detail": (Detail.BELOW_REVISION, one.revision)},
-    ),
-    wire.AlarmRequest: OperationRules(
-        _alarm,
-        despite_corrupt=True,
-        audit=_audit_alarm,
-    ),
+    OperationRules(wire.StatusRequest, _status, who=_anyone),
+    OperationRules(wire.HashKVRequest, _hash_history),
+    OperationRules(wire.DefragmentRequest, _defragment),
+    OperationRules(wire.CompactionRequest, _compact, audit=_audit_compaction),
+    OperationRules(wire.AlarmRequest, _alarm, despite_corrupt=True, audit=_audit_alarm),
     # the gateways' users
-    accounts.AccountsSetRequest: OperationRules(
-        lambda s, one, *_: s.accounts.set(one), audit=_audit_accounts
-    ),
-    accounts.AccountsGetRequest: OperationRules(_get_accounts, _anyone, returns_settings=True),
-    # the audit trail. Archiving adds no rows, or an archive could never catch up.
-    audit.TrailRequest: OperationRules(
-        lambda store, request, *_: store.archives.pages.read(request),
-        _auditors,
-        returns_settings=True,
-    ),
-    audit.ArchiveListRequest: OperationRules(
-        lambda store, request, *_: store.archives.find(request), _auditors, returns_settings=True
-    ),
-    audit.ArchivePrepareRequest: OperationRules(
-        lambda store, request, _, client: store.archives.prepare(request, client),
-        _auditors,
+    OperationRules(accounts.AccountsSetRequest, _set_accounts, audit=_audit_accounts),
+    OperationRules(accounts.AccountsGetRequest, _get_accounts, who=_anyone, returns_settings=True),
+    # the audit trail and its archives
+    OperationRules(audit.TrailRequest, _read_trail, who=_auditors, returns_settings=True),
+    OperationRules(audit.ArchiveListRequest, _list_archives, who=_auditors, returns_settings=True),
+    OperationRules(
+        audit.ArchivePrepareRequest,
+        _prepare_archive,
+        who=_auditors,
         despite_corrupt=True,  # refused writes go on filling the trail
         returns_settings=True,
-        audit=None,
+        audit=None,  # if archiving added rows, an archive could never catch up
     ),
-    audit.ArchiveCommitRequest: OperationRules(
-        lambda store, request, _, client: store.archives.commit(request, client),
-        _auditors,
+    OperationRules(
+        audit.ArchiveCommitRequest,
+        _commit_archive,
+        who=_auditors,
         despite_corrupt=True,
         returns_settings=True,
         audit=None,
     ),
-    audit.ArchiveForgetRequest: OperationRules(
-        lambda store, request, _, client: store.archives.forget(request, client),
-        _auditors,
+    OperationRules(
+        audit.ArchiveForgetRequest,
+        _forget_archive,
+        who=_auditors,
         returns_settings=True,
-        audit=lambda request, _: {"detail": (Detail.ARCHIVE, request.id.hex())},
+        audit=_audit_forget_archive,
     ),
     # documents
-    wire.DocumentRequest: OperationRules(_edit_document, _by_keys, audit=None),
-    names.DocumentCreateRequest: OperationRules(
-        _create_document, _by_keys, returns_settings=True, audit=_audit_document
+    OperationRules(wire.DocumentRequest, _edit_document, who=AccessTable.may_use_keys, audit=None),
+    OperationRules(
+        names.DocumentCreateRequest,
+        _create_document,
+        who=AccessTable.may_use_keys,
+        returns_settings=True,
+        audit=_audit_document,
     ),
-    names.DocumentDeleteRequest: OperationRules(
-        _delete_document, _by_keys, returns_settings=True, audit=_audit_document
+    OperationRules(
+        names.DocumentDeleteRequest,
+        _delete_document,
+        who=AccessTable.may_use_keys,
+        returns_settings=True,
+        audit=_audit_document,
     ),
-    names.DocumentListRequest: OperationRules(
-        lambda s, one, _, client: s.frontiers.names(one, partial(s.access.may_list, client)),
-        _anyone,
+    OperationRules(names.DocumentListRequest, _list_documents, who=_anyone, returns_settings=True),
+    OperationRules(
+        frontiers.FrontierGetRequest,
+        _get_frontier,
+        who=AccessTable.may_use_keys,
         returns_settings=True,
     ),
-    frontiers.FrontierGetRequest: OperationRules(
-        lambda s, one, *_: s.frontiers.get(one.document), _by_keys, returns_settings=True
+    OperationRules(strategies.StrategiesSetRequest, _set_strategies),
+    OperationRules(
+        strategies.StrategiesGetRequest, _get_strategies, who=_anyone, returns_settings=True
     ),
-    strategies.StrategiesSetRequest: OperationRules(lambda s, one, *_: s.strategies.set(one)),
-    strategies.StrategiesGetRequest: OperationRules(
-        lambda s, *_: s.strategies.get(), _anyone, returns_settings=True
-    ),
-    # outside the key-value store
-    wire.Command: OperationRules(None),
-    HandOverRequest: OperationRules(None),
-    wire.OpenSession: OperationRules(None, audit=None),
-    wire.CloseSession: OperationRules(None, audit=None),
-    **dict.fromkeys(wire.MEMBER_KINDS, OperationRules(None, audit=None)),
-}
+)
+_ROWS: Final[tuple[OperationRules[Any, Any], ...]] = (
+    *_KEY_STORE_ROWS,
+    OperationRules(wire.Command, None),
+    OperationRules(HandOverRequest, None),
+    OperationRules(wire.OpenSession, None, audit=None),
+    OperationRules(wire.CloseSession, None, audit=None),
+    *(OperationRules(kind, None, audit=None) for kind in wire.MEMBER_KINDS),
+)
+OPERATIONS: Final[dict[type, OperationRules[Any, Any]]] = {row.kind: row for row in _ROWS}
 assert OPERATIONS.keys() == set(get_args(wire.Operation)), "each operation has a row"
