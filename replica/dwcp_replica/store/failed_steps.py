@@ -195,3 +195,29 @@ def _reported(body: bytes) -> tuple[Step, ...]:
             return steps
         case _:
             return ()
+
+
+class StepCursor:
+    """Numbers the steps of one entry, and knows which of them a quorum has reported as failed.
+
+    `known_failures` is the result of `FailedSteps.take_known_failures`.
+    """
+
+    def __init__(self, known_failures: dict[int, int]) -> None:
+        self._known_failures = known_failures
+        self.place = 0
+        """The number of the current envelope or housekeeping task. The first has number 1."""
+
+    def advance(self) -> None:
+        """Move to the next step. A task that is not due has a number too."""
+        self.place += 1
+
+    @property
+    def fails_as_a_whole(self) -> bool:
+        """True if the current step must fail without being executed."""
+        return self._known_failures.get(self.place) == 0
+
+    @property
+    def failing_operation(self) -> int:
+        """The number of the operation that must fail in the current envelope, or 0 for none."""
+        return self._known_failures.get(self.place, 0)

@@ -8,7 +8,7 @@ saves on one member and not on another. Work that cannot be counted this way mus
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
@@ -71,3 +71,32 @@ class WorkMeter:
             yield
         finally:
             self._limit = self.used + left
+
+
+class RecentWork:
+    """The work that each payer has recently caused. A payer is a client, or all clients of a site.
+
+    This is replicated state. It carries over from one log entry to the next, because the leader
+    orders entries ahead of their execution. Separate budgets for each entry would add up.
+    """
+
+    def __init__(self, saved: Iterable[tuple[bytes, int]] = ()) -> None:
+        self._units = dict(saved)
+
+    def of(self, payer: bytes) -> int:
+        """The payer's work that has not been forgiven yet."""
+        return self._units.get(payer, 0)
+
+    def add(self, payer: bytes, units: int) -> None:
+        """Count the work of a request."""
+        self._units[payer] = self.of(payer) + units
+
+    def forgive(self, units: int) -> None:
+        """Subtract this much work from each payer, and forget the payers that reach zero."""
+        self._units = {
+            payer: spent - units for payer, spent in self._units.items() if spent > units
+        }
+
+    def saved(self) -> tuple[tuple[bytes, int], ...]:
+        """The stored form. It is sorted, so that all members store the same bytes."""
+        return tuple(sorted(self._units.items()))

@@ -1,4 +1,10 @@
-"""The state machine of every replica: it executes batches and computes a digest of the state.
+"""The state machine of every replica: it executes the log and computes a digest of the state.
+
+A log entry holds a batch of *envelopes*. An envelope is a signed request with one or more
+operations. `Store.steps` executes an entry in *steps*: housekeeping such as compaction comes first,
+and then each envelope. For an envelope, the store checks its form, asks the client's session
+whether it is a repeat, runs its operations, and stores the answer. An *epoch* is a part of the log
+with fixed members, clients and settings, which its `EpochRecord` lists.
 
 Results depend only on the executed batches. Two rules ensure this across versions of Python and of
 this program:
@@ -8,8 +14,7 @@ this program:
   that differs between Python versions. A field that is added to an operation later must be optional
   here.
 
-Execution is total: if a step raises an exception, the step is undone and the others go on. See
-failed_steps.py.
+If a step raises an exception, the step is undone and the other steps go on. See failed_steps.py.
 
 The whole state is in records. The first byte of a key is the kind of record:
 
@@ -56,13 +61,15 @@ from dwcp.wire.reasons import Reason
 from dwcp.wire.records import EpochRecord
 from dwcp.wire.reports import HandOverRequest
 from dwcp_replica.store import failures
-from dwcp_replica.store.failed_steps import FATAL, FailedSteps
+from dwcp_replica.store.clock import StoreClock
+from dwcp_replica.store.failed_steps import FATAL, FailedSteps, StepCursor
 from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_replica.store.kv.operations import OPERATIONS
 from dwcp_replica.store.layout import encode
 from dwcp_replica.store.limits import StoreLimits
 from dwcp_replica.store.machine import MachineRunner, ResultMarks
 from dwcp_replica.store.member_operations import MemberOperations, check_member
+from dwcp_replica.store.meter import RecentWork
 from dwcp_replica.store.modes import ModeTable
 from dwcp_replica.store.records import StateRecords, Target
 from dwcp_replica.store.refusals import Refusal, answer_dropped, check_shape, malformed, too_large
@@ -81,9 +88,9 @@ from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
 
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
-"""For each client, so that one cannot push out the answers that another waits for.
+"""How many refusals are remembered. Each client has its own limit, so none can push out another's.
 
-A client that sends an older one again gets a timeout instead of the refusal.
+A client that repeats a request whose refusal was forgotten gets a timeout.
 """
 _NOT_FOR_KEYS: Final = {kind for kind, rules in OPERATIONS.items() if rules.execute is None}
 _DEFERRED: Final = Deferred()
@@ -147,31 +154,38 @@ class Store:
         self._genesis = genesis.hash()
         self.record = genesis
         """The record of the epoch whose entries are being executed."""
-        self._start_index = self.applied_index = genesis.start_index
-        self.stamp_ms = 0
-        """The agreed time: for how long this cluster and those it was restored from have run."""
-        self.start_ms = 0
-        """The agreed time at genesis. The entries' timestamps count from there."""
-        self.wall_ms = 0
-        """The leader's wall clock in the last entry. Only for people to read, see `Batch`."""
+        self.applied_index = genesis.start_index
+        self._clock = StoreClock()
         self._refused: defaultdict[bytes, dict[bytes, Outcome]] = defaultdict(dict)
         """Answers to refused requests, which no session stores. Clients may ask for them again."""
-        self._spent: dict[bytes, int] = {}
-        """The recent work of each client or site, see `StoreLimits.entry_budget`."""
+        self._recent_work = RecentWork()
         self._on_error: Callable[[Exception], None] = lambda _error: None
         self.on_limit: Callable[[Limit, bytes], None] = lambda _limit, _client: None
-        """Hears of each operation that a limit refuses."""
-        self._place = 0
-        """The number of the current envelope or housekeeping task in its entry."""
+        """Called for each operation that a limit refuses."""
+        self._step = StepCursor({})
         self._signature = b""
         """The client's signature on the current envelope."""
-        self._known_failures: dict[int, int] = {}
         self.in_entry = False
         """True while entry `applied_index` is being executed."""
         self.storage = records
         self.machine = MachineRunner(self.storage, self._limits.answer_bytes)
         self._results = results or ResultMarks()
         self._load()
+
+    @property
+    def stamp_ms(self) -> int:
+        """The agreed time of the last entry, see clock.py."""
+        return self._clock.stamp_ms
+
+    @property
+    def start_ms(self) -> int:
+        """The agreed time when this cluster was created."""
+        return self._clock.start_ms
+
+    @property
+    def wall_ms(self) -> int:
+        """The leader's wall clock in the last entry."""
+        return self._clock.wall_ms
 
     @property
     def revision(self) -> int:
@@ -203,7 +217,8 @@ class Store:
 
     def enter(self, record: EpochRecord) -> None:
         """Start an epoch. Its members and clients are valid for the following entries."""
-        self.record, self._machine_setting = record, record.settings.machine
+        self.record = record
+        self._machine_setting = record.settings.machine
         self._too_new = {kind for kind, rules in OPERATIONS.items() if rules.since > record.version}
         self.modes.enter(record)
         self._sessions.enter(record)
@@ -215,7 +230,7 @@ class Store:
     def look_ahead(self, entry: Entry, record: EpochRecord) -> None:
         """Look for failure reports in an entry that is not executed yet, see failed_steps.py.
 
-        `record` is that of the entry's epoch.
+        `record` describes the entry's epoch.
         """
         if (index := entry.header.index) > self.applied_index + 1:
             self.failed.look_ahead(index, decode_batch(entry.body), record, self.applied_index)
@@ -235,29 +250,33 @@ class Store:
         assert not self.in_entry, f"entry {index} before the last one was executed to its end"
         self.applied_index = index
         self.in_entry = True
-        # The leader orders entries ahead of their execution, so a budget for each would add up.
-        forgiven = self._limits.envelope_budget
-        self._spent = {c: units - forgiven for c, units in self._spent.items() if units > forgiven}
+        self._recent_work.forgive(self._limits.envelope_budget)
         keys = self._keys
         sessions = self._sessions
-        # A leader must not turn the time back: expired nonces would be accepted again.
-        now_ms = self.stamp_ms = max(self.stamp_ms, self.start_ms + batch.stamp_ms)
-        self.wall_ms = batch.wall_ms
+        self._clock.advance(batch)
+        now_ms = self.stamp_ms
         keys.begin_entry(now_ms)
-        self._place, self._known_failures = 0, self.failed.take_known_failures(index)
-        self._results.begin_entry(index, self._known_failures)
+        known_failures = self.failed.take_known_failures(index)
+        self._step = StepCursor(known_failures)
+        self._results.begin_entry(index, known_failures)
         advance = partial(keys.advance, now_ms, is_idle=not batch.envelopes)
         self._housekeep("keys", advance, is_due=keys.is_due(now_ms))
         self._housekeep(
             "sessions", partial(sessions.collect, now_ms), is_due=sessions.has_expired(now_ms)
         )
         outcomes = map(self._answer, batch.envelopes)
-        yield from outcomes if self._results.expected is None else list(outcomes)  # checked first
+        if self._results.expected is None:
+            yield from outcomes
+        else:
+            # This is a replay. Nobody may see an outcome until the results have matched those of
+            # the first execution (machine.py), so execute all envelopes first.
+            yield from list(outcomes)
         is_behind = self.modes.state.mode is not self.modes.mode
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
         if isinstance(batch.switch, AdminSwitch | SitesSwitch):
             self._audited(b"", self.trail.note_switch)
-        # It depends on this entry's quota, and members enter the next epoch at different times.
+        # Decide this now. It depends on the epoch's quota, and between two entries, members enter
+        # the next epoch at different times.
         self._has_garbage = keys.compactor.has_work
         self.in_entry = False
 
@@ -284,7 +303,7 @@ class Store:
                 return self._refused[envelope.client].get(request)
 
     def is_settled(self, envelope: Envelope) -> bool:
-        """True if a request was answered or will never be executed, so nobody need order it."""
+        """True if a request needs no log entry: it was answered, or will never be executed."""
         try:
             body = decode_body(envelope.body)
         except msgspec.DecodeError:
@@ -379,18 +398,24 @@ class Store:
             self.storage.set(ROOT, root)
 
     def _root(self) -> bytes:
-        next_session = self._sessions.next_number
-        times = (self.start_ms, self.wall_ms, self._sessions.known_from_ms)
-        spent = tuple(sorted(self._spent.items()))
-        root = Root(self._genesis, self.applied_index, self.stamp_ms, next_session, spent, *times)
+        root = Root(
+            genesis=self._genesis,
+            applied_index=self.applied_index,
+            stamp_ms=self.stamp_ms,
+            next_session=self._sessions.next_number,
+            spent=self._recent_work.saved(),
+            start_ms=self.start_ms,
+            wall_ms=self.wall_ms,
+            sessions_known_from_ms=self._sessions.known_from_ms,
+        )
         return encode(root)
 
     def _load(self) -> None:
         """Load the state from the records. If they are empty, this is the initial state."""
         self._sessions = Sessions(self._limits.sessions)
-        self.applied_index = self._start_index
-        self.stamp_ms = self.start_ms = self.wall_ms = 0
-        self._spent = {}
+        self.applied_index = self._first_record.start_index
+        self._clock = StoreClock()
+        self._recent_work = RecentWork()
         self._keys = KeyStore(self.storage, self._limits.keys)
         self.trail: Trail = Trail(self._keys)
         self._has_garbage = self._keys.keys.has_garbage or self._keys.keys.records.has_work
@@ -408,9 +433,9 @@ class Store:
                     "the state belongs to another cluster: give this replica its own directory"
                 )
             self.applied_index = root.applied_index
-            self.stamp_ms, self.start_ms, self.wall_ms = root.stamp_ms, root.start_ms, root.wall_ms
+            self._clock = StoreClock(root.stamp_ms, root.start_ms, root.wall_ms)
             self._keys.leases.set_time(self.stamp_ms)  # reads may come before the next entry
-            self._spent = dict(root.spent)
+            self._recent_work = RecentWork(root.spent)
             self._sessions.load(self.storage, root.next_session, root.sessions_known_from_ms)
 
     def _check_size(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
@@ -426,11 +451,12 @@ class Store:
         execute = partial(self._execute, envelope)
         outcome = self._audited(envelope.client, execute) or self._fail(envelope)
         if self._machine_setting and (latest := self.guarded(self.machine.latest)):
+            _, results_hash = latest
             head = self._keys.quota.head
             mark = ResultMark(
                 self.applied_index,
-                self._place,
-                latest[1],
+                self._step.place,
+                results_hash,
                 self.revision,
                 head.machine_bytes,
                 head.full,
@@ -439,9 +465,9 @@ class Store:
         return outcome
 
     def _audited(self, client: bytes, step: Callable[[], _Result]) -> _Result | None:
-        """Like `_attempt`, and add what the step notes to the audit trail."""
+        """Execute a step with `_attempt`, and record its changes in the audit trail."""
         trail = self.trail
-        where = (self.applied_index, self._place + 1, self.record.epoch)
+        where = (self.applied_index, self._step.place + 1, self.record.epoch)
         request = Request(*where, self.wall_ms, *trail.names.get(client, ()))
         result = self._attempt(partial(trail.record, request, step))
         if result is None:
@@ -450,12 +476,12 @@ class Store:
 
     def _attempt(self, step: Callable[[], _Result]) -> _Result | None:
         """Execute the entry's next step. If it fails, undo it, note the failure and return None."""
-        self._place += 1
-        if self._known_failures.get(self._place) != 0:
+        self._step.advance()
+        if not self._step.fails_as_a_whole:
             result = self.guarded(partial(self._all_or_nothing, step))
             if result is not None:
                 return result
-        self.failed.add((self.applied_index, self._place, 0), self.revision)
+        self.failed.add((self.applied_index, self._step.place, 0), self.revision)
         return None
 
     def _all_or_nothing(self, step: Callable[[], _Result]) -> _Result:
@@ -470,7 +496,8 @@ class Store:
             for part in parts:
                 part.flush()  # so that no `keep` can fail
             if self.modes.state is not modes_before:
-                encode(self.modes.state)  # or it would fail at the checkpoint
+                # If the state cannot be encoded, fail now. At a checkpoint it is too late to undo.
+                encode(self.modes.state)
         except Exception:
             self.modes.restore(modes_before)
             self.failed.restore(failed_before)
@@ -483,14 +510,14 @@ class Store:
         return result
 
     def _housekeep(self, name: str, task: Callable[[], None], *, is_due: bool) -> None:
-        """Run a task as a step of its own. Most entries have none, and save the cost of a step."""
+        """Run a task as a step of its own, if it is due. In most entries, no task is due."""
 
         def step() -> bool:
             task()
             return True
 
         if not is_due or self.failed.is_paused(name, self.stamp_ms):
-            self._place += 1
+            self._step.advance()
         elif not self._attempt(step):
             self.failed.pause(name, self.stamp_ms)
 
@@ -545,7 +572,9 @@ class Store:
         except msgspec.DecodeError:
             return None
         # Members with older code cannot decode a later operation, and all must get the same result.
-        return None if self._too_new and self._too_new & set(map(type, body.operations)) else body
+        if self._too_new and self._too_new & set(map(type, body.operations)):
+            return None
+        return body
 
     def _judge(self, client: bytes, body: EnvelopeBody, request: bytes) -> Verdict:
         if body.session == 0 and body.operations:
@@ -566,23 +595,26 @@ class Store:
         meter = self._keys.meter
         limits = self._limits
         payer = self._sessions.site_of.get(client, client)
-        began = meter.used
-        is_small = self._spent.get(payer, 0) > limits.entry_budget
+        used_before = meter.used
+        is_small = self._recent_work.of(payer) > limits.entry_budget
         revision = self.revision
         self._keys.quota.begin_request()
-        failing = self._known_failures.get(self._place, 0)
+        failing = self._step.failing_operation
         self.trail.users = body.users
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
         self._keys.compactor.make_room()
-        cost = 0 if is_small else meter.used - began  # or repeating it could keep it deferred
+        # A request on the small budget is free. Otherwise a client that repeats its deferred
+        # operations might never get its full budget back.
+        cost = 0 if is_small else meter.used - used_before
         if failing := _first_failed(results):
-            self.failed.add((self.applied_index, self._place, failing), revision)
-            cost = limits.entry_budget + 1  # the true cost is not the same when it is skipped
+            self.failed.add((self.applied_index, self._step.place, failing), revision)
+            # Use a fixed cost, because a member that skips the operation measures less work.
+            cost = limits.entry_budget + 1
         outcome = self._outcome(client, body, request, encode(results))
         read_only = all(map(reads_only, body.operations))
         reply = _stored(outcome, read_only=read_only)
         self._sessions.record(fresh, body, reply, self.stamp_ms)
-        self._spent[payer] = self._spent.get(payer, 0) + cost
+        self._recent_work.add(payer, cost)
         return outcome
 
     def _run_all(
@@ -614,11 +646,12 @@ class Store:
                     result = _DEFERRED
                 elif number != failing:
                     budget = used_max - meter.used if is_small else None
-                    result, used_bytes = (
-                        self._run_other(operation, client)
-                        if type(operation) in _NOT_FOR_KEYS
-                        else self._keys.execute(operation, limits.answer_bytes, client, budget)
-                    )
+                    if type(operation) in _NOT_FOR_KEYS:
+                        result, used_bytes = self._run_other(operation, client)
+                    else:
+                        result, used_bytes = self._keys.execute(
+                            operation, limits.answer_bytes, client, budget
+                        )
                     size_bytes += used_bytes
             except FATAL:
                 raise
@@ -633,7 +666,7 @@ class Store:
                 if limit := failures.LIMITS.get(result.reason):
                     self.on_limit(limit, client)
             results.append(result)
-            if type(operation) is not RangeRequest:  # it ignores all reads, but this is faster
+            if type(operation) is not RangeRequest:  # a shortcut: the trail ignores reads anyway
                 self.trail.note(number, operation, result)
         return tuple(results)
 
@@ -673,7 +706,8 @@ class Store:
     ) -> Outcome:
         results = encode((EnvelopeFailure(failure.code, failure.reason, failure.values),))
         remembered = self._refused[client]
-        outcome = remembered[request] = self._outcome(client, body, request, results)
+        outcome = self._outcome(client, body, request, results)
+        remembered[request] = outcome
         if len(remembered) > REFUSED_REMEMBERED_MAX:
             del remembered[next(iter(remembered))]
         return outcome
@@ -704,7 +738,10 @@ def _first_failed(results: tuple[Result, ...]) -> int:
     """The number of the first operation that raised an exception, or 0."""
     if Failure not in map(type, results):
         return 0
-    return next((at for at, one in enumerate(results, 1) if one is failures.INTERNAL), 0)
+    for number, result in enumerate(results, 1):
+        if result is failures.INTERNAL:
+            return number
+    return 0
 
 
 def _stored(outcome: Outcome, *, read_only: bool) -> StoredReply:

@@ -1,0 +1,29 @@
+"""The store's clock, which only log entries move.
+
+All members must get the same results, so the store never reads a real clock. The leader puts a
+timestamp into each entry instead. The time that follows from these is called the *agreed time*.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from dwcp_runtime.wire.log import Batch
+
+
+@dataclass(slots=True)
+class StoreClock:
+    """The time as of the last executed entry. `stamp_ms` never goes back."""
+
+    stamp_ms: int = 0
+    """The agreed time: how long the cluster has run, including the time before any restore."""
+    start_ms: int = 0
+    """The agreed time when this cluster was created. The entries' timestamps count from there."""
+    wall_ms: int = 0
+    """The leader's wall clock. Nobody checks it, so it is only for people to read."""
+
+    def advance(self, batch: Batch) -> None:
+        """Move to the time of the next entry."""
+        # A leader must not turn the time back: expired nonces would be accepted again.
+        self.stamp_ms = max(self.stamp_ms, self.start_ms + batch.stamp_ms)
+        self.wall_ms = batch.wall_ms
