@@ -2,5 +2,6 @@
 
 These modules only define data: structs, their encoding, and the canonical bytes under each
 signature. They do no I/O. The encoding is MessagePack, by msgspec. Each struct spells out its tag,
-so renaming a class never changes the wire format. New fields go last and need a default.
+so renaming a class never changes the wire format. The formats are frozen: read
+docs/design/versions.md before you add a field.
 """

@@ -1,6 +1,7 @@
-"""The gateways' users and roles. They are replicated state, but key operations cannot reach them.
+"""The messages with which gateways read and replace their users and roles.
 
-The members store them as one value that they don't interpret (dwcp_gateway.auth.accounts).
+A gateway serves etcd's API in front of the cluster. The members store the accounts of all gateways
+as one opaque value (dwcp_gateway.auth.accounts). Operations on keys cannot reach that value.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dwcp.wire.signing import Count
 class AccountsGetRequest(Struct, frozen=True, array_like=True, tag="accounts_get"):
     """Ask for the accounts. Their data is left out if the client has this `version` already.
 
-    `serializable` is as in a RangeRequest.
+    With `serializable`, a member that is behind may answer, so the result can be outdated.
     """
 
     version: Count = 0

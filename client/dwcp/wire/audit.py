@@ -1,20 +1,21 @@
 """The rows of the audit trail, and the operations that read and archive them.
 
-An *archive* is a series of *parts*. The members build each part from their own trail, and keep only
-its hash. So an auditor stores the rows, and whoever is a member later still vouches for them.
+The *trail* records who changed what. It has separate *logs* for each client, and drops old rows
+when it is full. To keep the rows, an auditor copies them to an *archive*, one *part* at a time. The
+members build each part and keep only its hash, so that even future members can confirm that it is
+genuine.
 
     auditor                                    members
     ArchivePrepareRequest  ─────────────────>  build the next part, remember it as prepared
     stores the part        <─────────────────
     ArchiveCommitRequest   ─────────────────>  add its hash to the archive
 
-After a crash at any point, the members name only parts that are stored. The commit does not need
-the rows again, so a flood that drops them in between cannot make it fail.
+After a crash at any point, the archive lists only parts that the auditor has stored. The commit
+does not read the rows again, so it succeeds even if the trail has dropped them in the meantime.
 
 The parts form binary hash trees, as in a skew-binary list (Myers 1983): if the two newest trees
 have the same size, the next part becomes their parent. The members keep O(log n) roots. Each hash
-comes with the times and revisions below it, so a question reads only O(log n) parts that it does
-not need.
+comes with the range of times and revisions in its tree, so a search can skip whole trees.
 
 All these operations need the right `audit`.
 """
@@ -43,15 +44,15 @@ ATTEMPTS: Final = 1
 OK: Final = "ok"
 """The outcome of a TrailChange that took effect."""
 SITE_OWNER: Final = b"site:"
-"""Begins an owner that is a site. No client's name has a colon."""
+"""The prefix of an owner that is a site (an organization). No client's name has a colon."""
 EXPIRED: Final = "expired:"
-"""With an owner after it, this stands for the client in the name of a log of expired leases."""
+"""Expired leases are logged under a made-up client name: this prefix and the leases' owner."""
 FORGOTTEN: Final = "forgotten:"
-"""Stands for the client in the name of the log that counts the rows of forgotten logs."""
+"""The made-up client name of a log that shows how much of former clients' logs was deleted."""
 
 
 class Detail(StrEnum):
-    """What a row adds to its operation. Rows are replicated, so their reader writes the words."""
+    """A code for extra information in a row. The program that shows the row turns it into words."""
 
     COMPARISON_FAILED = "comparison-failed"
     TXN_REFUSED = "txn-refused"
@@ -64,9 +65,10 @@ class Detail(StrEnum):
 
 
 class Request(Struct, frozen=True, array_like=True, gc=False):
-    """An envelope: its log entry, its place there, and the names that its client had then.
+    """The request behind some rows: its position in the log, and its sender's name at that time.
 
-    `wall_ms` is only the leader's claim. The names are empty for an expiry and a switch.
+    `wall_ms` is the leader's clock, which nobody checks. `client` and `site` are empty if a lease
+    has expired or the configuration has changed.
     """
 
     index: int
@@ -78,10 +80,11 @@ class Request(Struct, frozen=True, array_like=True, gc=False):
 
 
 class TrailChange(Struct, array_like=True, gc=False):
-    """A row of the audit trail: what operation number `position` of an envelope did to one thing.
+    """A row of the audit trail: one effect of an operation.
 
-    - `revision`: that of the key's change, or else the newest one at that time.
-    - `range_end`: the row is about an interval. If it is OK, `count` keys in it were deleted.
+    - `position`: the number of the operation in its request, from 1.
+    - `revision`: the revision of the change. If no key changed, the newest revision at that time.
+    - `range_end`: set if the row is about a range. With the outcome OK, `count` keys were deleted.
     - `lease`: the lease that was granted or has ended, or that the key has after a put.
     - `owner`: the client or site whose lease has ended.
     - `outcome`: OK, "no_change", "comparison_failed", or the name of a gRPC code.
@@ -111,11 +114,11 @@ class TrailChange(Struct, array_like=True, gc=False):
 Record = tuple[Request, list[TrailChange]]
 Row = tuple[Request, TrailChange]
 Log = tuple[int, str, str]
-"""The kind, the site and the client."""
+"""The name of a log: (kind of rows, site, client)."""
 
 
 def row_order(row: Row) -> tuple[int, int, int, int]:
-    """Sorts the rows of all logs by execution. One vote can end the leases of several owners."""
+    """The sort key that puts the rows of all logs in the order of their execution."""
     request, change = row
     return request.index, request.place, change.position, change.revision
 
@@ -147,7 +150,11 @@ class Gap(Struct, frozen=True, array_like=True):
 
 
 class Cursor(Struct, frozen=True, array_like=True):
-    """The log that began at `start` is read up to `offset`, which is in the block at `block`."""
+    """A reader's position in one log, as byte offsets.
+
+    `start` is the beginning of the log, `block` that of the current block, and `offset` the next
+    byte to read.
+    """
 
     log: Log
     start: Count
@@ -179,7 +186,10 @@ class TrailRequest(Struct, frozen=True, array_like=True, tag="trail"):
 
 
 class TrailPage(Struct, frozen=True, array_like=True, tag="trail"):
-    """`records` is the MessagePack of a list of Record. `span` includes the gaps."""
+    """A page of the trail.
+
+    `records` is the MessagePack of a list of Record. `span` covers both the rows and the gaps.
+    """
 
     records: bytes
     rows: Count
@@ -193,7 +203,7 @@ class TrailPage(Struct, frozen=True, array_like=True, tag="trail"):
 
 
 class PartTree(Struct, frozen=True, array_like=True):
-    """The hash of part `number`, which counts from 1. `parts` and `span` include its children."""
+    """A hash tree whose root is part `number`, from 1. `parts` and `span` cover the whole tree."""
 
     number: Count
     hash: Hash
@@ -228,8 +238,9 @@ class Restore(Struct, frozen=True, array_like=True):
 class Archive(Struct, frozen=True, array_like=True):
     """What the members know of an archive.
 
-    `owner` is a client's name, and `holder` is the client or site towards whose limit it counts.
-    `gaps` does not count rows that were dropped while the archive `is_new`: before its first run.
+    `owner` is the name of the client that may add to it. It counts towards the limit of `holder`,
+    which is that client or its site. `is_new` is true until the first run. Rows that were dropped
+    before that run do not count as `gaps`.
     """
 
     id: ArchiveId
@@ -248,7 +259,7 @@ class Archive(Struct, frozen=True, array_like=True):
         return self.trees[-1].number if self.trees else 0
 
     def hash(self) -> bytes:
-        """Names this state of the archive in a commit."""
+        """The hash by which a commit request identifies this state of the archive."""
         return digest("audit-archive", msgspec.msgpack.encode(self))
 
 
@@ -271,7 +282,7 @@ class ArchivePrepareRequest(Struct, frozen=True, array_like=True, tag="archive_p
 
 
 class ArchivePrepared(Struct, frozen=True, array_like=True, tag="archive_prepare"):
-    """An encoded Part, or nothing if no row is new, and the archive as it is after the commit."""
+    """The next encoded Part, which is empty if no row is new. `archive` already includes it."""
 
     part: bytes
     archive: Archive
@@ -279,14 +290,14 @@ class ArchivePrepared(Struct, frozen=True, array_like=True, tag="archive_prepare
 
 
 class ArchiveCommitRequest(Struct, frozen=True, array_like=True, tag="archive_commit"):
-    """The prepared part is stored. `hash` is that of the prepared Archive."""
+    """Confirm that the prepared part is stored. `hash` is the hash of the prepared Archive."""
 
     id: ArchiveId
     hash: Hash
 
 
 class ArchiveCommitted(Struct, frozen=True, array_like=True, tag="archive_commit"):
-    """The archive now. The receipt of this answer vouches for it without a cluster."""
+    """The archive after a commit. The members' signatures on this answer prove it offline."""
 
     archive: Archive
 

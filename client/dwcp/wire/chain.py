@@ -4,6 +4,9 @@ A log entry is a header and a body. Clients need only headers, to verify a reply
 The leader of the entry's term signs the header (epochs.md: APPEND). Votes name an entry by
 its hash. The hash covers all earlier entries too, so a vote for one entry is a vote for the whole
 log up to there.
+
+A *certificate* is a set of votes from a quorum. An *epoch* is a part of the log with fixed members.
+Within an epoch, each leader has a *term*, which PBFT calls a view.
 """
 
 from __future__ import annotations

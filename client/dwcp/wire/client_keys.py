@@ -1,4 +1,8 @@
-"""Which keys have belonged to the same client, according to the epoch records."""
+"""Finds the earlier public keys of a client whose key has been rotated.
+
+Each epoch record is one version of the cluster's configuration, and lists the clients' names and
+keys.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +12,15 @@ from dwcp.wire.records import EpochRecord
 
 
 def keys_of_client(records: Sequence[EpochRecord], key: bytes) -> set[bytes]:
-    """A key of the newest record, and all keys that rotations have replaced with it.
+    """Return a client's current `key` and all its earlier keys. `records` are sorted oldest first.
 
-    A record without the client ends the search: a name that comes back is another client.
+    The search goes backwards, and stops at a record without the client. If the same name appears
+    before that, it belonged to a different client.
     """
     keys: set[bytes] = set()
     name = None
     for record in reversed(records):
-        # The key goes first, because all names change when a cluster is converted to sites.
+        # Prefer a match by key. All names change when a cluster is opened to several organizations.
         matches = [client for client in record.clients if client.key == key]
         matches += [client for client in record.clients if client.name == name]
         if not matches:

@@ -39,6 +39,6 @@ class Code(IntEnum):
 
 
 ANSWER_DROPPED: Final = Code.DATA_LOSS
-"""The code of an EnvelopeFailure for a repeated envelope whose results were already deleted."""
+"""A repeated request was executed earlier, but its results are no longer stored."""
 SESSION_EVICTED: Final = Code.ABORTED
-"""The code of an EnvelopeFailure for an envelope that lost its session, and was never executed."""
+"""A request was never executed, because the cluster has forgotten its session."""

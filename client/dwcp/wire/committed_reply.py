@@ -1,7 +1,8 @@
-"""COMMITTED: a reply under Crash trust, with the certificate that proves it (epochs.md, Clients).
+"""A reply that carries the proof that its log entry is committed (epochs.md, Clients).
 
-Under Crash trust a client needs only one reply, because the certificate shows that a majority holds
-the entry. Any replica that has executed the entry can send this reply, not only the leader.
+It is used under *Crash trust*, where members may fail but do not lie. A client then needs only one
+reply, with a *certificate*: votes which show that a majority holds the entry. Any replica that has
+executed the entry can send this reply. An *epoch* is a part of the log with fixed members.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Count, Hash, Scope, Verifier
 
 HEADERS_MAX = 2048
-"""More than a checkpoint interval plus the window of entries above it."""
+"""The limit of headers in a proof. It exceeds a checkpoint interval plus the entries in flight."""
 
 
 class Committed(Struct, frozen=True, array_like=True, tag="committed"):
@@ -64,9 +65,9 @@ def proves(record: EpochRecord, scope: Scope, verifier: Verifier, committed: Com
         # The epoch record proves the log only up to its start. A later entry without a certificate
         # could still be replaced by a new leader (Ongaro 2014, section 3.6).
         return not committed.headers and committed.reply.index <= record.start_index
-    return _links_to_certificate(committed, certificate) and _is_certified(
-        record, scope, verifier, certificate
-    )
+    if not _links_to_certificate(committed, certificate):
+        return False
+    return _is_certified(record, scope, verifier, certificate)
 
 
 def _links_to_certificate(committed: Committed, certificate: Certificate) -> bool:
@@ -88,7 +89,7 @@ def _is_certified(
 ) -> bool:
     header = certificate.header
     voters = {vote.member: vote.sig for vote in certificate.votes}
-    # A member's number means another key in another epoch, and no member counts twice.
+    # Votes name members by number, which is valid only in one epoch. No member may count twice.
     if header.epoch != record.epoch or len(voters) != len(certificate.votes):
         return False
     if any(member >= len(record.members) for member in voters):

@@ -7,7 +7,8 @@ record. So a value here can change only with a new cluster version (docs/design/
 A number that a process may tune, such as a timeout or the size of a cache, is defined where it is
 used. So is an encoding: the width and the bounds of a field are part of its type.
 
-A name that ends in PART is a divisor: 8 means an eighth.
+A name that ends in PART is a divisor: 8 means an eighth. Most headings name the module that uses
+the numbers below them, and that module explains their terms.
 """
 
 from typing import Final
@@ -61,12 +62,15 @@ BODY_BYTES_MAX: Final = BATCH_BYTES_MAX + MAX_ENVELOPE_BYTES + 65_536
 WINDOW_INTERVALS: Final = 2
 """The distance between the water marks, in checkpoint intervals (L = 2K in the PBFT paper)."""
 PROPOSED_INTERVALS: Final = 3
-"""A leader waits while the entries above the stable checkpoint have this many intervals' bytes."""
+"""A leader waits if the log after the stable checkpoint is this many checkpoint intervals large."""
 ACCEPTED_INTERVALS: Final = 6
-"""The others accept more, because a checkpoint may become stable at the leader first."""
+"""The same limit for followers. It is higher, as the leader may see a stable checkpoint first."""
 MEMBER_REQUEST_BYTES_MAX: Final = 64 * 1024
 AHEAD_MS: Final = 40_000
-"""How far a proposal may be ahead of a backup's clock, and a clock of the last final entry."""
+"""How far a proposal's time may be ahead of a follower's clock.
+
+It also limits how far a member's clock may run ahead of the last final entry.
+"""
 BEHIND_MS: Final = 20_000
 """How far a proposal may be behind a backup's clock."""
 INHERITED_MS: Final = 2 * AHEAD_MS
@@ -83,17 +87,17 @@ SLOT_VIEWS_MAX: Final = 10_000
 CLIENTS_MAX: Final = 256
 """Each record lists all clients, and many records must fit into one answer."""
 CLIENTS_BYTES_MAX: Final = 96 * 1024
-"""The encoded clients with their rights. Each SEAL repeats the order, and many share a frame."""
+"""The size limit of all clients with their rights. One frame must hold many copies of the list."""
 CLIENT_PREFIXES_MAX: Final = 64
-"""For reading, and again for writing."""
+"""A client may have this many prefixes for reading, and as many for writing."""
 SITE_MEMBERS_MIN: Final = 3
 """Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
 SITES_MAX: Final = 13
-"""Also the limit for the members of all sites together."""
+"""The maximum number of sites (organizations), and also of the members of all sites together."""
 SITE_CLIENTS_MAX: Final = 16
 PREFIXES_MAX: Final = 32
 VALID_MS: Final = 600_000
-"""For how long a site signs an approval or a list, and the admin an order."""
+"""How long a site's or the admin's signature on a change stays valid."""
 MEMBER_BYTES: Final = 16 * 1024**2
 """What each member adds to the quota, so that a site's shares suffice even with small prefixes."""
 QUOTA_PER_PREFIX_BYTE: Final = 2
@@ -102,7 +106,7 @@ CHANGES_AT_ONCE: Final = 10
 CHANGE_EVERY_MS: Final = 3_600_000
 """Each change pauses the cluster and leaves a record, so a site's own changes are limited.
 
-Those of its members and of its clients count separately, so that clients never delay a repair.
+Changes of members and of clients count separately, so that new clients never delay a repair.
 """
 CHANGES_PER_POLICY: Final = 50
 """Invitations and backups contain all these records, and must not outgrow their limits."""
@@ -113,13 +117,13 @@ POLICY_BYTES_MAX: Final = 8192
 
 CHECKPOINT_PART: Final = 64
 CHECKPOINT_BYTES_MAX: Final = 8 * 1024**2
-"""A checkpoint is due after entries of that part of the quota, or of this size."""
+"""A checkpoint is due when new entries reach this size, or 1/CHECKPOINT_PART of the quota."""
 REPLACED_PER_LOG_BYTE: Final = 4
 """Ordinary writes add less history than this for each byte of log."""
 PENDING_KEYS_STEP: Final = 16_384
-"""A checkpoint is due when this many pending keys are gone, so that none has much to save."""
+"""A checkpoint is due after this many keys of large deletes were removed, to keep it small."""
 RANGE_SIZE_MAX: Final = 1024 * 1024
-"""At a checkpoint, only a range with a single record is larger (see `record_size`)."""
+"""A checkpoint splits each larger range, unless it has only one record (see `record_size`)."""
 RECORD_EXTRA_BYTES: Final = 2048
 """What each record adds to a range's size besides its bytes. It limits a range to 512 records."""
 PAGE_RANGES: Final = 32
@@ -145,7 +149,7 @@ ENVELOPE_BUDGET: Final = 70_000
 """After this much work, the remaining operations of an envelope are deferred."""
 ENTRY_BUDGET: Final = 200_000
 SMALL_BUDGET: Final = 256
-"""What each envelope of a client gets once the client has used ENTRY_BUDGET."""
+"""The budget of each further request of a client that has used up ENTRY_BUDGET."""
 
 # --- Costs, in units of work ----------------------------------------------------------------------
 
@@ -170,31 +174,31 @@ SETTINGS_BYTES_PER_UNIT: Final = 64
 SEEKS_PER_COUNT: Final = 4
 """The index finds both ends of a range, and passes a few keys at each."""
 COUNTED_PER_UNIT: Final = 2048
-"""Between the ends, it only adds up numbers."""
+"""Counting this many keys is one unit of work, because the index only adds up stored counts."""
 UNCHARGED_BYTES_MAX: Final = 8192
 """A page charges the meter after this many bytes of keys, because each call takes time."""
 OVERLAP_CHECKS_PER_UNIT: Final = 4
-"""A transaction is checked for keys that it writes twice."""
+"""Checking this many keys of a transaction for duplicate writes is one unit of work."""
 PENDING_LIST_UNITS: Final = 2
 """The cost of counting the keys in one list of a large delete."""
 TRAIL_ROW_UNITS: Final = 4
 """The cost of making and storing a row of the audit trail."""
 TRAIL_RECORD_UNITS: Final = 2
 TRAIL_ROWS_PER_UNIT: Final = 4
-"""Both are for reading the audit trail."""
+"""Reading the audit trail costs TRAIL_RECORD_UNITS per record, and one unit for this many rows."""
 ARCHIVE_CURSORS_PER_UNIT: Final = 4
 
 # --- Reads and answers (store/kv/ranges.py, store/kv/browse.py) -----------------------------------
 
 RESULT_BYTES_MAX: Final = 8 * 1024**2
-"""For one operation."""
+"""The maximum size of one operation's result."""
 ENVELOPE_RESULTS_BYTES: Final = 1024**2
 """Once an envelope's results are larger, its remaining operations are deferred."""
 VERSION_OVERHEAD_BYTES: Final = 64
 """The size of a version in an answer, besides its key and value."""
 LEASE_ID_BYTES: Final = 9
 LAST_CHANGE_BYTES: Final = 64
-"""What one item adds to the size of an answer."""
+"""The sizes that one lease id and one LastChange add to an answer."""
 PAGE_BYTES: Final = 1024**2
 MAX_PAGE_BYTES: Final = 4 * 1024**2
 PREVIEW_BYTES: Final = 512
@@ -207,10 +211,10 @@ READ_HELD_BYTES_MAX: Final = 32 * 1024**2
 SORTED_KEPT_PART: Final = 2
 """A sorted read gives up if the best keys so far take more than this part of that memory."""
 DROPPED_BYTES_PER_BYTE: Final = 16
-"""Values that `keys_only` leaves out are still read. So many of their bytes count as one."""
+"""Values that `keys_only` leaves out are still read, so their size counts, divided by this."""
 TOMBSTONES_MAX: Final = 256
 LATER_EVENTS_MAX: Final = 8192
-"""After that many tombstones, a read of the past looks at up to this many later events instead."""
+"""After TOMBSTONES_MAX deleted keys, a read of the past tries up to this many events instead."""
 BROWSE_BYTES_MAX: Final = 16 * 1024**2
 """An answer ends early once the values that were read for it have this size."""
 HISTORY_KEY_WEIGHT: Final = 8
@@ -229,18 +233,18 @@ SESSION_REPLY_BYTES: Final = 1024 * 1024
 SHORT_REPLY_PART: Final = 8
 """A shortened answer keeps at most this fraction of a session's limit."""
 SESSION_BYTES: Final = 512
-"""What a session counts without its answers."""
+"""The size of a session without its answers, as it counts towards the budget."""
 REPLY_RECORD_BYTES: Final = 200
 """The stored size of an answer without its results."""
 SESSIONS_BUDGET_PART: Final = 8
 SESSIONS_BUDGET_BYTES_MIN: Final = 8 * 1024**2
-"""All sessions together may take that part of the quota, and at least this size."""
+"""All sessions together may take 1/SESSIONS_BUDGET_PART of the quota, and at least this size."""
 SESSIONS_RESERVED_PART: Final = 4
 """This part of all sessions is reserved, in equal shares for each client."""
 REPLIES_KEPT_SIXTEENTHS: Final = 14
 """Once the answers exceed their budget, they are cut to this much of it."""
 REPLIES_KEPT_PART: Final = 2
-"""Each round of that cuts the largest sessions to this part of their size."""
+"""Each round of cutting answers shrinks the largest sessions to this part of their size."""
 
 # --- The quota (store/kv/quota.py, store/sites) ---------------------------------------------------
 
@@ -249,10 +253,10 @@ RECORD_OVERHEAD_BYTES: Final = 80
 TOMBSTONE_BYTES: Final = 160
 """What the deletion of a key adds, besides a third copy of the key."""
 LEASE_BYTES: Final = 512
-"""A lease with the votes of seven members."""
+"""The size of a lease for the quota. It has room for the votes of seven members."""
 FULL_SIXTEENTHS: Final = 15
 RECOVERED_SIXTEENTHS: Final = 14
-"""A store is full from the first share of its quota on, until it is below the second."""
+"""A store is full above FULL_SIXTEENTHS of its quota, until it is down to RECOVERED_SIXTEENTHS."""
 QUOTA_EXCESS_BYTES: Final = 4 * 1024**2
 """History is compacted after each request. Until then, the size may exceed the quota by this much.
 
@@ -261,12 +265,12 @@ That is more than a request's overwrites add, unless they copy large values with
 HISTORY_SIXTEENTHS: Final = 12
 """History may take this much of the room that the data leaves."""
 HISTORY_ROOM_PART: Final = 16
-"""That room counts as at least this part of the quota."""
+"""The room for history counts as at least this part of the quota, even in a full store."""
 SITES_SIXTEENTHS: Final = HISTORY_SIXTEENTHS - 1
 """The share of the quota for the sites' prefixes and history. One sixteenth is for leases."""
 SITE_BURST_PART: Final = 2
 SITE_WINDOW_MS: Final = 5000
-"""A site may add that part of its share of the history at once, and again in each window."""
+"""A site may write 1/SITE_BURST_PART of its share of the history at once, and again per window."""
 USAGE_SLICE_BYTES: Final = 2 * 1024**2
 """An entry counts keys of this size for their prefixes. That is at most 8,192 keys."""
 TURN_MS_MIN: Final = 30_000
@@ -301,16 +305,16 @@ COMPACT_BYTES_MAX: Final = 8 * 1024**2
 
 DELETE_AT_ONCE_KEYS_MAX: Final = 256
 DELETE_AT_ONCE_BYTES_MAX: Final = 4 * 1024**2
-"""A revision only lists the deleted keys beyond these limits."""
+"""A revision removes keys up to these limits at once. Further keys are *pending* until later."""
 PENDING_KEYS_MAX: Final = 1_000_000
-"""Each needs memory: its name, and about 130 bytes."""
+"""Each pending key needs memory: its name, and about 130 bytes."""
 PENDING_KEYS_BYTES_MAX: Final = 128 * 1024**2
-"""The size of all their names."""
+"""The maximum size of the names of all pending keys."""
 PENDING_LIST_KEYS_MAX: Final = 128
 PENDING_LIST_BYTES_MAX: Final = 16 * 1024
 """A list ends once its keys have this size, because finishing one key writes the whole list."""
 COUNTED_LISTS_MAX: Final = 16_384
-"""More than one delete of PENDING_KEYS_MAX short keys has."""
+"""A count reads at most this many lists. That is enough for PENDING_KEYS_MAX short keys."""
 KEY_OVERHEAD_BYTES: Final = 48
 """The size of a pending key or of a gap's edge, besides its length."""
 HIDDEN_PASSED_MAX: Final = 8
@@ -332,7 +336,7 @@ TTL_MAX: Final = 9_000_000_000
 """In seconds. This is etcd's limit."""
 CREDITS_PER_RENEWAL: Final = 2
 CREDITS_PER_VOTE: Final = 32
-"""With these, leases still end after any number of outages."""
+"""Each vote earns a few credits, so that leases still end after outages have used up the rest."""
 RENEWALS_PER_VOTE: Final = 1024
 LEASES_MAX: Final = 131_072
 LEASES_RESERVED_PART: Final = 8
@@ -348,7 +352,7 @@ TRAIL_ATTEMPTS_PART: Final = 128
 TRAIL_ATTEMPTS_BYTES_MAX: Final = 16 * 1024**2
 """Changes and attempts each get a part of the quota, up to a maximum."""
 AUDITED_KEYS_MAX: Final = 1024
-"""For a larger delete, the audit trail has an interval. Its keys could push out all the rest."""
+"""A larger delete is audited as a range, because a row for each key could fill the trail."""
 TRAIL_BLOCK_BYTES: Final = 15 * 1024
 """A block of this size takes no further record. Only a record with one row can be larger."""
 TRAIL_BLOCKS_MIN: Final = 2
@@ -359,10 +363,10 @@ FORMER_LOGS_MAX: Final = 256
 TRAIL_PAGE_BYTES: Final = 768 * 1024
 """After this many bytes, a page ends with the current request."""
 TRAIL_PAGE_BYTES_MAX: Final = 896 * 1024
-"""After this many, it ends within a request. A session can still keep such an answer."""
+"""After this many bytes, a page ends even within a request, so that a session can store it."""
 ARCHIVES_MAX: Final = 64
 HELD_ARCHIVES_MAX: Final = 4
-"""For each client, or with sites for each site."""
+"""The maximum number of archives of one client. In a cluster of sites, it applies to each site."""
 
 # --- Machines and failed steps (store/machine.py, store/failed_steps.py) --------------------------
 
@@ -371,7 +375,7 @@ MACHINE_CHECKSUM_BYTES: Final = 8
 REPORTED_STEPS_MAX: Final = 2048
 FAILED_REQUESTS_MAX: Final = 1024
 FAILED_TASK_PAUSE_MS: Final = 10_000
-"""A housekeeping task that has failed waits this long, or every entry would need reports."""
+"""A failed housekeeping task waits this long. Otherwise it would fail again in every entry."""
 
 # --- The choice of the protocol and the leader (store/modes.py) -----------------------------------
 
@@ -432,7 +436,7 @@ FRONTIER_HEADS_MAX: Final = 64
 IMAGE_BYTES_MAX: Final = 268_435_456
 """The limit of an image, compressed or not: 256 MiB."""
 COMPRESSION_RATIO_MAX: Final = 16
-"""An image is decompressed before its digest is known, so a liar must not get that for free."""
+"""Limits decompression bombs: an image must be decompressed before its digest can be checked."""
 AUTHOR_SESSIONS_MAX: Final = 1024
 """An image keeps this many of an author's newest sessions open."""
 CONTRIBUTION_MAX: Final = 2**62
@@ -440,4 +444,4 @@ CONTRIBUTION_MAX: Final = 2**62
 FRONTIER_VOTES_MAX: Final = 64
 FRONTIER_DOCUMENTS_MAX: Final = 65_536
 QUOTA_BYTES_PER_DOCUMENT: Final = 24 * 1024
-"""Both follow from the documents' share, in which an empty document takes 4 KiB."""
+"""These two limit the number of documents. Even an empty one takes 4 KiB of their space."""

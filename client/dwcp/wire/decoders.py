@@ -53,7 +53,10 @@ def json_decoder_of(shape: Any) -> Callable[[bytes], Any]:
 
 
 def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[[bytes], Any]:
-    """`make` runs at the first call: a command uses few of the decoders that it imports."""
+    """Wrap a decoder so that bad input raises only DecodeError.
+
+    The decoder is built at its first use. This speeds up the start of programs that use only a few.
+    """
     decode: Callable[[bytes], Any] | None = None
 
     def decoded(data: bytes) -> Any:
@@ -64,8 +67,8 @@ def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[
         try:
             return decode(data)
         except RecursionError:
-            # This raises again if our own stack is too full even for a valid message. That is a
-            # fault of this process, and must not become a verdict on the message.
+            # Find out whose fault this is, by decoding the deepest valid message. If that raises
+            # too, our own stack is too full, and we must not call the sender's message invalid.
             msgspec.msgpack.decode(b"\x91" * MESSAGE_DEPTH_MAX + b"\xc0")
             _descend(MESSAGE_DEPTH_MAX)  # from 3.12 on, Python's calls have another limit than C's
             raise msgspec.DecodeError(f"{form} nested too deeply") from None

@@ -3,6 +3,10 @@
 A client signs an envelope with one or more operations. Replicas order envelopes in batches, one
 batch per log entry, and answer with a signed `Reply`. A replica that does not accept an envelope
 answers `BusyReply` or `Rejected`.
+
+A client numbers its envelopes within a *session*, so that a repeated envelope is executed only
+once. An *epoch* is a part of the log with fixed members. Replies name their member by its number
+there.
 """
 
 from __future__ import annotations
@@ -35,17 +39,21 @@ LARGE_REPLY_BYTES: Final = 64 * 1024
 """A reply with larger results is signed and sent alone, and only one member has to send them."""
 
 SAMPLE_MS: Final = 250
-"""After waiting this long in total for the leader alone, a client sends one request to all."""
+"""A client that sends only to the leader also sends a *sample* request to all members at times.
+
+It does so whenever its waits for the leader add up to this time.
+"""
 SAMPLE_EVERY_MIN: Final = 3
-"""Even on slow links, only one request of this many is a sample."""
+"""Even on slow links, at most one request in this many is a sample."""
 
 
 class EnvelopeBody(Struct, frozen=True, array_like=True):
     """The part of an envelope that the client signs: operations, and their place in a session.
 
     The sequence numbers of a session start at 1. `acked` is a sequence number: the client has
-    received all replies up to there, so replicas can forget them. `time_ms` is the agreed time that
-    the members last named. With it, they can tell that an evicted session never executed this.
+    received all replies up to there, so replicas can forget them. `time_ms` is the cluster's time
+    as the client last heard it. If the session was evicted before that time, the members know that
+    this envelope was never executed.
 
     In `users`, a gateway names the user of each operation. Only the audit trail uses them.
     """
@@ -158,8 +166,8 @@ class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
     """The replica will never accept this envelope.
 
     `reason` is a fixed word for programs and `message` explains it to people. A single replica
-    could lie, so a client gives up only if d+1 replicas reject the envelope. If the replica could
-    not decode the envelope, `request` is zero, and clients ignore the answer.
+    could lie, so a client gives up only if more replicas reject the envelope than may be faulty. If
+    the replica could not decode the envelope, `request` is zero, and clients ignore the answer.
     """
 
     request: Hash
@@ -230,7 +238,8 @@ def signed_refusal(
 
 def decode_body(body: bytes) -> EnvelopeBody:
     """Decode a signed envelope body. Raises msgspec.DecodeError, which names the invalid field."""
-    if nests_too_deep((decoded := _decode_body(body)).operations):
+    decoded = _decode_body(body)
+    if nests_too_deep(decoded.operations):
         raise msgspec.DecodeError("MessagePack nested too deeply")
     return decoded
 

@@ -1,7 +1,9 @@
 """The chain of epoch records, which proves who the members are without trusting any replica.
 
-A quorum of each epoch's members certifies the next record. Anyone who trusts one record can
-therefore verify all later ones (epochs.md, Changing members).
+An *epoch* is a part of the log with fixed members and settings, which its *record* lists. The first
+record is the *genesis*. When an epoch ends, its members agree on the next record in a round of
+voting called the *slot*. A quorum signs that record, so anyone who trusts one record can verify all
+later ones (epochs.md, Changing members).
 
 A chain may have gaps. Members, clients, settings, the cluster version and the admin key are an
 epoch's *configuration*. While it stays the same, the same keys certify every record, so any of them
@@ -12,7 +14,7 @@ Stolen keys of removed members could sign a different successor of their old epo
 was offline therefore starts from a fresh anchor: the hash of the current record, signed with the
 admin key. Without an anchor, the chain can be trusted only if no quorum of old keys was stolen.
 
-Pure: no clock, no randomness, no I/O.
+Clients and replicas both use this module. It uses no clock, no randomness and no I/O.
 """
 
 from __future__ import annotations
@@ -51,8 +53,9 @@ SlotPhase = Literal["slot-prepare", "slot-commit"]
 RECENT_MAX: Final = 64
 """A chain keeps this many of the newest records, besides those that changed the configuration."""
 PLAIN_BYTES_MAX: Final = 64 * 1024
+"""A larger file of records is compressed."""
 FILE_BYTES_MAX: Final = 256 * 1024 * 1024
-"""A larger file of records is compressed, and may expand to this size."""
+"""A compressed file of records may expand to at most this size."""
 PAGE_BYTES: Final = 256 * 1024
 
 
@@ -92,9 +95,9 @@ class PackedClient(Struct, frozen=True, array_like=True):
 class PackedRecords(Struct, frozen=True, array_like=True):
     """Epoch records in the form in which they are kept: in logs, files, backups and receipts.
 
-    Each record lists all clients with their rights, although few of them change. Here, `rights` and
-    `clients` have each different value once. `records` have no clients, and `places` says for each
-    record where its clients are.
+    Each record lists all clients with their rights, although few of them change. To save space,
+    `rights` and `clients` store each distinct value once, and `records` are stored without clients.
+    For each record, `places` has the positions of its clients in `clients`.
     """
 
     rights: tuple[ClientRights, ...] = ()
@@ -103,7 +106,7 @@ class PackedRecords(Struct, frozen=True, array_like=True):
     places: tuple[Annotated[tuple[Count, ...], Meta(max_length=CLIENTS_MAX)], ...] = ()
 
     def __post_init__(self) -> None:
-        """Refuse what `of` cannot have made. The decoder turns ValueError into its own error."""
+        """Refuse inconsistent data. The decoder turns the ValueError into its own error."""
         used_rights = {client.rights_place for client in self.clients}
         used_clients = {place for places in self.places for place in places}
         if (
@@ -208,7 +211,7 @@ class RecordsFile(Struct, frozen=True, array_like=True, tag="records"):
 
     records: PackedRecords = PackedRecords()
     compressed: bytes = b""
-    """In place of many records: a file with them, compressed with zlib."""
+    """If this is set, `records` is empty, and this is the real file compressed with zlib."""
 
 
 _decode_file: Callable[[bytes], RecordsFile] = canonical_decoder_of(RecordsFile)
@@ -220,7 +223,7 @@ def records_file(certified: Iterable[CertifiedRecord]) -> bytes:
     plain = msgspec.msgpack.encode(RecordsFile(PackedRecords.of(certified)))
     if len(plain) <= PLAIN_BYTES_MAX:
         return plain
-    # Each record repeats all members, and the file must fit into a Secret.
+    # Each record repeats all members, and the file must fit into a Kubernetes Secret.
     return msgspec.msgpack.encode(RecordsFile(compressed=zlib.compress(plain)))
 
 
@@ -251,8 +254,9 @@ def variable_bytes(certified: CertifiedRecord) -> int:
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
-    # The settings and the version decide what entries do. If they were left out, a chain could hide
-    # that a rule was lifted for a while, and old keys could sign other rules for the true log.
+    # The settings and the version belong here, because they affect the results of entries. Without
+    # them, a chain with gaps could hide that a rule was lifted for a while. Stolen old keys could
+    # also pair the real log with other settings.
     owners = record.admin, record.encoded_sites
     return (record.members, record.clients, *owners, record.encoded_settings, record.version)
 
@@ -296,7 +300,7 @@ def successor_fault(
     # records).
     if record.configuration != _configuration_digest(previous, record):
         return f"record {record.epoch} needs a record after {previous.epoch} that is missing"
-    # The trust never changes. With another one, old keys could give the true log other outcomes.
+    # `trust` must never change. Otherwise stolen old keys could give the real log other results.
     if (record.cluster_id, record.trust) != (genesis.cluster_id, genesis.trust):
         return f"record {record.epoch} belongs to another cluster"
     if (fault := admin_fault(genesis, previous, record, verifier)) is not None:
@@ -377,7 +381,7 @@ class RecordChain:
         return self._records
 
     def at(self, epoch: int) -> EpochRecord | None:
-        """A record with the members, clients and admin key of an epoch. None for a future epoch."""
+        """A record with the configuration of this epoch, or None for a future epoch."""
         if epoch >= self.current.epoch:
             return self.current if epoch == self.current.epoch else None
         return self._records[self._position(epoch)] if epoch >= 0 else None
@@ -388,7 +392,7 @@ class RecordChain:
         return record if record is not None and record.epoch == epoch else None
 
     def after(self, epoch: int, count: int) -> tuple[CertifiedRecord, ...]:
-        """The first `count` records that are kept of the epochs after `epoch`."""
+        """Return up to `count` of the kept records that follow `epoch`."""
         first = self._position(max(0, epoch))
         return tuple(self.certified[first : first + count])
 
@@ -398,8 +402,8 @@ class RecordChain:
     def record_for_proof(self, epoch: int, shown: bytes) -> EpochRecord | None:
         """The record under which to check a proof that a member lied in this epoch, or None.
 
-        If the chain lacks it, the encoded record that came with the proof is used. It needs no
-        certificate, only the true members: the liar's signatures cover its hash.
+        If the chain lacks the record, `shown` is used, which came with the proof. It must have the
+        right configuration. It needs no certificate, because the liar's signatures cover its hash.
         """
         if (known := self.record(epoch)) is not None:
             return known
@@ -418,9 +422,10 @@ class RecordChain:
         """The records that are needed to verify the newest one, which comes last."""
         pairs = zip(self._records, self.certified, strict=False)
         return [
-            one
-            for before, one in pairs
-            if one.record is self.current or _configuration(one.record) != _configuration(before)
+            certified
+            for before, certified in pairs
+            if certified.record is self.current
+            or _configuration(certified.record) != _configuration(before)
         ]
 
     def extend(self, certified: Iterable[CertifiedRecord]) -> str | None:
@@ -430,7 +435,7 @@ class RecordChain:
         """
         before = self.current
         fault = self._insert_valid(certified)
-        # Only once, because pruning looks at every record.
+        # Prune once at the end, because pruning looks at every record.
         if self.current is not before and not self._keeps_all:
             self.prune(RECENT_MAX)
         return fault
@@ -454,9 +459,9 @@ class RecordChain:
         position = self._position(certified.record.epoch)
         following = self._records[position + 1]
         is_last = following.epoch == record.epoch + 1
-        if (is_last and following.previous != record.hash()) or (
-            record.start_index > following.start_index or not self._has_configuration_of(record)
-        ):
+        breaks_hash_chain = is_last and following.previous != record.hash()
+        starts_too_late = record.start_index > following.start_index
+        if breaks_hash_chain or starts_too_late or not self._has_configuration_of(record):
             return f"record {record.epoch} does not lead to record {following.epoch}"
         return successor_fault(self.genesis, self._records[position], certified, self._verifier)
 

@@ -2,6 +2,10 @@
 
 The replica sends a random nonce and its public key. The client signs both. A signature is therefore
 valid only for one connection to one replica.
+
+This module also has the small unsigned messages that follow on the connection. A *note* goes to the
+replica, and a *notice* comes from it. Some are only for *gateways*, the clients that serve etcd's
+API.
 """
 
 from __future__ import annotations
@@ -23,8 +27,8 @@ _Url = Annotated[str, Meta(max_length=300)]
 class ServerHello(Struct, frozen=True, omit_defaults=True):
     """A replica's first frame: a random nonce, its public key, and the newest epoch that it knows.
 
-    With `traces`, the replica accepts TraceNote. `stamp_ms` is a recent agreed time, which a client
-    needs to open a session.
+    An epoch is one version of the cluster's configuration. With `traces`, the replica accepts
+    TraceNote. `stamp_ms` is the cluster's recent time, which a client needs to open a session.
     """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
@@ -86,7 +90,10 @@ class GatewayNote(Struct, frozen=True, array_like=True, tag="gateway"):
 
 
 class GatewayNotice(Struct, frozen=True, array_like=True, tag="gateways"):
-    """Whether a replica can commit, and its gateways that have the same client key and group."""
+    """Tells a gateway whether the replica can commit, and which other gateways are connected.
+
+    `urls` lists only the gateways with the same client key and group as the receiver.
+    """
 
     has_leader: bool
     urls: Annotated[frozenset[_Url], Meta(max_length=GATEWAYS_LISTED_MAX)]

@@ -1,4 +1,10 @@
-"""Operations on the store and their results. The field names are those of etcd v3 (rpc.proto)."""
+"""The operations that can be sent to the store, and their results.
+
+Clients send operations in an *envelope*, a signed request (envelope.py), and get one result for
+each. The requests come first in this module, then the results. If etcd v3 has the same operation,
+the field names are those of its rpc.proto. As in etcd, a *revision* numbers the changes of the
+whole store.
+"""
 
 from __future__ import annotations
 
@@ -386,7 +392,10 @@ class RangeResponse(Struct, frozen=True, array_like=True, tag="range"):
 
 
 class PageResponse(Struct, frozen=True, array_like=True, tag="page"):
-    """`kvs` is the MessagePack of `length` KeyValue. The range goes on at `next_key`, if any."""
+    """A page of a range. If `next_key` is not empty, the next page begins there.
+
+    `kvs` is the MessagePack of a list of KeyValue, which has `length` items.
+    """
 
     kvs: bytes
     length: Count
@@ -444,7 +453,7 @@ class LastChange(Struct, frozen=True, array_like=True):
 
 
 class LastChangesResponse(Struct, frozen=True, array_like=True, tag="last_changes"):
-    """A change for each key. If the values are large, only for the first keys, and at least one."""
+    """The last change of each key, in order. With large values, it may end after the first keys."""
 
     changes: tuple[LastChange, ...] = ()
 
@@ -684,11 +693,9 @@ def reads_only(operation: Operation) -> bool:
     """True if the operation can never change anything, and so needs no log entry."""
     if type(operation) is TxnRequest:
         return all(map(reads_only, operation.success)) and all(map(reads_only, operation.failure))
-    return (
-        operation.action == "GET"
-        if type(operation) is AlarmRequest
-        else type(operation) in READ_KINDS
-    )
+    if type(operation) is AlarmRequest:
+        return operation.action == "GET"
+    return type(operation) in READ_KINDS
 
 
 def nests_too_deep(operations: Iterable[Operation]) -> bool:
@@ -697,7 +704,7 @@ def nests_too_deep(operations: Iterable[Operation]) -> bool:
         level = [operation for operation in operations if type(operation) is TxnRequest]
         if not level:
             return False
-        operations = [item for txn in level for item in (*txn.success, *txn.failure)]
+        operations = [nested for txn in level for nested in (*txn.success, *txn.failure)]
     return True
 
 

@@ -19,11 +19,11 @@ from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nes
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 SMALL_RESULTS_BYTES: Final = 4096
-"""Every member sends results up to this size. That costs little, and no member is waited for."""
+"""Every member sends results up to this size in full, so the client depends on no single one."""
 
 
 Read = KeyOperation
-"""Members refuse a query unless each operation `reads_only`."""
+"""An operation in a query. Members refuse the query unless `reads_only` is true for each."""
 
 
 class QueryBody(Struct, frozen=True, array_like=True):
@@ -40,8 +40,8 @@ class QueryBody(Struct, frozen=True, array_like=True):
 class Query(Struct, frozen=True, array_like=True, tag="query"):
     """A signed query. `body` is the MessagePack of a QueryBody, exactly as it was signed.
 
-    With `hash_only`, a WebSocket leaves out large results. It is not signed, so one signature
-    serves for all members.
+    `hash_only` asks a member to send only the hash of large results over a WebSocket. This flag is
+    not signed, so the client can vary it between members without signing again.
     """
 
     client: PublicKey
@@ -59,10 +59,11 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
 
     `results` is the MessagePack of a tuple of Result. Two replies match if `request`, `revision`
     and `results` are equal. `index` is the last entry that the replica executed. It is signed but
-    not compared, because entries without writes increase it as well. Neither is `age_s`, the whole
-    seconds since the replica executed that entry.
+    not compared, because entries without writes increase it as well. `age_s` is the time since the
+    replica executed that entry, in whole seconds. It is not compared either.
 
-    `hash` is the `results_hash` of large results. The signature is valid with and without them.
+    `hash` is the `results_hash` of large results. The signature covers only that hash, so it stays
+    valid if the results are left out.
     """
 
     request: Hash
@@ -90,8 +91,8 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
 def may_be_old(operations: Sequence[Operation]) -> bool:
     """True if all operations are serializable reads, which a replica that is behind may answer.
 
-    As in etcd, this includes a transaction whose ranges are all serializable. One that only
-    compares has not asked for old data.
+    As in etcd, this includes a transaction whose ranges are all serializable. It does not include a
+    transaction that has only comparisons.
     """
     for operation in operations:
         if type(operation) is TxnRequest:
@@ -122,6 +123,7 @@ def query_reply_signing_bytes(scope: Scope, reply: QueryReply, hashed: bytes = b
 
 def decode_query_body(body: bytes) -> QueryBody:
     """Decode a signed query body. Raises msgspec.DecodeError, which names the invalid field."""
-    if nests_too_deep((decoded := _decode_body(body)).operations):
+    decoded = _decode_body(body)
+    if nests_too_deep(decoded.operations):
         raise msgspec.DecodeError("MessagePack nested too deeply")
     return decoded

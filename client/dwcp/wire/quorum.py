@@ -1,4 +1,7 @@
-"""Quorum sizes, and what f+1 members agree on. All other code uses these functions.
+"""How many members must agree. Clients and replicas take all quorum sizes from this module.
+
+Under *Crash* trust, members may fail but never lie, and a quorum is a majority. Under *Byzantine*
+trust, some members may also lie:
 
     members             4  5  6  7  8  9  10  11  12  13
     may lie (f)         1  1  1  2  2  2   3   3   3   4
@@ -32,9 +35,10 @@ def size_problem(n: int, trust: str = "Byzantine") -> str | None:
 def faults(n: int) -> int:
     """f, the number of members that may lie: (n - 1) / 3, rounded down.
 
-    Castro and Liskov 1999, §2. n is 0 for a site that has yet to find its cluster.
+    See Castro and Liskov 1999, §2. n may be 0 while the members are not known yet.
     """
-    # Three members remain if one of four sites is evicted. One may still lie, so all must vote.
+    # Three members remain if four organizations evict one of them. One of the three may still lie,
+    # so f stays 1, and a quorum needs all three.
     return 1 if n == 3 else max(0, n - 1) // 3
 
 
@@ -66,7 +70,7 @@ def down_max(n: int, trust: str = "Byzantine") -> int:
 
 
 def faulty_max(n: int, trust: str = "Byzantine") -> int:
-    """The number of members that may lie or be down. Among more than these, one works.
+    """The number of members that may lie or be down. Any larger group has a working member.
 
     This is d, except for three members with Byzantine trust.
     """
@@ -82,7 +86,7 @@ def agreed_values(claims: Iterable[T], f: int) -> list[T]:
 
 
 def agreed_highest(claims: Iterable[T], f: int, default: T) -> T:
-    """The highest value that more than f members reach, or `default` if too few claim one.
+    """The (f+1)-th highest claim, or `default` if there are not that many claims.
 
     Liars cannot raise it above the claims of all honest members. Pass one claim for each member.
     """

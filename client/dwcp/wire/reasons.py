@@ -1,7 +1,7 @@
-"""Why an operation or a request has failed, and the sentence that tells a person.
+"""The reasons why an operation or a request can fail, and the error message for each.
 
 Members sign results and keep them in sessions, so every byte must be equal on all of them. A
-failure therefore has only a reason and its values. Whoever shows it writes the sentence.
+failure therefore has only a reason and its values. The client turns them into a sentence.
 
 Any release may reword a sentence, except for those of etcd. A reason and the order of its values
 are part of the cluster version (docs/design/versions.md).

@@ -1,4 +1,8 @@
-"""The file that proves a write: its envelope, the members' signatures, and who the members were.
+"""The format of a receipt: a file that proves offline that the cluster has executed a write.
+
+It contains the client's signed request (the *envelope*), the results, and the members' signatures
+on them. It also has the *epoch records*, which prove who the members were, from the first
+(*genesis*) on.
 
 docs/reference/receipts.md describes the format. People keep receipts for years, so a change to any
 struct in them needs a new version. A hash or a signature covers every field.
@@ -23,7 +27,7 @@ FIRST_LINE: Final = MAGIC + b"2\n"
 
 
 class ReplySignature(Struct, frozen=True, array_like=True):
-    """The fields in which matching replies differ. `shared` has those of a SharedReply."""
+    """One member's signature. If it covers several replies, `shared` has the salt and digests."""
 
     epoch: Count
     member: Count
@@ -32,7 +36,7 @@ class ReplySignature(Struct, frozen=True, array_like=True):
 
 
 class ReceiptFile(Struct, frozen=True, array_like=True):
-    """What follows FIRST_LINE. The last record decides whose signatures count."""
+    """The content after FIRST_LINE. The last epoch record decides whose signatures count."""
 
     genesis: EpochRecord
     records: PackedRecords
@@ -59,8 +63,10 @@ def make_receipt(
 
     `earlier` has the records, by epoch, that the chain may have dropped since a reply arrived.
     """
-    known = {**earlier, **{one.record.epoch: one for one in chain.certified}}
-    epochs = {one.record.epoch for one in chain.shortest()} | {one.epoch for one in replies}
+    known = dict(earlier)
+    known.update((certified.record.epoch, certified) for certified in chain.certified)
+    epochs = {certified.record.epoch for certified in chain.shortest()}
+    epochs.update(reply.epoch for reply in replies)
     records = PackedRecords.of(known[epoch] for epoch in sorted(epochs - {0}))
     answer = (replies[0].index, replies[0].revision, replies[0].results)
     file = ReceiptFile(chain.genesis, records, envelope, *answer, tuple(map(_signature, replies)))

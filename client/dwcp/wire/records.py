@@ -1,5 +1,9 @@
 """Epoch records: the members of an epoch with their keys, the protocol, and the settings.
 
+An *epoch* is a part of the log in which all of these stay the same. Clients and replicas use its
+record to check signatures. Changes are ordered with the *admin* key. If several organizations
+(*sites*) run the cluster, their common *policy* replaces that key (sites.py).
+
 Genesis is epoch record 0. The admin and all members sign it when the cluster is created, and it
 never changes (epochs.md, Bootstrapping).
 """
@@ -43,7 +47,7 @@ Mode = Literal["Datacenter", "Hybrid", "Internet"]
 Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$")]
 """A DNS label, like names in Kubernetes."""
 ClientName = Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
-"""A name, or with sites NAME.SITE."""
+"""A client's name. In a cluster of sites, it has the form NAME.SITE."""
 EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
 """Settings travel as bytes, so that code that lacks some of them computes the same hashes."""
 
@@ -142,7 +146,7 @@ def machine_change_problem(old: MachineSetting | None, new: MachineSetting | Non
 
 
 class Settings(Struct, frozen=True):
-    """What all members must share. The resource and a policy take their defaults from here.
+    """The settings that all members share. Manifests and policies take their defaults from here.
 
     - `checkpoint_interval` is a number of log entries.
     - `modes` says how links are measured and how the mode is chosen.
@@ -169,7 +173,7 @@ class Settings(Struct, frozen=True):
 
     @property
     def has_retention(self) -> bool:
-        """True if the user has chosen which history to keep. If not, the room decides."""
+        """True if the user has chosen which history to keep. Otherwise the free space decides."""
         return self.keep_all or self.keep_ms > 0 or self.keep_revisions > 0
 
     def encoded(self, version: int = CLUSTER_VERSION) -> bytes:
@@ -193,8 +197,9 @@ decode_settings: Callable[[bytes], Settings] = lru_cache(maxsize=64)(decoder_of(
 def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
     """Why these bytes are not settings of this cluster version, or None if they are.
 
-    Older and newer code agree on every version that both support. An unknown setting is refused
-    whether or not the stack is deep enough to skip it. Only clients meet a later version.
+    Older and newer code agree on every version that both support, because both refuse unknown
+    settings. A version above CLUSTER_VERSION may have unknown settings. Only clients get that far,
+    because a member stops at a version that it does not support.
     """
     with suppress(msgspec.DecodeError):
         if decode_settings(data).encoded(version) == data or version > CLUSTER_VERSION:
@@ -237,7 +242,8 @@ class EpochRecord(Struct, frozen=True, array_like=True):
     - `leader` leads term 1.
     - `previous` is the hash of the record before. It is zero in genesis, or names the Origin if the
       cluster was created from a backup.
-    - `seals` is the digest of the SEALs from which this record was computed, or zero in genesis.
+    - `seals` is the digest of the SEAL messages with which the members ended the previous epoch. It
+      is zero in genesis.
     - `barred` are members that were proven to have lied as leaders, and the other members of their
       sites. They never lead in this epoch.
     - `configuration` is a digest of all changes of members, clients, settings, version and admin
@@ -295,12 +301,16 @@ class EpochRecord(Struct, frozen=True, array_like=True):
         n = len(self.members)
         if not self.barred:
             return (self.leader + view - 1) % n
-        eligible = [m for k in range(n) if (m := (self.leader + k) % n) not in self.barred]
+        rotation = [(self.leader + offset) % n for offset in range(n)]
+        eligible = [member for member in rotation if member not in self.barred]
         return eligible[(view - 1) % len(eligible)]
 
     def member_with(self, identity: bytes) -> int | None:
         """The number of the member with this key, or None."""
-        return next((i for i, m in enumerate(self.members) if m.identity == identity), None)
+        for number, member in enumerate(self.members):
+            if member.identity == identity:
+                return number
+        return None
 
     def has_client(self, key: bytes) -> bool:
         """True if this key belongs to a client of this epoch."""
@@ -308,7 +318,10 @@ class EpochRecord(Struct, frozen=True, array_like=True):
 
     def member_named(self, name: str) -> int | None:
         """The number of the member with this name, or None."""
-        return next((i for i, m in enumerate(self.members) if m.name == name), None)
+        for number, member in enumerate(self.members):
+            if member.name == name:
+                return number
+        return None
 
 
 class Origin(Struct, frozen=True, array_like=True):
@@ -324,7 +337,7 @@ class Origin(Struct, frozen=True, array_like=True):
       history, which the members still have to delete. `documents_bytes` is the documents' size.
     - `loss` says which data may be lost, as confirmed by the admin after a loss of the quorum.
       Otherwise it is empty.
-    - `machine` has executed the last command, if there was any.
+    - `machine` is the user's state machine that executed the last command, if there was one.
     - `append_only` has the prefixes that were append-only at `index`.
     - `commands_skipped_from` is the first entry whose commands to the machine were left out.
     """
@@ -401,7 +414,8 @@ _decode_genesis: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedG
 def has_other_format(genesis: bytes) -> bool:
     """True for a stored genesis of another state format, whatever its fields are."""
     # In every format, the cluster id is the first binary value of 16 bytes.
-    cluster_id = genesis.partition(b"\xc4\x10")[2][:CLUSTER_ID_BYTES]
+    _, _, after_marker = genesis.partition(b"\xc4\x10")
+    cluster_id = after_marker[:CLUSTER_ID_BYTES]
     formats = (number for number in range(256) if start_hash(cluster_id, number) in genesis)
     return next(formats, STATE_FORMAT) != STATE_FORMAT
 
@@ -451,7 +465,9 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
     if record.start_hash != start_hash(record.cluster_id):
         return "the genesis record's start hash does not match its cluster id"
     # With one key for two members, its holder would have two votes in every quorum.
-    if len({m.name for m in record.members}) != n or len({m.identity for m in record.members}) != n:
+    names = {member.name for member in record.members}
+    identities = {member.identity for member in record.members}
+    if len(names) != n or len(identities) != n:
         return "two members of the genesis record share a name or a key"
     has_three_sites = record.has_sites and n == SITE_MEMBERS_MIN
     if not has_three_sites and (problem := size_problem(n, record.trust)):

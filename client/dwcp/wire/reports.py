@@ -1,8 +1,11 @@
 """The operations with which members report through the log, and requests for another leader.
 
-Every replica sees the same reports at the same point of the log, and draws the same conclusions. A
-report is the only operation in its envelope, in session 0, and the member signs it with its
-identity key. It is ordered like a client's request, so a primary cannot ignore it for long.
+Members report facts that only they can observe, such as their network, their disk or the expiry of
+a lease. Every replica sees the same reports at the same point of the log, and draws the same
+conclusions.
+
+A member sends each report alone in an *envelope*, a request that it signs with its identity key.
+The envelope is ordered like a client's, so a leader cannot ignore it for long.
 
 Clients send no reports. They are in this package because an envelope can contain any `Operation`.
 """
@@ -19,7 +22,7 @@ from dwcp.wire.signing import Count, PublicKey
 Microseconds = Annotated[int, Meta(ge=0, le=3_600_000_000)]
 
 Renewal = tuple[Count, Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]]
-"""Its number, and the id of its lease."""
+"""One renewal of a lease: (the renewal's number, the lease's id)."""
 Renewals = Annotated[tuple[Renewal, ...], Meta(max_length=RENEWALS_PER_VOTE)]
 
 
@@ -68,8 +71,9 @@ class LeaseVote(Struct, frozen=True, array_like=True, tag="lease_vote"):
     later renewal voids it.
 
     - `sequence` must be higher than in the member's last vote.
-    - `first` is the sequence of its first vote since it gave all leases their full time again,
-      which was `running_ms` ago. Its earlier votes no longer count.
+    - `first` is the sequence number of the member's first vote since it restarted its lease timers,
+      as it does after an outage. Its earlier votes no longer count.
+    - `running_ms` is the time since that restart.
     - `expired`: the renewals after which the whole time to live has passed.
     - `halfway`: those after which half of it has passed. They only limit the remaining time that
       is reported to clients.
@@ -104,7 +108,7 @@ class FailureReported(Struct, frozen=True, array_like=True, tag="failure_reporte
 class DiskReport(Struct, frozen=True, array_like=True, tag="disk_report"):
     """What a member says about its disk. It replaces a report with a lower `sequence`.
 
-    - `is_low`: it should take no more data.
+    - `is_low`: the member is too low on space to take more data.
     - `wants_turn`: it waits for its turn to defragment, or is using it.
     - `defragmented`: the number of the last DefragmentRequest that it has dealt with.
     - `file_bytes`: the size of its state's file.

@@ -1,4 +1,8 @@
-"""A client's rights. The manifest sets them, and each epoch record lists them beside the key."""
+"""The rights of a client: which key prefixes it may read and write, and its special roles.
+
+Users set them in the cluster's manifest. The members keep them beside the client's public key, and
+check them for every operation.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Replies that share one signature. Those of one session are sent in one frame.
+"""Lets a replica sign many replies at once, because signing each of them is expensive.
 
 A replica signs the list of the replies' digests. Each reply includes that list. A client can
 therefore verify one reply, or use it as evidence, without the others. Clients ask for this form
@@ -45,9 +45,18 @@ def sign_together(
     sig = signer.sign(_signing_bytes(scope, digests))
     return [
         SharedReply(
-            r.request, r.index, r.revision, r.results, r.epoch, r.view, r.member, sig, salt, digests
+            reply.request,
+            reply.index,
+            reply.revision,
+            reply.results,
+            reply.epoch,
+            reply.view,
+            reply.member,
+            sig,
+            salt,
+            digests,
         )
-        for r, salt in salted
+        for reply, salt in salted
     ]
 
 

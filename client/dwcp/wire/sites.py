@@ -1,7 +1,12 @@
 """A cluster of several sites: its policy, and what each site signs (docs/design/sites.md).
 
-The policy replaces the admin key. Sites with a quorum of the members change it together, and each
-site lists its own members and clients. Epoch records keep all this.
+A *site* is one of several organizations that run a cluster together, without a common
+administrator. Their *policy* names the sites, the quotas and the settings. Changing it needs the
+approval of sites that together run a quorum of the members. Each site signs a list of its own
+members and clients.
+
+The policy and the lists are stored in each *epoch record*, the cluster's configuration for one part
+of the log. The first such record is the *genesis*.
 """
 
 from __future__ import annotations
@@ -57,7 +62,7 @@ from dwcp.wire.signing import (
 )
 
 NAMESPACE: Final = "sites"
-"""The namespace in a genesis that sites create together. Each may really use another."""
+"""The namespace in a genesis that sites create together. Their real namespaces may differ."""
 
 
 class Site(Struct, frozen=True, omit_defaults=True):
@@ -80,11 +85,11 @@ class Prefix(Struct, frozen=True, omit_defaults=True):
 class Policy(Struct, frozen=True, omit_defaults=True):
     """What the sites agree on. Defaults are not encoded, so they must never change.
 
-    - `allow_veto`, `allow_dominant_site`: one site may be able to stop the cluster, or also to
-      forge answers.
+    - `allow_veto`: accept that one site has enough members to stop the cluster.
+    - `allow_dominant_site`: accept that one site has enough members to forge answers.
     - `encoded_settings`: the cluster's settings, except for the quota.
-    - `founder`: the site that has the cluster already, if it grows out of a single operator's.
-    - `origin`: the hash of the Origin, if the sites found the cluster from a backup.
+    - `founder`: the site that ran the cluster alone before the others joined, if there is one.
+    - `origin`: the hash of the Origin, if the sites create the cluster from a backup.
     """
 
     version: Annotated[int, Meta(ge=1, le=2**31)]
@@ -92,8 +97,8 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=PREFIXES_MAX)]
     allow_veto: bool = False
     allow_dominant_site: bool = False
-    # With a factory, it is always encoded. msgspec omits only the default's own object, and not
-    # equal bytes, so one policy would have several encodings and hashes.
+    # The factory makes msgspec always encode this field. It would omit a plain default only for the
+    # identical object, and not for equal bytes. One policy could then have two hashes.
     encoded_settings: EncodedSettings = field(default_factory=DEFAULTS.encoded)
     founder: Name | None = None
     origin: Hash | None = None
@@ -131,8 +136,8 @@ class Policy(Struct, frozen=True, omit_defaults=True):
 class SiteStatement(Struct, frozen=True, kw_only=True):
     """Something that a site signs about the policy with the hash `policy`.
 
-    It names no epoch, or a site could cancel its own eviction by starting new ones. It counts until
-    the agreed time `expires_ms`.
+    It is valid until the cluster's time reaches `expires_ms`. It is not tied to an epoch, because a
+    site could then cancel its own eviction by starting a new epoch.
     """
 
     site: Name
@@ -141,7 +146,7 @@ class SiteStatement(Struct, frozen=True, kw_only=True):
     sig: Signature = bytes(64)
 
     def signing_bytes(self, genesis: bytes) -> bytes:
-        """The bytes to sign. `genesis` is its hash, or zero while the sites found the cluster."""
+        """The bytes to sign. `genesis` is the genesis hash, or zero before the cluster exists."""
         unsigned = msgspec.msgpack.encode(msgspec.structs.replace(self, sig=bytes(64)))
         return Scope(genesis, ZERO_HASH).signing_bytes("site-statement", unsigned)
 
@@ -161,15 +166,17 @@ class Approval(SiteStatement, frozen=True, kw_only=True, tag="approval"):
 
 
 class SiteMember(Struct, frozen=True, array_like=True):
-    """A member, and the `proof` of its Identity. That covers its name, and so its site."""
+    """A member, with its own signature over its name and keys. The name includes its site."""
 
     member: Member
     proof: Signature
 
     def claim(self) -> bytes:
         """The bytes that `proof` covers."""
-        one = self.member
-        return Identity(one.name, one.identity, one.certificate, self.proof, ZERO_HASH).claim()
+        member = self.member
+        return Identity(
+            member.name, member.identity, member.certificate, self.proof, ZERO_HASH
+        ).claim()
 
 
 class SiteClient(Struct, frozen=True, array_like=True):
@@ -192,11 +199,11 @@ class SiteList(SiteStatement, frozen=True, kw_only=True, tag="site-list"):
 class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
     """A complete change, which anybody may put together and send to the members.
 
-    - By one site: the current policy, no approvals, and the site's new list.
-    - Of the policy: the approvals, and in the policy's order a list of each site that is new, or
-      has another key or number of members.
-    - The first policy of an existing cluster: the admin key signs the founder's approval, and an
-      `admin_change` to NO_ADMIN.
+    - To change one site's list, it has the current policy, no approvals, and the new list.
+    - To change the policy, it has the sites' approvals. It also has a list for each site that is
+      new, or whose key or number of members changes. The lists are in the policy's order.
+    - To give an existing cluster its first policy, the admin key signs the founder's approval, and
+      an `admin_change` to NO_ADMIN.
     """
 
     policy: Policy
@@ -207,20 +214,22 @@ class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
     @property
     def expires_ms(self) -> int:
         """The agreed time at which the first of its signatures expires."""
-        return min((one.expires_ms for one in (*self.approvals, *self.lists)), default=0)
+        return min(
+            (statement.expires_ms for statement in (*self.approvals, *self.lists)), default=0
+        )
 
     @property
     def is_learning(self) -> bool:
-        """True if it only admits learners."""
-        return any(one.is_learning for one in self.lists)
+        """True if the new members may only fetch data, and do not vote yet."""
+        return any(site_list.is_learning for site_list in self.lists)
 
 
 class Sites(Struct, frozen=True, omit_defaults=True):
     """The sites in an epoch record: the policy, who approved it, and each site's list.
 
-    `rested_ms` is the agreed time at which a site may make its full number of changes again.
-    `changes` counts those that it has made under this policy. Both have one entry for its members,
-    and one for its clients.
+    Two fields limit how often a site changes its list. `rested_ms` is the time at which its
+    allowance of changes is full again. `changes` counts its changes under this policy. Both have
+    two entries for each site: one for members, and one for clients.
     """
 
     policy: Policy
@@ -231,17 +240,17 @@ class Sites(Struct, frozen=True, omit_defaults=True):
 
     def list_of(self, site: str) -> SiteList | None:
         """The list of the site with this name, or None."""
-        return next((one for one in self.lists if one.site == site), None)
+        return next((site_list for site_list in self.lists if site_list.site == site), None)
 
     def owners(self) -> Iterator[tuple[bytes, str]]:
         """The key of each member and client, with the name of its site."""
-        for one in self.lists:
-            yield from ((listed.member.identity, one.site) for listed in one.members)
-            yield from ((client.key, one.site) for client in one.clients)
+        for site_list in self.lists:
+            yield from ((listed.member.identity, site_list.site) for listed in site_list.members)
+            yield from ((client.key, site_list.site) for client in site_list.clients)
 
     def members(self) -> tuple[Member, ...]:
         """The members of an epoch record."""
-        return tuple(listed.member for one in self.lists for listed in one.members)
+        return tuple(listed.member for site_list in self.lists for listed in site_list.members)
 
     def record_fields(self) -> dict[str, Any]:
         """The fields of an epoch record that follow from the sites."""
@@ -292,7 +301,10 @@ def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
 def owner_key(record: EpochRecord, member: bytes) -> bytes:
     """The key that manages the member with this identity: its site's, or the admin key."""
     sites = sites_of(record)
-    site = sites and sites.policy.site(dict(sites.owners()).get(member, ""))
+    if sites is None:
+        return record.admin
+    site_name = dict(sites.owners()).get(member, "")
+    site = sites.policy.site(site_name)
     return site.key if site else record.admin
 
 
@@ -320,6 +332,10 @@ def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> 
         start_hash=start_hash(cluster_id),
         leader=0,
         previous=policy.origin or ZERO_HASH,
-        version=min(v for v in versions if not settings_problem(policy.encoded_settings, v)),
+        version=min(
+            version
+            for version in versions
+            if not settings_problem(policy.encoded_settings, version)
+        ),
         **fields,
     )

@@ -1,7 +1,11 @@
 """The JSON documents that a replica serves: its status, and proofs of faults.
 
-The operator and the command line read the same structs. Fields have defaults, because a
-replica without a genesis knows only a few of them.
+The Kubernetes operator and the command line read these structs. Fields have defaults, because a new
+replica knows few of them until it gets the *genesis*, the record that founds its cluster.
+
+An *epoch* is a part of the log with fixed members, and a *view* is one leader's term in it. An
+entry is *final* once it can never be replaced. A *learner* is a replica that copies data but does
+not vote yet.
 """
 
 from __future__ import annotations
@@ -37,7 +41,7 @@ LeaderChangeReason = Literal[
 """Why a member began to follow another leader (docs/reference/switching.md)."""
 LinkState = Literal["up", "late", "down"]
 """A link is up while it is connected and messages arrive, and down after seconds of silence. In
-between it is late. So when a member stops, nobody says "down" while others still say "up"."""
+between it is late. This keeps members from reporting "up" and "down" at once when a peer stops."""
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 CLOCK_SKEW_S: Final = 5
 """A smaller skew is not reported: a delayed message looks the same, and it does no harm."""
@@ -71,7 +75,7 @@ class PeerView(Struct, frozen=True, rename="camel"):
     - `last_contact_ms`: the time since its last frame
     - `final_index`, `view`, `epoch`: what it last reported. These are only hints.
     - `rtt_us`, `jitter_us`, `loss`, `rate_bps`: the link's measurements, as in NetworkView
-    - `lag`: the number of entries that are final here, but not there by its own report
+    - `lag`: how many final entries it is behind this replica, according to its own report
     - `suspicion`: why it is suspected
     """
 
@@ -116,7 +120,7 @@ class ModesView(Struct, frozen=True, rename="camel"):
     - `fixed`: the settings name the mode, so the measurements don't change it
     - `network`: the median of the members' reports
     - `reach`: this member's own links to a quorum
-    - `asked`: the mode that fits the network, until the dwell time and the cool-down have passed
+    - `asked`: a mode that fits the network better, while the members wait before they switch to it
     - `reports`: the number of members whose reports are stored
     - `commit_ms`: the median time of recent entries from proposal to final. Only the leader has it.
     """
@@ -137,7 +141,7 @@ class StoreView(Struct, frozen=True, rename="camel"):
     - `size_bytes`: data and history
     - `data_bytes`: the size without the history, which no compaction can reduce
     - `full`: the alarm NOSPACE is raised, so puts fail
-    - `corrupt`: the alarm CORRUPT is raised, so reads and writes fail
+    - `corrupt`: the alarm CORRUPT is raised, so writes fail
     - `retained_bytes`: the history that counts towards a full store, because a retention is set
     """
 
@@ -174,9 +178,10 @@ class DiskView(Struct, frozen=True, rename="camel"):
 
 
 class Divergence(Struct, frozen=True, rename="camel"):
-    """No quorum shares a member's state, since one of the entries `first_index` to `last_index`.
+    """A member's state differs from that of too many others to be part of a quorum.
 
-    `is_machine`: the user's machine has given other results there than on the other members.
+    The cause is an entry between `first_index` and `last_index`. `is_machine` means that the user's
+    own state machine has given different results.
     """
 
     first_index: Count
@@ -210,7 +215,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     - `record`: the hash of the current epoch record
     - `members`: the names of its members, by number. `id` is this replica's number.
     - `settled`: a quorum of the members holds the start of the epoch
-    - `documents_behind`: since its start, this replica has not had all documents of a quorum
+    - `documents_behind`: this replica has not caught up on documents with a quorum since it started
     - `disk_free_bytes`: the free space on the disk of the data directory
     - `epoch_reason`: why the epoch before ended, if this process saw it: switch, evidence, panic or
       equivocation
@@ -299,5 +304,5 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
 
 
 def plain(text: str, length_max: int = 300) -> str:
-    """A text that a liar may have chosen, as one short line without control characters."""
-    return "".join(one if one.isprintable() else "?" for one in text[:length_max])
+    """Make untrusted text safe to print: one short line without control characters."""
+    return "".join(character if character.isprintable() else "?" for character in text[:length_max])

@@ -30,7 +30,7 @@ Filter = Literal["NOPUT", "NODELETE"]
 
 TOO_MANY_WATCHES: Final = "watches"
 REVISION_TOO_LARGE: Final = "revision-too-large"
-"""Reasons why a watch ends at a limit. Watches are not replicated, so these are no `Reason`."""
+"""Why a watch ends at a limit. They are not in `Reason`, because watches are not replicated."""
 
 
 class WatchEvent(Struct, frozen=True, array_like=True):
@@ -55,7 +55,7 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     As in etcd, a watch cannot start at a compacted position. `resumes` means that the watch has
     started already. It can then skip compacted revisions in which none of its keys changed.
 
-    With `hash_only`, the page has `hashed_events`.
+    With `hash_only`, the replica sends hashes in place of long keys and values (`hashed_events`).
     """
 
     watch: Count
@@ -124,10 +124,10 @@ def encode_events(events: tuple[WatchEvent, ...]) -> bytes:
 
 
 def hashed_events(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
-    """Replace each key and value by its hash, unless it is shorter than that.
+    """Replace each key and value by its hash, unless it is shorter than a hash.
 
-    The length thus shows what is a hash, and different events stay different. A hash of the whole
-    page would not do, because members end their pages at different places.
+    A field of 32 bytes is then always a hash, so different events stay different. Hashes of whole
+    pages could not be compared, because members end their pages at different places.
     """
     return tuple([_hashed_event(event) if has_long_field(event) else event for event in events])
 

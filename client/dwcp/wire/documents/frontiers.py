@@ -1,10 +1,11 @@
 """Votes about which document operations can be deleted.
 
-Members delete old operations only up to a common version, the frontier. Each member votes for a
-frontier in the log, in an envelope that it signs with its identity key. A quorum of equal votes
-decides. A vote names the heads of the version and the digest of its image, the document's state at
-that version. A replica that needs the image later can therefore fetch it from anybody and verify
-it.
+A document is a CRDT that grows with each operation. To save space, all members replace its old
+operations by the same snapshot, called an *image*. The version at which they do so is the
+*frontier*.
+
+Each member votes for a frontier through the log, and a quorum of equal votes decides. A vote
+includes the image's digest, so a replica can later fetch the image from anybody and verify it.
 """
 
 from __future__ import annotations
@@ -22,9 +23,13 @@ from dwcp.wire.signing import Count, Hash, digest
 class Frontier(Struct, frozen=True, array_like=True):
     """The version that an image replaces.
 
-    `heads` ascend. Without any, the image only forgets more than the one before. `image` is the
-    digest, and `number` counts the document's frontiers. A new document has number 0, and no image.
-    An image that `forgets` sessions needs the votes of all members (dwcp.crdt.coverage).
+    - `heads`: the hashes of the version's newest operations, sorted. If there are none, the image
+      replaces no further operations, and only drops bookkeeping from the previous image.
+    - `image`: the image's digest.
+    - `number`: counts the document's frontiers. A new document has number 0, and no image.
+    - `incarnation`: tells the document apart from deleted ones with the same name.
+    - `forgets`: the image drops old editing sessions, which needs the votes of all members
+      (dwcp.crdt.coverage).
     """
 
     heads: Annotated[tuple[Hash, ...], Meta(max_length=FRONTIER_HEADS_MAX)]
@@ -37,8 +42,8 @@ class Frontier(Struct, frozen=True, array_like=True):
 class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
     """A member agrees to delete the operations up to this frontier.
 
-    The member holds all of them durably, and finds them due. `stamp_ms` must be higher than in the
-    member's last vote; it need not be a time.
+    The member has all these operations on its disk, and considers them ready for deletion.
+    `stamp_ms` must be higher than in the member's last vote. It need not be a real time.
     """
 
     stamp_ms: Count
@@ -84,7 +89,7 @@ def decompress_image(image: bytes) -> bytes:
         raise ValueError(str(error)) from None
     if len(encoded) > bytes_max or not decompressor.eof:
         raise ValueError("the data is incomplete, or expands too much")
-    # Padding leaves the digest as it is, and would stay on our disk.
+    # Padding does not change the digest, so a liar could use it to fill our disk.
     if decompressor.unused_data or len(image) > len(encoded) * 5 // 4 + 64:
         raise ValueError("the data is padded")
     return encoded

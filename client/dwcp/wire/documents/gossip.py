@@ -1,7 +1,11 @@
 """Messages that synchronize documents. They bypass the log and need no consensus.
 
-Clients use `Sync` for the documents that they opened, and ask for receipts with `Claim`. No
-message is trusted by itself: authors sign their operations, and members sign their receipts.
+A document is a CRDT that consists of signed operations. A client subscribes to it with `Open`, and
+both sides then exchange operations in `SyncMessage`. With `Claim`, the client asks for *receipts*,
+which confirm that a member has stored an operation. Old operations are replaced by a snapshot, the
+*image*.
+
+No message is trusted by itself: authors sign their operations, and members sign their receipts.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from dwcp.wire.signing import (
 )
 
 OPENED_MAX: Final = 4096
-"""The documents that one connection may open."""
+"""The maximum number of documents that one connection may open."""
 CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144
 MAY_NOT_READ: Final = "this client may not read the document"
@@ -39,7 +43,7 @@ AnyName = Annotated[str, Meta(max_length=256)]
 
 
 class Processed(Struct, frozen=True, array_like=True, tag="doc-taken"):
-    """The number of bytes of `Sync` messages processed since the connection began.
+    """The number of bytes of sync messages processed since the connection began.
 
     The sender keeps only a limited number of unprocessed bytes in flight. A long catch-up thus
     waits at the sender and doesn't fill the receiver's memory.
@@ -84,7 +88,7 @@ class ImageRequest(Struct, frozen=True, array_like=True, tag="doc-image-ask"):
 class ImagePart(Struct, frozen=True, array_like=True, tag="doc-image"):
     """The part of an image at `offset`.
 
-    `total` is the image's size in bytes, or 0 if it isn't here.
+    `total` is the image's size in bytes, or 0 if the sender does not have the image.
     """
 
     document: DocumentName
@@ -97,7 +101,7 @@ class ImagePart(Struct, frozen=True, array_like=True, tag="doc-image"):
 class Denied(Struct, frozen=True, array_like=True, tag="doc-denied"):
     """A replica refuses a request: a fixed word for programs, and a message for people.
 
-    Not signed.
+    This message is not signed.
     """
 
     document: AnyName
@@ -140,7 +144,7 @@ class ReadToken(Struct, frozen=True, array_like=True):
 
     def signing_bytes(self, genesis: bytes, document: str) -> bytes:
         """The bytes that the client signs."""
-        # Covering both limits a leaked token to one document, and to a short time.
+        # Signing the name and the expiry limits a leaked token to one document and a short time.
         payload = self.expires_ms.to_bytes(8, "big") + document.encode()
         return Scope(genesis, ZERO_HASH).signing_bytes("document-read", payload)
 

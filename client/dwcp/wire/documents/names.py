@@ -1,4 +1,8 @@
-"""Creating, deleting and listing documents. The log decides which documents exist."""
+"""The requests that create, delete and list documents.
+
+A document is a CRDT that several clients can edit at once. Its edits need no consensus. But
+creating and deleting it go through the log, so that all members agree on which documents exist.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ NAMES_MAX: Final = 1000
 
 
 class DocumentCreateRequest(Struct, frozen=True, array_like=True, tag="document_create"):
-    """Create a document unless it exists. The answer is its `FrontierResponse`."""
+    """Create a document unless it exists. The answer is a `FrontierResponse` in both cases."""
 
     document: DocumentName
 

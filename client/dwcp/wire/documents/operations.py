@@ -1,5 +1,9 @@
 """The wire format of documents: signed operations with their edits, receipts, and sync messages.
 
+A document is a JSON-like CRDT that several clients can edit at once. Its *heads* are the operations
+that no other operation follows yet. A *compaction* replaces old operations by a snapshot, the
+*image*.
+
 An operation names its predecessors by their hashes. Its meaning therefore depends only on its own
 bytes and on the operations before it (Kleppmann 2022, "Making CRDTs Byzantine Fault Tolerant"). The
 body is signed and hashed as received, and never encoded again.
@@ -40,7 +44,7 @@ ROOT: Final = -1
 Kind = Literal[
     "lww", "mv", "g-counter", "pn-counter", "g-set", "2p-set", "or-set", "list", "text", "map"
 ]
-"""If a key holds several kinds, later ones are shown on top of earlier ones."""
+"""The types of objects. If a key holds several, the one that is last in this list is shown."""
 DocumentName = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
 Key = Annotated[str, Meta(max_length=KEY_MAX)]
 Path = Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_DEPTH)]
@@ -103,8 +107,9 @@ class Insert(Struct, frozen=True, array_like=True, tag="ins"):
     right child of the one before it. `content` is a string for text, and a tuple of values for a
     list.
 
-    If compaction has forgotten `parent`, the run goes behind `after`, the visible element before a
-    left child. If that is forgotten too, it goes to the index `position`.
+    Two fields are fallbacks in case a compaction has removed `parent`. For a left child, `after` is
+    the visible element before it, and the run goes behind that element. If `after` is gone too, the
+    run goes to the index `position`.
     """
 
     path: Path
@@ -148,8 +153,9 @@ class OperationHeader(Struct, frozen=True, array_like=True):
     - `previous` refers to the author's own previous operation in this document (0: none).
     - `counter` is 1 in the author's first operation, and then one more than in `previous`.
     - `lamport` is one more than the highest value among the predecessors.
-    - `session` and `stamp` are the operation's dot, and `dots` has those of `heads + names`. By
-      them, a replica knows whether its image contains an operation (dwcp.crdt.coverage).
+    - `session` and `stamp` form a short id of the operation, called its *dot*. A replica uses dots
+      to tell whether its image contains an operation (dwcp.crdt.coverage).
+    - `dots` has the dots of the predecessors in `heads + names`.
     """
 
     document: DocumentName
@@ -192,7 +198,8 @@ class Operation(Struct, frozen=True, array_like=True, tag="operation"):
 class Receipt(Struct, frozen=True, array_like=True, tag="receipt"):
     """A member's signed statement that it has stored an operation durably.
 
-    Receipts of d+1 members include one from an honest member.
+    A client collects receipts from more members than may be faulty, so one is from an honest
+    member.
     """
 
     document: DocumentName
@@ -269,7 +276,7 @@ The edits are skipped unchecked, so this does not say that the operation is vali
 decode_operation_body: Callable[[bytes], OperationBody] = canonical_decoder_of(OperationBody)
 """Decode the signed body. Raises msgspec.DecodeError, which names the invalid field.
 
-Some bytes take minutes. Use dwcp.crdt.meter.decode_metered for a body that was not validated.
+Malicious input can take minutes to decode. Use dwcp.crdt.meter.decode_metered for unchecked bodies.
 """
 
 
@@ -281,6 +288,6 @@ decode_sync_message: Callable[[bytes], SyncMessage] = decoder_of(SyncMessage)
 """Decode a sync message. Raises msgspec.DecodeError, which names the invalid field."""
 
 
-def encode_document(item: Operation | OperationBody | SyncMessage | Receipt) -> bytes:
+def encode_document(message: Operation | OperationBody | SyncMessage | Receipt) -> bytes:
     """Encode any struct of this module as MessagePack."""
-    return msgspec.msgpack.encode(item)
+    return msgspec.msgpack.encode(message)

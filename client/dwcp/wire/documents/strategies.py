@@ -1,7 +1,8 @@
 """Settings that choose how conflicts in documents are resolved.
 
-The members agree on them in the log. Only the choice of a strategy is replicated. Each member and
-client applies the strategy itself when it reads a document (dwcp.crdt.conflicts).
+A conflict arises when clients write the same field of a document concurrently. A *strategy* decides
+which value readers see. The members agree through the log only on the choice of strategies. Each
+member and client applies the strategy itself when it reads a document (dwcp.crdt.conflicts).
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ class Ranked(Struct, frozen=True, array_like=True):
 
 
 class StrategyRule(Struct, frozen=True, array_like=True):
-    """The strategy for one document, or for all whose names start with a prefix, below `path`.
+    """Chooses the strategy for the fields below `path`, in one document or in several.
 
     `match` says whether `document` is a `"Name"` or a `"Prefix"`. `strategy` is `"LastWriteWins"`,
     `"MultiValue"`, `"ThreeWayMerge"`, `"Priority"`, `"Manual"` or `"Custom"`. Custom needs either
@@ -78,7 +79,7 @@ class StrategiesResponse(Struct, frozen=True, array_like=True, tag="strategies")
 
 
 def rule_problem(rule: StrategyRule) -> Reason | None:
-    """Check a rule. Returns None if it is valid, or else a reason whose value is the strategy."""
+    """Return why a rule is invalid, or None if it is valid."""
     if rule.strategy == "Custom":
         if bool(rule.resolver) == bool(rule.expression):
             return Reason.RULE_NEEDS_RESOLVER
