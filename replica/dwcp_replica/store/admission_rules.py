@@ -1,7 +1,10 @@
-"""Decides which envelopes from clients reach the engine: valid and new ones, within fair limits.
+"""Decides whether a client's signed request (an *envelope*) is passed on to the consensus engine.
 
-The replica process and the simulator both use these rules. The caller checks the signature between
-`check` and `take`, and passes a monotonic time in seconds. All clients of a site count as one.
+It must be valid and new, and must fit into its sender's share of the engine's pool of waiting
+requests. If several organizations run the cluster, the clients of each have one share together.
+
+The replica process and the simulator both use these rules. They call `check` first, then verify the
+signature, which is expensive, and then call `take` with a monotonic time in seconds.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from dwcp_replica.store.store import Outcome, Store
 SPARE_PLACES: Final = PENDING_PER_CLIENT_MAX // 2
 """This much of an owner's share of the pool is kept for lease renewals and forwarded requests."""
 SUBMIT_AGAIN_S: Final = 1.0
-"""A repeated envelope goes to the engine again only after this long: it may have left its pool."""
+"""A repeated envelope is submitted again after this long, in case the pool has dropped it."""
 _NOT_A_CLIENT: Final = Refusal(
     RefusalReason.UNKNOWN_CLIENT,
     Failure(Code.PERMISSION_DENIED, Reason.KEY_OF_MEMBER),
@@ -42,7 +45,7 @@ class Verdict(Enum):
 
 
 class AdmissionRules:
-    """The rules of one member. `has_room` is that of its RequestPool, which has the limits."""
+    """The rules of one member. `has_room` asks its request pool whether an envelope fits."""
 
     def __init__(self, store: Store, has_room: Callable[[Envelope, int], bool]) -> None:
         self._store = store
@@ -51,7 +54,7 @@ class AdmissionRules:
         """When each recent request went to the engine for the first time, and for the last."""
 
     def check(self, envelope: Envelope, *, is_client: bool) -> EnvelopeBody | Refusal | Verdict:
-        """Return the body if the signature is worth checking, or else a refusal, BUSY or BEHIND.
+        """Do the cheap checks. Returns the body if they pass, otherwise a refusal, BUSY or BEHIND.
 
         `is_client` says whether the newest epoch record names the signer as a client.
         """
@@ -63,9 +66,12 @@ class AdmissionRules:
         refusal = self._store.check(envelope, body)
         if refusal is not None:
             is_new = refusal.reason is RefusalReason.UNKNOWN_CLIENT and is_client
-            return Verdict.BEHIND if is_new else refusal  # a new client's epoch is not executed yet
+            # The store learns of a new client only when it has executed the log up to that change.
+            return Verdict.BEHIND if is_new else refusal
         if not is_client and self._store.record.member_with(envelope.client) is not None:
-            return _NOT_A_CLIENT  # a liar must not make other members time its own requests
+            # Leaders are judged by how fast they order clients' requests. A lying member must not
+            # get its own requests into that measurement.
+            return _NOT_A_CLIENT
         if self._store.is_fetching_state:
             return Verdict.BEHIND
         has_room = self._has_room(envelope, SPARE_PLACES) or (
@@ -78,7 +84,7 @@ class AdmissionRules:
     ) -> Outcome | Refusal | Verdict:
         """Return the known answer to an envelope with a valid signature, or whether to submit.
 
-        `is_timed` says that the engine will judge the leader by this copy.
+        `is_timed` means that the engine will measure how long the leader takes to order it.
         """
         known = self._store.lookup(envelope, body)
         if isinstance(known, Outcome) and not self._store.failed.is_certain(known.index):
@@ -97,5 +103,10 @@ class AdmissionRules:
 
     def forget(self, request: bytes) -> float | None:
         """Stop tracking a request. Returns when it was admitted, or None if it was not."""
-        plain, timed = (self._submitted_s.pop((request, how), None) for how in (False, True))
-        return (plain or timed or (None,))[0]
+        plain = self._submitted_s.pop((request, False), None)
+        timed = self._submitted_s.pop((request, True), None)
+        times_s = timed if plain is None else plain
+        if times_s is None:
+            return None
+        first_s, _ = times_s
+        return first_s

@@ -1,14 +1,20 @@
 """Saves the state at stable checkpoints, and serves the last few to other replicas.
 
-Implements StateTree (consensus/state_tree.py). The disk holds the state at the newest
-stable checkpoint that was executed here. Views of older checkpoints occupy disk space, so only
-VIEWS_MAX are kept. A member that fetches a state more slowly than new checkpoints appear continues
-with a newer one, and does not fetch the equal parts again.
+A *checkpoint* is a point in the log at which each member signs the digest of its state. It becomes
+*stable* when a quorum has signed the same digest. The disk holds the state at the newest stable
+checkpoint that this member has executed.
+
+A replica that is far behind copies such a state, which is called a *state transfer*. The consensus
+engine does that through the StateTree interface, which this module implements. It reads from
+*views*: snapshots of saved checkpoints. Views occupy disk space, so only VIEWS_MAX are kept. If a
+view closes during a transfer, the replica continues with a newer one, and fetches only the parts
+that differ.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 from dwcp.wire.constants import PENDING_KEYS_STEP, REPLACED_PER_LOG_BYTE
@@ -19,6 +25,17 @@ from dwcp_runtime.wire.state import StateRange
 from dwcp_runtime.wire.volume import checkpoint_bytes
 
 VIEWS_MAX: Final = 4
+
+
+@dataclass(slots=True)
+class _Counters:
+    """The store's counters whose change since the last checkpoint can make the next one due."""
+
+    stored_bytes: int
+    defragments: int
+    replaced_bytes: int
+    pending_keys: int
+    """The keys of large deletes whose records are still in place."""
 
 
 class CheckpointStore:
@@ -43,48 +60,52 @@ class CheckpointStore:
         """The index of the newest checkpoint made here, stable or not."""
         return self._sealed[-1] if self._sealed else self.saved
 
-    # --- what the shell does ---------------------------------------------------------------------
+    # --- called by the replica process -----------------------------------------------------------
 
     def executed(self, body_bytes: int) -> bytes | None:
         """Count an executed entry. If a checkpoint is due, make it and return its digest.
 
-        Only a checkpoint lets the log be cut and the state be saved. So one is also due after large
-        entries, large compactions or copies (`ignore_value`), and when a user wants the space
-        back. All members agree on this, because they count from the checkpoint before. They must:
-        a checkpoint can move the bounds of the digest's ranges.
+        Checkpoints come at a fixed interval. But the log can be cut and the state saved only at a
+        checkpoint, so one is also due after large changes, and after a request to defragment.
+
+        All members must choose the same entries, because a checkpoint can change how the digest is
+        computed (digest.py). They do, because they all count from the previous checkpoint.
 
         A restored cluster makes one after its first entry. New members cannot compute its state
         from the log, and can copy it only at a stable checkpoint.
         """
         settings = self._store.record.settings
         self._log_bytes += body_bytes
-        stored_bytes, defragments, replaced_bytes, pending = self._measure()
-        self._before = (*self._before[:3], max(self._before[3], pending))
+        before = self._before
+        now = self._measure()
+        # Keep the peak, to see how many pending keys have been removed since then.
+        before.pending_keys = max(before.pending_keys, now.pending_keys)
         changed_bytes = max(
             self._log_bytes,
-            self._before[0] - stored_bytes,
-            (replaced_bytes - self._before[2]) // REPLACED_PER_LOG_BYTE,
+            before.stored_bytes - now.stored_bytes,
+            (now.replaced_bytes - before.replaced_bytes) // REPLACED_PER_LOG_BYTE,
         )
         is_due = (
             self._store.applied_index % settings.checkpoint_interval == 0
             or changed_bytes >= checkpoint_bytes(settings.quota_bytes)
-            or defragments != self._before[1]
-            or self._before[3] - pending >= PENDING_KEYS_STEP
+            or now.defragments != before.defragments
+            or before.pending_keys - now.pending_keys >= PENDING_KEYS_STEP
             # Only a restored store begins with a compacted history.
             or (self._store.applied_index == 1 and self._store.key_store.quota.head.compacted > 0)
         )
         return self.checkpoint() if is_due else None
 
-    def _measure(self) -> tuple[int, int, int, int]:
+    def _measure(self) -> _Counters:
         quota = self._store.key_store.quota
         pending = self._store.key_store.keys.records.pending_count
-        return quota.size_bytes, quota.head.defragments, quota.replaced_bytes, pending
+        return _Counters(quota.size_bytes, quota.head.defragments, quota.replaced_bytes, pending)
 
     def checkpoint(self) -> bytes:
         """Make a checkpoint of the store's current state. Returns the digest."""
         state = self._store.seal()
         self._sealed.append(self._store.applied_index)
-        self._log_bytes, self._before = 0, self._measure()
+        self._log_bytes = 0
+        self._before = self._measure()
         self._commit()
         return state
 
@@ -101,7 +122,8 @@ class CheckpointStore:
     def end_transfer(self) -> bytes:
         """End a state transfer, see Store. Returns the state's digest."""
         self._store.end_transfer()
-        self._log_bytes, self._before = 0, self._measure()
+        self._log_bytes = 0
+        self._before = self._measure()
         self.saved = self._store.applied_index
         self._keep(self.saved)
         return self._store.digest()
@@ -125,7 +147,8 @@ class CheckpointStore:
     def drop(self) -> None:
         """Close all views."""
         while self._views:
-            self._views.popitem()[1].close()
+            _, view = self._views.popitem()
+            view.close()
 
     def continue_saving(self) -> None:
         """Write the next part of a checkpoint that is being saved."""
@@ -159,16 +182,16 @@ class CheckpointStore:
     # --- StateTree -------------------------------------------------------------------------------
 
     def own(self) -> RangeReader:
-        """See StateTree."""
+        """Return a reader of the current state, to compare it with the state being fetched."""
         return self._records.ranges()
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
-        """See StateTree."""
+        """Adopt the bounds of another replica's key ranges, so that their hashes are comparable."""
         assert self._records.target is not None, "bounds are moved by a checkpoint or a transfer"
         return self._records.ranges().align(ranges)
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """See StateTree."""
+        """Store fetched records. None removes a record."""
         assert self._records.target is not None, "a state is changed by entries or by a transfer"
         for key, value in changes.items():
             if value is None:
@@ -177,14 +200,14 @@ class CheckpointStore:
                 self._records.set(key, value)
 
     def save(self) -> None:
-        """See StateTree. If the disk is full, the progress stays in memory."""
+        """Save the progress of a transfer. If the disk is full, it stays in memory."""
         self._records.commit()
 
     def holds(self, index: int) -> bool:
-        """See StateTree."""
+        """True if other replicas can fetch the checkpoint at this index."""
         view = self._views.get(index)
         return view is not None and view.is_open
 
     def shown(self, index: int) -> RangeReader:
-        """See StateTree."""
+        """Return the view of the checkpoint at this index. Check `holds` first."""
         return self._views[index]

@@ -1,8 +1,10 @@
-"""Notices that no quorum can share this member's state.
+"""Detects that this member's state differs from that of too many other members.
 
-A stable checkpoint exposes a member whose state is wrong. But if too many states differ, as after
-a command that stores the time, no checkpoint becomes stable. And a quiet cluster may not reach its
-next checkpoint for hours. Meanwhile it would acknowledge writes that no restart can bring back.
+Members sign the digest of their state at *checkpoints*. If a quorum signs the same digest, any
+member with another one knows that it is wrong. But no quorum forms if too many states differ, for
+example after a user's state machine has stored the local time. Also, a quiet cluster may not reach
+its next checkpoint for hours. Meanwhile it would acknowledge writes that a restart cannot
+reproduce.
 
 So members send each other samples: the digest of the state after an entry. All take them after the
 same entries:
@@ -11,12 +13,13 @@ same entries:
 - after the first entry that is SAMPLE_EVERY_MS of agreed time later than the last such sample;
 - after the last entry, once the log is quiet.
 
-The rule: a member has *diverged* while more than d other members have another digest at the newest
-sample that it shares with them. It then answers no client. Only n - d - 1 members are left that
-could agree with it, which is less than a quorum. Liars cannot cause this, because f <= d.
+Of n members, up to d may be down, and up to f may lie. A member compares itself with each other
+member at their newest common sample. If more than d of them differ, it has *diverged*, and stops
+answering clients. At most n - d - 1 members could still have its state, which is less than a
+quorum. Liars alone cannot cause this, because f <= d.
 
 The member goes on voting, since the order of the log does not depend on the state. It answers again
-if the states agree again, as after an update that was half done.
+if the states agree again, for example when a rolling update is complete.
 """
 
 from __future__ import annotations
@@ -70,7 +73,7 @@ class StateComparison:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.divergence: Divergence | None = None
-        """Where this member's state has left that of the others. None if it has not."""
+        """The entries at which this member diverged, or None if it has not."""
         self._own: dict[int, StateSample] = {}
         self._peers: dict[bytes, _Peer] = {}
         self._certified_index = store.applied_index
@@ -99,7 +102,7 @@ class StateComparison:
 
     def receive(self, sender: bytes, message: StateSamples, record: EpochRecord) -> None:
         """Compare the samples of the replica with the key `sender`. `record` is the newest one."""
-        # Former members and learners do not count, or there could be more than f liars.
+        # Only current members count. With other replicas, there could be more than f liars.
         if record.member_with(sender) is not None:
             self._peers.setdefault(sender, _Peer()).samples = message.samples
             self._judge(record)
@@ -146,7 +149,7 @@ class StateComparison:
             self.divergence = self._locate(differing, record)
 
     def _locate(self, differing: list[_Peer], record: EpochRecord) -> Divergence:
-        """Find the entries between the last sample that a quorum shared and the first it can't."""
+        """Find the entries between the last sample that matched and the first that diverged."""
         others_needed = quorum(len(record.members), record.trust) - 1
         faulty = faulty_max(len(record.members), record.trust)
         equal_upto = (peer.equal_upto for peer in self._peers.values())

@@ -1,12 +1,15 @@
 """A digest of the whole state: cheap to update, and able to show where two states differ.
 
+Members compare this digest at *checkpoints*, which are agreed points in the log. The state is an
+ordered map from bytes to bytes, whose items are called *records*.
+
 The records are cut into *ranges* of consecutive keys. Each range has a *listing*: the sorted hashes
 of its records. consensus/state_ranges.py defines how the digest covers them. A change replaces one
 hash in one listing, and a listing has at most 512 hashes however many records there are. All
 changes of a listing between two checkpoints share the cost of hashing and storing it.
 
 *Bounds.* The digest also covers the bounds of the ranges. They move only in `rebalance`, which all
-members call at the same checkpoints, and not when a member happens to compute a digest or commits.
+members call at the same checkpoints. Computing a digest or saving the state never moves them.
 A state transfer and a backup carry the bounds with the records.
 
 Bounds follow the sizes of the records, and not their hashes. So whichever keys a client chooses, a
@@ -47,13 +50,13 @@ from dwcp_replica.consensus.state_ranges import (
 from dwcp_runtime.wire.state import StateRange
 
 HASH_EVERY: Final = 8192
-"""After this many changes, they are hashed, so that the next checkpoint has less to do.
+"""Changes are hashed in groups of this size, so that the next checkpoint has less to do.
 
 A record that changes again in the meantime is hashed only once.
 """
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
-"""A node's name is one of these, and then the lower bound of its range."""
+"""A *node* is a stored range or listing. Its name is one of these prefixes and the lower bound."""
 
 _WHOLE: Final = StateRange(b"", None, 0, 0, listing_hash(b""))
 EMPTY: Final = RangeTable((_WHOLE,), (range_hash(_WHOLE),))
@@ -102,7 +105,10 @@ def load_table(nodes: Iterable[bytes]) -> RangeTable | None:
         ranges.append(_decode(node[HASH_BYTES:]))
     if not ranges:
         return EMPTY
-    is_complete = [b"", *(one.high for one in ranges)] == [*(one.low for one in ranges), None]
+    lows = [range_.low for range_ in ranges]
+    highs = [range_.high for range_ in ranges]
+    # Each range must begin where the previous one ends, and together they must cover all keys.
+    is_complete = [b"", *highs] == [*lows, None]
     return RangeTable(ranges, hashes) if is_complete else None
 
 
@@ -129,12 +135,12 @@ class RangeDigest:
         self._nodes = nodes
         self._ranges = list(table.ranges)
         self._hashes = list(table.hashes)
-        self._lows = [one.low for one in table.ranges]
+        self._lows = [range_.low for range_ in table.ranges]
         self._table: RangeTable | None = table
         self._unhashed: dict[bytes, _Pending] = {}
         """The keys whose old record is in `removed`, and whose new one is not in `added` yet."""
         self._pending: defaultdict[int, _Pending] = defaultdict(_Pending)
-        """By the number of the range."""
+        """The changes of each range, by its position in `_ranges`."""
 
     # --- changes ---------------------------------------------------------------------------------
 
@@ -147,7 +153,8 @@ class RangeDigest:
         lows = self._lows
         for key in keys:
             if key not in unhashed:
-                pending = unhashed[key] = self._pending[bisect_right(lows, key) - 1]
+                pending = self._pending[bisect_right(lows, key) - 1]
+                unhashed[key] = pending
                 if (old := get(key)) is not None:
                     pending.removed.append(record_hash(key, old))
                     pending.size_bytes -= record_size(key, old)
@@ -186,13 +193,13 @@ class RangeDigest:
     # --- state_tree.RangeReader ------------------------------------------------------------------
 
     def table(self) -> RangeTable:
-        """See RangeReader. Later changes do not affect the result."""
+        """Return all ranges with their hashes. Later changes do not affect the result."""
         if self._table is None:
             self._table = RangeTable(tuple(self._ranges), tuple(self._hashes))
         return self._table
 
     def listing(self, range_: StateRange) -> bytes:
-        """See RangeReader."""
+        """Return the sorted hashes of a range's records, joined together."""
         return self._nodes.get(LISTING + range_.low) or b""
 
     def _checked_listing(self, range_: StateRange) -> bytes:
@@ -202,7 +209,7 @@ class RangeDigest:
         return listing
 
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
-        """See RangeReader."""
+        """Iterate over the keys and values in a range."""
         return self._scan(range_.low, range_.high)
 
     # --- bounds ----------------------------------------------------------------------------------
@@ -212,11 +219,13 @@ class RangeDigest:
         ranges = self._ranges
         merged_size_max = RANGE_SIZE_MAX // MERGED_RANGE_PART
         large = [
-            at for at, one in enumerate(ranges) if one.size_bytes > RANGE_SIZE_MAX and one.count > 1
+            at
+            for at, range_ in enumerate(ranges)
+            if range_.size_bytes > RANGE_SIZE_MAX and range_.count > 1
         ]
         for at in reversed(large):
             self._split(at)
-        sizes = pairwise([one.size_bytes for one in ranges])
+        sizes = pairwise([range_.size_bytes for range_ in ranges])
         small = [at for at, (left, right) in enumerate(sizes) if left + right <= merged_size_max]
         for at in reversed(small):
             if ranges[at].size_bytes + ranges[at + 1].size_bytes <= merged_size_max:
@@ -244,7 +253,7 @@ class RangeDigest:
         self._insert(at + 1, bound, old.high, size_bytes, b"".join(sorted(moved)))
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
-        """See state_tree.StateTree."""
+        """Adopt the bounds of another replica's ranges. Returns our ranges with those bounds."""
         if (end := ranges[-1].high) is not None:
             self.cut(end)
         aligned = []
@@ -261,7 +270,7 @@ class RangeDigest:
         old = self._ranges[at]
         pieces = old.size_bytes * SIXTEENTHS // (SPLIT_RANGE_SIXTEENTHS * RANGE_SIZE_MAX) + 1
         aim_bytes = old.size_bytes // pieces
-        every: list[bytes] = []
+        hashes: list[bytes] = []
         low = old.low
         previous = b""
         start = 0
@@ -270,30 +279,32 @@ class RangeDigest:
             more_bytes = record_size(key, value)
             if size_bytes and (size_bytes > aim_bytes or size_bytes + more_bytes > RANGE_SIZE_MAX):
                 bound = _separator(previous, key)
-                self._insert(at, low, bound, size_bytes, b"".join(sorted(every[start:])))
+                self._insert(at, low, bound, size_bytes, b"".join(sorted(hashes[start:])))
                 at = at + 1
                 low = bound
-                start = len(every)
+                start = len(hashes)
                 size_bytes = 0
-            every.append(record_hash(key, value))
+            hashes.append(record_hash(key, value))
             previous = key
             size_bytes = size_bytes + more_bytes
-        self._put(at, low, old.high, size_bytes, b"".join(sorted(every[start:])))
-        if listing_hash(b"".join(sorted(every))) != old.listing:
+        self._put(at, low, old.high, size_bytes, b"".join(sorted(hashes[start:])))
+        if listing_hash(b"".join(sorted(hashes))) != old.listing:
             self._nodes.fail()
 
     def _merge(self, start: int, stop: int) -> None:
-        """Make one range of those with the numbers in [start, stop)."""
+        """Merge the ranges at the positions [start, stop) into one."""
         old = self._ranges[start:stop]
         if len(old) == 1:
             return
         listing = b"".join(sorted(hashes_in(b"".join(map(self._checked_listing, old)))))
-        for one in old[1:]:
-            self._nodes.set(RANGE + one.low, None)
-            self._nodes.set(LISTING + one.low, None)
+        for range_ in old[1:]:
+            self._nodes.set(RANGE + range_.low, None)
+            self._nodes.set(LISTING + range_.low, None)
         for column in (self._ranges, self._hashes, self._lows):
             del column[start + 1 : stop]
-        self._put(start, old[0].low, old[-1].high, sum(one.size_bytes for one in old), listing)
+        self._put(
+            start, old[0].low, old[-1].high, sum(range_.size_bytes for range_ in old), listing
+        )
 
     def _insert(
         self, at: int, low: bytes, high: bytes | None, size_bytes: int, listing: bytes
@@ -308,7 +319,9 @@ class RangeDigest:
     ) -> None:
         new = StateRange(low, high, len(listing) // HASH_BYTES, size_bytes, listing_hash(listing))
         hash_ = range_hash(new)
-        self._ranges[at], self._hashes[at], self._lows[at] = new, hash_, low
+        self._ranges[at] = new
+        self._hashes[at] = hash_
+        self._lows[at] = low
         self._nodes.set(RANGE + low, hash_ + _encode(new))
         self._nodes.set(LISTING + low, listing)
         self._table = None

@@ -1,12 +1,15 @@
-"""Steps of the log that raised an exception, and the members' agreement that they did.
+"""Keeps the members in agreement when a bug raises an exception while they execute the log.
 
-A version without the bug would execute such a step. So the log itself must say that it failed:
+A *step* is one operation, one request or one housekeeping task. It is named by (log index, place in
+the entry, operation number). The store undoes a step that raises, and the client gets an error. But
+a later release without the bug would execute that step when it replays the log. So the members
+record the failure in the log itself:
 
     exception ──> undone, pending ──a quorum's reports are in the log──> confirmed, answered
 
 While a step is pending, this member cannot know whether the others failed too. It goes on
-executing, but tells clients nothing that depends on the step. Whoever executes the log later looks
-ahead for the reports, and skips the step. A member that finds them too late stops.
+executing, but tells clients nothing that depends on the step. A replay looks ahead for the reports,
+and skips the step. If a member finds the reports after it has executed the step, it stops.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ FATAL: Final = (MemoryError, RecursionError, OSError, lmdb.Error, OverruledError
 
 
 class _State(Struct, frozen=True, array_like=True):
-    """The replicated part.
+    """The part of FailedSteps that is stored in the replicated state.
 
     - `pending`: the unconfirmed steps, oldest first, each with the revision at that time
     - `confirmed`: the newest confirmed step
@@ -73,7 +76,7 @@ class FailedSteps:
         data = records.get(FAILED)
         self.state = self._saved = _State() if data is None else _decode(data)
         self._ahead: dict[int, dict[Step, set[bytes]]] = {}
-        """By log index: who reports steps that were not executed yet. Not part of the state."""
+        """The members that report each future step, by log index. This is not stored."""
         self._known_failures: dict[int, dict[int, int]] = {}
 
     def save(self) -> None:
@@ -88,12 +91,18 @@ class FailedSteps:
 
     def is_certain(self, index: int) -> bool:
         """True if clients may see the results of this entry."""
-        return not self.state.pending or index < self.state.pending[0][0][0]
+        if not self.state.pending:
+            return True
+        (failed_index, _, _), _ = self.state.pending[0]
+        return index < failed_index
 
     @property
     def certain_revision(self) -> int | None:
         """The newest revision that clients may see, or None if no step is pending."""
-        return self.state.pending[0][1] if self.state.pending else None
+        if not self.state.pending:
+            return None
+        _, revision = self.state.pending[0]
+        return revision
 
     # --- failing --------------------------------------------------------------------------------
 
@@ -140,16 +149,21 @@ class FailedSteps:
         if (failure := self.stale(member, report)) is not None:
             return failure
         state = self.state
-        reports = {key: one for key, one in state.reports if record.member_with(key) is not None}
+        reports = {
+            key: latest for key, latest in state.reports if record.member_with(key) is not None
+        }
         reports[member] = report
-        votes = Counter(step for one in reports.values() for step in set(one.steps))
+        votes = Counter(step for latest in reports.values() for step in set(latest.steps))
         # f+1 reports are not enough: f+1 other members might already have acknowledged the
         # operation (storage.md, When an operation fails unexpectedly).
         needed = quorum(len(record.members), record.trust)
-        agreed = sorted(s for s, count in votes.items() if count >= needed and s > state.confirmed)
+        agreed = sorted(
+            step for step, count in votes.items() if count >= needed and step > state.confirmed
+        )
         if agreed != [step for step, _ in state.pending[: len(agreed)]]:
+            index, _, _ = agreed[0]
             raise OverruledError(
-                f"a quorum of members failed to execute a part of entry {agreed[0][0]}, and this "
+                f"a quorum of members failed to execute a part of entry {index}, and this "
                 "version gets another result"
             )
         self.state = structs.replace(
@@ -169,18 +183,22 @@ class FailedSteps:
         """Count the reports in entry `index` about the entries after `applied_index`."""
         members = {member.identity for member in record.members}
         for envelope in batch.envelopes:
-            # Only members count, or clients could make a replica skip an operation.
+            # Only members count. Otherwise clients could make a replica skip an operation.
             if envelope.client not in members:
                 continue
             for step in _reported(envelope.body):
-                if applied_index < step[0] < index:
-                    voters = self._ahead.setdefault(step[0], {}).setdefault(step, set())
+                failed_index, place, operation = step
+                if applied_index < failed_index < index:
+                    voters = self._ahead.setdefault(failed_index, {}).setdefault(step, set())
                     voters.add(envelope.client)
                     if len(voters & members) >= quorum(len(members), record.trust):
-                        self._known_failures.setdefault(step[0], {})[step[1]] = step[2]
+                        self._known_failures.setdefault(failed_index, {})[place] = operation
 
     def take_known_failures(self, index: int) -> dict[int, int]:
-        """Remove and return an entry's operations that a quorum reported as failed, by place."""
+        """Remove and return an entry's confirmed failures, as {place: operation number}.
+
+        The operation number 0 means that the whole step failed.
+        """
         self._ahead.pop(index, None)
         return self._known_failures.pop(index, {})
 

@@ -1,4 +1,8 @@
-"""Error results. Their sentences are in dwcp.wire.reasons."""
+"""The results that the store returns when it refuses an operation.
+
+Each has a gRPC code and a reason, but no text, because all members must return the same bytes. The
+messages for people are in dwcp.wire.reasons.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """The format of the store's records: the kinds of records, and how their keys are built.
 
+The whole state is one ordered map from bytes to bytes, whose items are called *records*. The first
+byte of a record's key is its kind. The table lists that byte in hex, the rest of the key, and the
+value.
+
     10  (nothing)                    KeyHead: revision, sizes, alarms (kv/head.py)
     11  key                          Live: the newest version of a key that exists
     12  key                          Tip: where a deleted key's history begins
@@ -63,7 +67,7 @@ OWNED: Final = b"\x15\x01"
 VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"
 OUTLIVED: Final = ATTACHED
-"""This record, without a lease and a key, exists once any key has outlived its lease."""
+"""A flag, stored under the bare prefix. It is set once an append-only key outlives its lease."""
 ARCHIVE: Final = b"\x17\x01"
 PREPARED: Final = b"\x17\x02"
 STRATEGIES: Final = b"\x18"
@@ -100,7 +104,11 @@ class KeyVersion(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Tip(Struct, frozen=True, array_like=True, gc=False):
-    """The position of a key's newest event, and those of its next two jumps back."""
+    """The start of a key's list of events.
+
+    `place` is the newest event, `jump` is that event's jump target, and `further` is the target's
+    own.
+    """
 
     place: Place
     jump: Place | None
@@ -115,7 +123,7 @@ class Live(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Uncopied(Struct, array_like=True, gc=False):
-    """A KeyVersion whose value is still in its record."""
+    """A KeyVersion whose value points into the encoded record, which saves a copy."""
 
     create_revision: int
     mod_revision: int
@@ -148,9 +156,10 @@ class Event(Struct, frozen=True, array_like=True, gc=False):
 class StoredLease(Struct, frozen=True, array_like=True):
     """A lease of `ttl` seconds, which the client or site `owner` has granted.
 
-    `renewal` is the number of its latest renewal, or of its grant, and `stamp_ms` is the agreed
-    time of that. `votes` has, by member, the sequence of its latest vote on this renewal, and True
-    if the lease has expired or False if half of its time has passed.
+    - `renewal`: the number of the latest renewal. The grant counts as a renewal.
+    - `stamp_ms`: the cluster's time at that renewal.
+    - `votes`: each member's latest vote on that renewal, as (sequence number, expired). If
+      `expired` is False, the member only says that half of the time has passed.
     """
 
     ttl: int
@@ -161,11 +170,12 @@ class StoredLease(Struct, frozen=True, array_like=True):
 
 
 class Voter(Struct, frozen=True, array_like=True):
-    """A member as a voter on leases. `sequence` and `first` are those of its latest LeaseVote.
+    """The state of one member's votes on leases, see kv/leases.py.
 
-    `since_ms` is the agreed time at which it last gave all leases their full time. `credits` is how
-    many more renewals it could name as halfway and as expired, at the time when the store had
-    counted `renewals`.
+    - `sequence`, `first`: copied from the member's latest LeaseVote.
+    - `since_ms`: when the member last restarted the timers of all leases.
+    - `renewals`: the store's count of renewals at that vote.
+    - `credits`: how many more leases the member could then report as (halfway, expired).
     """
 
     sequence: int
@@ -187,7 +197,8 @@ def decoder(shape: type[_Shape]) -> Callable[[bytes], _Shape]:
 def record_bytes(key: bytes, value: bytes | None) -> int:
     """The size of a record as it counts towards the quota, or 0 if there is no value.
 
-    What members write must not count. Otherwise one of them could cause a compaction or NOSPACE.
+    Members' votes and reports do not count. Otherwise one member could cause a compaction or
+    NOSPACE.
     """
     if value is None:
         return 0
@@ -210,7 +221,7 @@ def signed(value: int) -> bytes:
     return (value + 2**63).to_bytes(8, "big")
 
 
-def unsigned(data: bytes) -> int:
+def decode_signed(data: bytes) -> int:
     """Decode a number that `signed` encoded."""
     return int.from_bytes(data, "big") - 2**63
 
@@ -245,7 +256,7 @@ def bounds(kind: bytes, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
 
 
 def clamped(key: bytes) -> bytes:
-    """Shorten a bound to about the longest key. It compares with all stored keys as before."""
+    """Shorten a very long bound of a range, without changing which stored keys are in the range."""
     return key if len(key) <= MAX_KEY_BYTES else key[:MAX_KEY_BYTES] + b"\0"
 
 

@@ -1,11 +1,15 @@
 """Decides when a member votes that leases have expired. The caller passes the time.
 
-A member starts a lease's timer when it finds the renewal in its own state. That is after the client
-has sent it, so the timer never ends early, whatever the leader does.
+No single clock is trusted, so a lease ends only when enough members vote for that in the log
+(kv/leases.py). Each member keeps two timers for a lease: one for half of its time, and one for its
+end.
 
-*Outages.* Clients cannot renew their leases without a quorum. A member votes only while it hears
-from a quorum. If it has not for a while, or was not running, it gives all leases their full time
-again. A leader cannot fake this, because the members hear each other directly.
+A member starts the timers when it finds a renewal in its own state. That is after the client has
+sent the renewal, so a timer never ends early, whatever the leader does.
+
+*Outages.* Clients cannot renew their leases without a quorum, so a member votes only while it hears
+from one. After a long silence or a restart, the member gives all leases their full time again. A
+leader cannot fake an outage, because the members hear each other directly.
 
 *Held renewals.* A member does not vote on a lease while a renewal of it waits in its request pool.
 A leader that holds a renewal back must therefore order it or be replaced before the lease can end.
@@ -47,16 +51,23 @@ GAP_MS: Final = 100
 GIVE_UP_MS: Final = 10_000
 """After this long, a new vote replaces one that was not counted, since it may have failed."""
 OUTAGE_MS_MIN: Final = 3000
-"""An outage lasts this long, and at least one and a half request timeouts."""
+"""A silence is an outage after this long, or after 1.5 request timeouts if that is longer."""
 IDLE_MS: Final = AHEAD_MS // 2
 """After this long without an entry, a member sends a vote."""
 RENEWALS_PER_POLL: Final = 4096
 """Limits the work after a start, when all leases are new to the member."""
 
 _Timers = list[tuple[int, int, int]]
-"""A heap of (when to vote, number of the renewal, id of the lease)."""
+"""A heap of timers. Each is (when to vote, number of the renewal, id of the lease).
+
+They are plain tuples for speed, because every renewal creates two. These are their positions:
+"""
+_DUE_MS: Final = 0
+_RENEWAL: Final = 1
+_LEASE_ID: Final = 2
+
 _Kind = tuple[bool, bytes]
-"""(True for the end of a lease and False for its half, the lease's owner)."""
+"""Names a heap: (True for expiry timers or False for halfway timers, the leases' owner)."""
 
 
 class LeaseVoter:
@@ -68,7 +79,9 @@ class LeaseVoter:
         self._store = store
         self._replay_upto = core.status().final
         self._polled_ms: int | None = None
-        self._epoch = self._sequence = self._sent_ms = 0
+        self._epoch = 0
+        self._sequence = 0
+        self._sent_ms = 0
         self._waiting: dict[bytes, frozenset[int]] = {}
         """The leases that each waiting request renews, by its signature."""
         self._start_over(0)
@@ -79,7 +92,7 @@ class LeaseVoter:
         self._seen = 0
         """The renewals up to this number have timers."""
         self._latest: dict[int, int] = {}
-        """By the lease's id, a renewal that has made the timers of earlier ones needless."""
+        """The newest known renewal of each lease. Timers of earlier renewals can be dropped."""
         self._store.key_store.leases.forget_taken()
         self._applied = self._store.applied_index
         self._applied_ms = now_ms
@@ -87,6 +100,7 @@ class LeaseVoter:
         self._counted: defaultdict[_Kind, _Timers] = defaultdict(list)
         """Timers whose votes are in the state. They are needed again if the members change."""
         self._first: int | None = None
+        """The sequence number of the first vote since the timers were started over."""
         self._sent: Envelope | None = None
 
     def has_news(self) -> bool:
@@ -99,10 +113,12 @@ class LeaseVoter:
     def due_ms(self) -> int:
         """When `poll` should be called next."""
         soon_ms = (self._polled_ms or 0) + POLL_MS
-        late_ms = soon_ms + -soon_ms % REST_MS  # other periodic tasks wake up then too
+        # Round up to a multiple of REST_MS, when other periodic tasks wake up too.
+        late_ms = soon_ms + -soon_ms % REST_MS
         if self.has_news() or not self._hears_quorum():
             return soon_ms
-        return max(soon_ms, min([late_ms, *(heap[0][0] for heap in self._timers.values() if heap)]))
+        timers_ms = [heap[0][_DUE_MS] for heap in self._timers.values() if heap]
+        return max(soon_ms, min([late_ms, *timers_ms]))
 
     def _hears_quorum(self) -> bool:
         return self._core.quorum_silent_ms <= self._core.record.settings.request_timeout_ms // 2
@@ -114,7 +130,8 @@ class LeaseVoter:
         """
         timeout_ms = self._core.record.settings.request_timeout_ms
         outage_ms = max(OUTAGE_MS_MIN, timeout_ms * 3 // 2)
-        polled_ms, self._polled_ms = self._polled_ms, now_ms
+        polled_ms = self._polled_ms
+        self._polled_ms = now_ms
         if polled_ms is None or max(self._core.quorum_silent_ms, now_ms - polled_ms) > outage_ms:
             self._start_over(now_ms)
             return None
@@ -124,7 +141,7 @@ class LeaseVoter:
             return None
         keys = store.key_store
         if keys.keys.head.renewals < self._seen:
-            return None  # a fetched state can be older than a lost one
+            return None  # a state copied from others can be older than the state that it replaced
         self._set_timers(keys, now_ms)
         self._drop_timers(keys)
         if store.applied_index != self._applied:
@@ -144,13 +161,16 @@ class LeaseVoter:
         """Start the timers of new renewals."""
         head = keys.keys.head
         if head.renewals > self._seen:
-            for id_ in (ids := keys.leases.take_renewed(RENEWALS_PER_POLL)):
-                if (lease := keys.leases.get(id_)) and lease.renewal > self._seen:
+            ids = keys.leases.take_renewed(RENEWALS_PER_POLL)
+            for id_ in ids:
+                lease = keys.leases.get(id_)
+                if lease is not None and lease.renewal > self._seen:
                     self._latest[id_] = lease.renewal
                     for expired, after_ms in ((False, lease.ttl * 500), (True, lease.ttl * 1000)):
                         timer = (now_ms + after_ms, lease.renewal, id_)
                         heapq.heappush(self._timers[expired, lease.owner], timer)
-            self._seen = self._seen if len(ids) == RENEWALS_PER_POLL else head.renewals
+            if len(ids) < RENEWALS_PER_POLL:
+                self._seen = head.renewals
         if self._epoch != self._store.record.epoch:
             self._epoch = self._store.record.epoch
             while self._counted:
@@ -158,16 +178,17 @@ class LeaseVoter:
                 self._timers[kind] = sorted(self._timers[kind] + timers)
 
     def _drop_timers(self, keys: KeyStore) -> None:
-        """Drop the timers of replaced renewals: the next ones always, and all from time to time."""
+        """Drop outdated timers from the top of each heap, and everywhere once there are many."""
         for heap in self._timers.values():
-            while heap and heap[0][1] < self._latest.get(heap[0][2], 0):
+            while heap and heap[0][_RENEWAL] < self._latest.get(heap[0][_LEASE_ID], 0):
                 heapq.heappop(heap)
         if self.timers + len(self._latest) > 5 * keys.keys.head.leases + RENEWALS_PER_VOTE:
             self._latest = {id_: lease.renewal for id_, lease in keys.leases.items()}
             latest = set(self._latest.values())
             for table in (self._timers, self._counted):
                 for kind in list(table):
-                    if kept := sorted(one for one in table.pop(kind) if one[1] in latest):
+                    kept = sorted(timer for timer in table.pop(kind) if timer[_RENEWAL] in latest)
+                    if kept:
                         table[kind] = kept
 
     @property
@@ -192,7 +213,8 @@ class LeaseVoter:
             self._first = sequence
         expired: Renewals = ()
         halfway: Renewals = ()
-        # The first vote only voids the earlier ones. Until then, they seem to count.
+        # After starting over, first send an empty vote, which cancels this member's earlier votes.
+        # Until it is executed, `_due` would mistake those votes for valid ones.
         if me in voters and voters[me].first == self._first:
             expired = self._due(keys, now_ms, me, voters, expired=True)
             halfway = self._due(keys, now_ms, me, voters, expired=False)
@@ -211,18 +233,20 @@ class LeaseVoter:
         due = [
             (kind, timers)
             for kind, timers in self._timers.items()
-            if kind[0] == expired and timers and timers[0][0] <= now_ms
+            if kind[0] == expired and timers and timers[0][_DUE_MS] <= now_ms
         ]
         renewing = self._renewing(keys) if due and expired else frozenset()
         chosen: list[Renewal] = []
         for kind, timers in due:
             count_max = min(len(chosen) + max(1, RENEWALS_PER_VOTE // len(due)), RENEWALS_PER_VOTE)
             again: _Timers = []
-            while timers and timers[0][0] <= now_ms and len(chosen) < count_max:
-                timer = _, renewal, id_ = heapq.heappop(timers)
+            while timers and timers[0][_DUE_MS] <= now_ms and len(chosen) < count_max:
+                timer = heapq.heappop(timers)
+                _, renewal, id_ = timer
                 if (lease := keys.leases.renewed_by(renewal, id_)) is None:
                     continue
-                # After members were removed, the stored votes may be enough. A vote counts them.
+                # After members were removed, the stored votes may be enough to end the lease. Vote
+                # again in that case, because the store counts the votes only when one arrives.
                 is_counted = vote_of(me, lease, voters) in (True, expired)
                 if is_counted and not keys.leases.has_enough_votes(lease, voters):
                     self._counted[kind].append(timer)
@@ -236,7 +260,8 @@ class LeaseVoter:
 
     def _renewing(self, keys: KeyStore) -> frozenset[int]:
         """The ids of the leases for which a permitted renewal waits to be ordered."""
-        known, self._waiting = self._waiting, {}
+        known = self._waiting
+        self._waiting = {}
         for envelope in self._core.unordered():
             ids = known.get(envelope.sig)
             self._waiting[envelope.sig] = _renewed_in(envelope, keys) if ids is None else ids
@@ -250,7 +275,13 @@ def _renewed_in(envelope: Envelope, keys: KeyStore) -> frozenset[int]:
         body = decode_body(envelope.body)
     except msgspec.DecodeError:
         return frozenset()
-    renewals = {one for one in body.operations if type(one) is LeaseKeepAliveRequest}
+    renewals = {
+        operation for operation in body.operations if type(operation) is LeaseKeepAliveRequest
+    }
     # A client without the permission must not delay a lease's end with renewals that will fail.
     rule = AccessTable.may_renew
-    return frozenset(one.id for one in renewals if keys.access.allows(envelope.client, one, rule))
+    return frozenset(
+        operation.id
+        for operation in renewals
+        if keys.access.allows(envelope.client, operation, rule)
+    )

@@ -1,4 +1,8 @@
-"""Limits of the state machine. All replicas must use the same values."""
+"""Limits on the size and the work of requests. All replicas must use the same values.
+
+An *envelope* is a signed request with several operations. An operation that is *deferred* is not
+executed now, and the client sends it again. Tests pass smaller limits to the store.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +27,9 @@ class StoreLimits:
 
     - `envelope_budget`: once the operations of an envelope have done this much work (meter.py), the
       remaining ones are deferred. A replica does nothing else while it executes an envelope.
-    - `entry_budget`: once a client has done this much work, each of its further envelopes gets only
-      `small_budget`. What needs more is deferred. Each log entry forgives `envelope_budget`.
-      The clients of a site count as one.
+    - `entry_budget`: once a client's recent work exceeds this, each of its envelopes gets only
+      `small_budget`, and larger operations are deferred. Each log entry subtracts `envelope_budget`
+      from the recent work. If several organizations run the cluster, each counts as one client.
     - `answer_bytes`: the maximum size of one operation's result.
     - `shared_bytes`: once an envelope's results are larger, the remaining operations are deferred.
       This size and `answer_bytes` together must fit into one message.

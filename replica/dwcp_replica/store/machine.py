@@ -1,15 +1,17 @@
-"""Executes the commands of a user's machine (dwcp.machine), and checks replays of them.
+"""Runs a user's own state machine (dwcp.machine) inside the store, and checks its determinism.
 
-The record of an entry's epoch names the machine and its version. That is only a promise of the
-code's author, so the state also has a running hash of all answers and writes. `ResultMarks` keeps
-this hash for recent entries, outside the state, which is saved only at checkpoints. A replay that
-gets another hash stops before it answers, signs a checkpoint or saves anything.
+The cluster's settings name the machine's class and version. The same version must always give the
+same results, but its author can make mistakes. So the state has a running hash of all answers and
+writes. For each recent log entry, `ResultMarks` keeps this hash in a *mark*. Marks are stored
+outside the state, because the state is saved only at checkpoints. If a replay of the log gets
+another hash, the member stops before it answers, signs a checkpoint or saves anything.
 
-If no code can repeat the results, a recovery skips the commands from some entry on, and executes
-everything else. A machine cannot touch keys, but it shares their quota. So a skipped command takes
-or frees the room that its entry's mark has recorded. That is not exact if an entry has several
-commands, or a huge answer that deferred a write. The marks therefore also have the keys' revision,
-and the recovery says if it gets another one.
+If the results cannot be reproduced, the user can *recover* the cluster. A recovery skips the
+commands from a chosen entry on, and executes everything else. A machine cannot touch keys, but it
+shares their quota, so its size can decide whether a put succeeds. A skipped command therefore sets
+that size from its entry's mark. This is not exact if the entry has several commands, or if a huge
+answer deferred a write. So a mark also has the keys' revision, and the recovery warns if it reaches
+a different one.
 """
 
 from __future__ import annotations
@@ -116,7 +118,7 @@ class ResultMarks:
     def begin_entry(self, index: int, failed_places: Iterable[int]) -> None:
         """Start an entry. A quorum has reported that its steps at these places failed."""
         mark = self.expected = self._marks.pop(index, None)
-        # Such a step had succeeded here, so the quorum has overruled all results from there on.
+        # The mark was made with that step succeeding, so it and all later marks are wrong.
         if mark is not None and any(place <= mark.place for place in failed_places):
             self.clear()
 
@@ -144,7 +146,7 @@ class ResultMarks:
             )
 
     def keep(self, mark: ResultMark) -> None:
-        """Remember a mark for the next start, if there is one."""
+        """Store a mark for the next start. Only a subclass with a file does anything here."""
 
     def clear(self) -> None:
         """Forget all marks."""
@@ -190,7 +192,7 @@ class MachineRunner:
         self.running: public.Moment | None = None
         """The moment of the command that is being executed."""
         self.importable: frozenset[str] | None = None
-        """While a backup supplies the records: the only machines that may be imported."""
+        """During a restore, the names of the machines that may be imported. None allows all."""
 
     def latest(self) -> tuple[MachineSetting | None, bytes]:
         """The machine that executed the last command, and the hash of all results so far."""
@@ -214,7 +216,8 @@ class MachineRunner:
             raise UnnamedMachineError(setting.name)
         kind = load_machine(setting)
         records = self.records
-        (latest, results), before_bytes = self.latest(), records.size_bytes
+        latest, results = self.latest()
+        before_bytes = records.size_bytes
         migrated = _StoredRecords(records)
         records.mark()
         self.running = moment
@@ -227,8 +230,9 @@ class MachineRunner:
             records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
         except BaseException as error:
             records.undo()
-            # These would stop every member, and a command can cause them in json, gzip or argparse.
-            # If only this member fails, no quorum confirms it, and it answers nothing.
+            # These exceptions normally stop a member. But a command can cause them on all members,
+            # for example in json, gzip or argparse, so treat them as a bug in the command. If only
+            # this member fails, no quorum confirms the failure, and the member sends no answer.
             if isinstance(error, RecursionError | OSError | SystemExit):
                 raise RuntimeError(f"{setting.name} raised {error!r}") from error  # noqa: TRY004
             raise
@@ -240,7 +244,7 @@ class MachineRunner:
         records.keep()
         if isinstance(answer, Failure):
             return answer
-        # The other end of the digest, which says nothing about the part that is stored.
+        # The checksum is the end of the hash, so it does not reveal the stored beginning.
         return CommandResult(answer, results[-MACHINE_CHECKSUM_BYTES:])
 
     def _run(

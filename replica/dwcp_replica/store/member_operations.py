@@ -1,7 +1,11 @@
 """Operations that members themselves put into the log: reports and votes.
 
-A member sends each of them alone in an envelope, in session 0, signed with its identity key. It is
-then ordered like a client's request, so a primary cannot ignore it for long.
+Members report their networks, disks and failed operations, and vote on the expiry of leases and the
+compaction of documents. This module checks these operations and passes each to its part of the
+store.
+
+A member sends each operation alone in an *envelope*, a request that it signs with its identity key.
+It uses no session. The envelope is ordered like a client's, so a leader cannot ignore it for long.
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ class MemberOperations:
         }
 
     def stale(self, member: bytes, operation: Operation) -> Refusal | None:
-        """Refuse an operation that a newer one of the member has replaced, or return None."""
+        """Return a refusal if the member has already sent a newer operation of this kind."""
         failure = self._stale[type(operation)](member, operation)
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 

@@ -25,7 +25,7 @@ class OverBudgetError(Exception):
 
 
 class WorkMeter:
-    """`used` is the work so far. Only its differences matter, so it is not part of the state."""
+    """Counts units of work in `used`. Only differences matter, so the total is not stored."""
 
     def __init__(self) -> None:
         self.used = 0
@@ -33,7 +33,7 @@ class WorkMeter:
         self._exempts = True
 
     def start(self, budget: int, *, exempts: bool = True) -> None:
-        """Allow `budget` more units until `stop`. Without `exempts`, `exempt` has no effect."""
+        """Allow `budget` more units until `stop`. If `exempts` is false, no work is exempt."""
         self._limit = self.used + budget
         self._exempts = exempts
 
@@ -52,7 +52,9 @@ class WorkMeter:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Do not count this work, because it differs between members."""
-        used, limit, self._limit = self.used, self._limit, UNLIMITED
+        used = self.used
+        limit = self._limit
+        self._limit = UNLIMITED
         try:
             yield
         finally:

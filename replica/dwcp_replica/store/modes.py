@@ -1,5 +1,9 @@
 """The cluster's mode as replicated state: network reports of the members, and the decision.
 
+The *mode* is Datacenter, Hybrid or Internet. Internet runs PBFT, and the other two run Raft. An
+*epoch* is a part of the log with one protocol and fixed members. The *agreed time* comes from the
+log.
+
 Members report their network through the log (dwcp.wire.reports). Every replica thus sees the
 same reports at the same position and makes the same decision. A report counts until the member's
 next one, or until REPORTS_LIVE measuring intervals of agreed time have passed. Only reports of the
@@ -145,16 +149,17 @@ class ModeTable:
     def end_entry(self) -> None:
         """Remember a fixed mode, so that automatic detection starts from it if it is enabled later.
 
-        Only during an entry do all replicas use the same record. Between entries, one may already
-        know the next epoch, while another has fetched the state and still knows only an old one.
+        This must happen inside an entry, where all replicas use the same epoch's settings. Between
+        entries, one replica may already have entered the next epoch while another has not.
         """
         if self.state.mode is not self.mode:
             self.state = msgspec.structs.replace(self.state, mode=self.mode, asked=None)
 
     def save(self) -> None:
-        """Write the record. The first state has none, even if another one was saved in between.
+        """Write the state to its record, or remove the record if the state is the initial one.
 
-        Members save at different entries (comparison.py), and that must leave no trace.
+        Members save at different entries (comparison.py). The stored bytes must therefore depend
+        only on the current state, and not on which earlier states were saved.
         """
         data = None if self.state == self._first else encode(self.state)
         if data == self._saved:
@@ -202,7 +207,7 @@ class ModeTable:
         if abs(report.stamp_ms - now_ms) > INHERITED_MS + BEHIND_MS:
             return Failure(Code.FAILED_PRECONDITION, Reason.WRONG_REPORT_TIME)
         members = {member.identity for member in self._record.members}
-        kept = {h.member: h for h in self.state.reports if h.member in members}
+        kept = {timed.member: timed for timed in self.state.reports if timed.member in members}
         kept[member] = TimedReport(member, now_ms, report)
         reports = tuple(kept[member] for member in sorted(kept))
         self.state = msgspec.structs.replace(self.state, reports=reports)

@@ -1,7 +1,13 @@
-"""Decides when a member reports its network.
+"""Decides when a member reports its network measurements to the other members.
 
-A member sends a report if its network has changed, while the members are about to choose another
-mode, and before its last report expires. The caller measures the network and passes the time.
+The cluster chooses its *mode*, and with it Raft or PBFT, from these reports (modes.py). Each report
+goes through the log, so a member sends one only in three cases:
+
+- Its measurements have changed.
+- The members are about to choose another mode.
+- Its last report will expire soon.
+
+The caller measures the network and passes the time.
 """
 
 from __future__ import annotations
@@ -21,9 +27,9 @@ CHANGE_SHARE: Final = 0.1
 
 
 def has_changed(before: NetworkReport, now: NetworkReport, rtt_low_us: int) -> bool:
-    """True if a value has appeared, disappeared, or changed by more than CHANGE_SHARE.
+    """True if a value has appeared or disappeared, or the round trip or rate has changed enough.
 
-    Short round trips vary a lot, so their change is compared with the threshold `rtt_low_us`.
+    Short round trips vary a lot. Below `rtt_low_us`, a change is measured relative to that value.
     """
     floors = {"rtt_us": rtt_low_us, "rate_bps": 0}
     for name in ("rtt_us", "jitter_us", "loss_ppm", "rate_bps"):
@@ -51,7 +57,7 @@ class NetworkReporter:
         """
         member = modes.report_of_member(self._signer().public_key)
         stored = None if member is None else member.report
-        last_ms = max(one.stamp_ms if one else 0 for one in (stored, self._sent))
+        last_ms = max(earlier.stamp_ms if earlier else 0 for earlier in (stored, self._sent))
         report = report_of(network, max(now_ms, last_ms + 1))
         if not self._is_due(report, stored, modes):
             return None

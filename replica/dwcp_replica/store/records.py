@@ -1,6 +1,10 @@
-"""Records: the ordered map of keys and values in which every state machine keeps its state.
+"""The interfaces of *records*: the ordered map from bytes to bytes that holds the store's state.
 
-Besides reading and writing, records provide what replication needs:
+The store uses only these interfaces, so it can run on disk or in memory. A *checkpoint* is a point
+in the log at which members compare their states. It is *stable* once a quorum has signed the same
+digest.
+
+Besides reading and writing, replication needs:
 
 - a digest whose cost depends only on the changes. Members that have the same records and have
   sealed them at the same points have the same digest.
@@ -62,7 +66,7 @@ class WritableRecords(ReadableRecords, Protocol):
 
 
 class BulkRecords(WritableRecords, Protocol):
-    """Records as they are stored, without a layer that follows each change."""
+    """The underlying records, which can also write many keys at once and compute a digest."""
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
         """Change several keys. None removes an existing one. `changes` must not be empty."""
@@ -84,7 +88,7 @@ class View(RangeReader, Protocol):
 
     @property
     def is_open(self) -> bool:
-        """False once the view is closed, which the records may do early. It cannot be read then."""
+        """True while the view can be read. The storage may close it before its reader does."""
         ...
 
     def close(self) -> None:
@@ -159,4 +163,6 @@ def check_record(key: bytes, value: bytes) -> None:
 def check_records(changes: Mapping[bytes, bytes | None]) -> None:
     """Like `check_record`, for several records."""
     assert b"" not in changes, "a key has at least one byte"
-    check_record(max(changes, key=len), max(filter(None, changes.values()), key=len, default=b""))
+    longest_key = max(changes, key=len)
+    longest_value = max(filter(None, changes.values()), key=len, default=b"")
+    check_record(longest_key, longest_value)

@@ -1,4 +1,8 @@
-"""Refusals of invalid envelopes. Their sentences are in dwcp.wire.reasons."""
+"""Why the store refuses a whole envelope, which is a client's signed request.
+
+A replica checks an envelope when it arrives, and again when the log is executed. The errors of
+single operations are in failures.py, and the messages for people are in dwcp.wire.reasons.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class RefusalReason(StrEnum):
 
 
 class Refusal(Struct, frozen=True):
-    """The envelope is not executed, and never will be if `final`. `failure` says what to do."""
+    """An envelope was not executed. If `final` is true, it will never be executed later either."""
 
     reason: RefusalReason
     failure: Failure
@@ -75,7 +79,7 @@ def check_shape(body: EnvelopeBody) -> Refusal | None:
         return malformed(Reason.SEQUENCE_NOT_PROVIDED)
     if body.acked >= body.sequence:
         return malformed(Reason.ACKED_TOO_HIGH)
-    # Otherwise a client could vote on leases, frontiers or the mode like a member.
+    # A client must not be able to vote or report as if it were a member.
     if not kinds.isdisjoint(MEMBER_KINDS):
         return malformed(Reason.ONLY_FOR_MEMBERS)
     if CloseSession in kinds and CloseSession in map(type, body.operations[:-1]):

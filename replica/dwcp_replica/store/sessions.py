@@ -1,5 +1,9 @@
 """Client sessions: they guarantee that each request is executed at most once.
 
+A client opens a session, and gives each request in it a sequence number. The store asks `judge`
+before it executes a request, and calls `record` with the answer. All times are *agreed time*, which
+comes from the log. A *site* is one of several organizations that run a cluster together.
+
 *Numbers.* The number of a session comes from a counter that only increases, so it is never used
 again. A session with a lower number than the counter that isn't open will never be open again.
 
@@ -20,22 +24,22 @@ revision. A client that lost the answer thus learns at once that the request was
 repeat reads under a new sequence number. Unrelated callers share a request, so an answer with
 writes first loses only its large results.
 
-*Budget.* A full store still accepts sessions, so they have a budget beside the quota: an eighth of
-it. One half is for the answers of all sessions. Beyond it, the client that keeps the most loses
-answers. The other half limits the number of sessions, and a quarter of that is reserved, in equal
-parts for each client. With sites, each site has an equal share of both halves. A session remembers
-its site, so new client keys don't give a site more.
+*Budget.* A full store still accepts sessions, so they have their own budget, an eighth of the quota
+in size. One half is for stored answers. When it is used up, the client with the most bytes loses
+answers. The other half limits the number of sessions. A quarter of that number is reserved, in
+equal parts for each client. With sites, each site has an equal share of both halves. A session
+remembers its site, so a site cannot get more by replacing its clients' keys.
 
-*Eviction.* A killed program never closes its session. So a new session replaces the longest-idle
-one of its client, once that client has many. If there is no room, it can also replace that of a
-client of the same site that has more. Any session is forgotten after `idle_ms` of agreed time
-without a new request. Refused and repeated requests do not count as activity.
+*Eviction.* A killed program never closes its session. So once a client has many sessions, a new one
+replaces its longest-idle one. If the budget is used up, the victim can also belong to another
+client of the same site, if that client has at least as many sessions. Any session is forgotten
+after `idle_ms` without a new request. Refused and repeated requests do not count as activity.
 
-*Forgetting.* One number replaces all forgotten sessions: each was last used before `known_from_ms`.
-Every request names an agreed time, and is never executed before that time. So if it names
-`known_from_ms` or later, it was not executed in a forgotten session. Such an OpenSession is new,
-and the client can send the operations of any other such request again, in a new session. Of an
-older request we know nothing, and say so. No clock needs to be right for this.
+*Forgetting.* We remember only one fact about forgotten sessions: all were last used before
+`known_from_ms`. Every request names a time, and is never executed before that time. So a request
+that names `known_from_ms` or later cannot have run in a forgotten session, and the client can
+safely send its operations again in a new session. For an older request, we answer that the outcome
+is unknown. No clock needs to be right for this.
 """
 
 from __future__ import annotations
@@ -171,7 +175,9 @@ class Sessions:
     """
 
     def __init__(self, limits: SessionLimits) -> None:
-        self.next_number, self.known_from_ms = self._marked = 1, 0
+        self.next_number = 1
+        self.known_from_ms = 0
+        self._marked = (self.next_number, self.known_from_ms)
         self._limits = limits
         self._changed: dict[bytes, None] = {}
         self._before: dict[int, Session | None] = {}
@@ -179,7 +185,10 @@ class Sessions:
         self._half_budget_bytes = SESSIONS_BUDGET_BYTES_MIN // 2
         self._clients = 1
         self.site_of: dict[bytes, bytes] = {}
-        """By client. A site with a new key starts afresh: a thief may have used up its share."""
+        """Each client's site, named by the site's key.
+
+        A site that replaces its key gets a fresh share, since a thief may have used up the old one.
+        """
         self._sites = 1
         self._replace_all(())
 
@@ -198,13 +207,13 @@ class Sessions:
         self._all: OrderedDict[int, Session] = OrderedDict()
         """By session number. The session that was idle for the longest time comes first."""
         self._by_owner: dict[tuple[bytes, bytes], OrderedDict[int, Session]] = {}
-        """The same for each site and client."""
+        """The sessions of each (site, client), in the same order."""
         self._by_nonce: dict[tuple[bytes, bytes], Session] = {}
         self._count: Counter[bytes] = Counter()
         self._answer_bytes: Counter[bytes] = Counter()
-        """Both by site + client, by site, and for `_ALL`."""
+        """This counter and `_count` have totals for each site + client, each site, and `_ALL`."""
         # Sessions with equal times are forgotten together, so their order doesn't matter.
-        for session in sorted(sessions, key=lambda one: one.active_ms):
+        for session in sorted(sessions, key=lambda session: session.active_ms):
             self._insert(session)
 
     def mark(self) -> None:
@@ -256,7 +265,8 @@ class Sessions:
             return _collected(body)
         if session.is_closed:
             return self._judge_gone(body)
-        # After an eviction, `_judge_gone` would say that this request was never executed.
+        # A request must not run before the time that it names. Otherwise, after an eviction,
+        # `_judge_gone` could wrongly say that it was never executed.
         if body.time_ms > stamp_ms:
             return _wrong_time(body.time_ms, stamp_ms)
         # A client that never acknowledges must not make us store answers without limit.
@@ -280,17 +290,22 @@ class Sessions:
         return count[_ALL] < shared or count[client] * self._clients < reserved
 
     def _evictable(self, client: bytes, stamp_ms: int) -> OrderedDict[int, Session] | None:
-        """The sessions whose oldest makes way for a new one of this client, if any."""
-        own = (self.site_of.get(client, b""), client)
+        """Choose whose oldest session a new one replaces. Returns that owner's sessions or None."""
+        own_site = self.site_of.get(client, b"")
+        own = (own_site, client)
         groups = self._by_owner
         held = len(groups.get(own, ()))
         if self._has_room(client):
             owners = [own] if held >= self._limits.per_client else []
         else:
-            owners = [one for one in groups if one[0] == own[0] and len(groups[one]) >= held]
+            same_site = [(site, other) for site, other in groups if site == own_site]
+            owners = [owner for owner in same_site if len(groups[owner]) >= held]
         until_ms = stamp_ms - self._limits.protected_ms
-        idle = [one for one in owners if _oldest(groups[one]).active_ms < until_ms]
-        return groups[max(idle, key=lambda one: (len(groups[one]), one))] if idle else None
+        idle = [owner for owner in owners if _oldest(groups[owner]).active_ms < until_ms]
+        if not idle:
+            return None
+        largest = max(idle, key=lambda owner: (len(groups[owner]), owner))
+        return groups[largest]
 
     def _judge_gone(self, body: EnvelopeBody) -> Refusal:
         final = body.session < self.next_number
@@ -315,7 +330,8 @@ class Sessions:
             self._forget(sessions, _oldest(sessions).active_ms + 1)
         number = self.next_number
         site = self.site_of.get(client, b"")
-        self._before[number] = self._changed[_session_key(number)] = None
+        self._before[number] = None
+        self._changed[_session_key(number)] = None
         self.next_number += 1
         self._insert(Session(number, site, client, operation.nonce, reply, stamp_ms))
 
@@ -340,7 +356,8 @@ class Sessions:
 
     def _insert(self, session: Session) -> None:
         own = self._by_owner.setdefault((session.site, session.client), OrderedDict())
-        own[session.number] = self._all[session.number] = session
+        own[session.number] = session
+        self._all[session.number] = session
         self._by_nonce[session.client, session.nonce] = session
         _add(self._count, session, 1)
         _add(self._answer_bytes, session, session.answer_bytes)
@@ -375,16 +392,21 @@ class Sessions:
 
     def _limit_all_replies(self) -> None:
         """Halve the largest sessions of the largest client of the largest site, until all fit."""
-        # This reads all sessions of a client, so it makes room for many further requests.
+        # Reading all sessions of a client is slow, so free enough for many further requests.
         sizes = self._answer_bytes
         bytes_max = self._half_budget_bytes * REPLIES_KEPT_SIXTEENTHS // SIXTEENTHS
+
+        def rank_by_size(owner: tuple[bytes, bytes]) -> tuple[int, int, tuple[bytes, bytes]]:
+            site, client = owner
+            return sizes[site], sizes[site + client], owner
+
         while sizes[_ALL] > bytes_max:
-            owner = max(self._by_owner, key=lambda o: (sizes[o[0]], sizes[o[0] + o[1]], o))
+            owner = max(self._by_owner, key=rank_by_size)
             sessions = self._by_owner[owner].values()
-            half_bytes = max(one.answer_bytes for one in sessions) // REPLIES_KEPT_PART
-            large = (one for one in sessions if one.answer_bytes > half_bytes)
-            # Equal times are in another order after a restart, so the number breaks ties.
-            for session in sorted(large, key=lambda one: (one.active_ms, one.number)):
+            half_bytes = max(session.answer_bytes for session in sessions) // REPLIES_KEPT_PART
+            large = (session for session in sessions if session.answer_bytes > half_bytes)
+            # A restart can reorder sessions with equal times, so the number breaks ties.
+            for session in sorted(large, key=lambda session: (session.active_ms, session.number)):
                 if sizes[_ALL] <= bytes_max:
                     return
                 self._will_change(session)
@@ -406,7 +428,7 @@ class Sessions:
                 self._set_reply(session, sequence, shrink(replies[sequence]))
 
     def _shortened(self, reply: StoredReply) -> StoredReply:
-        """Keep the small results of an answer, above all those of writes: reads can be repeated."""
+        """Drop an answer's large results. Writes have priority, because reads can be repeated."""
         bytes_max = self._limits.reply_bytes // SHORT_REPLY_PART
         if reply.read_only or reply.results is None:
             return _emptied(reply)

@@ -208,7 +208,7 @@ class Store:
     @property
     def has_garbage(self) -> bool:
         """True if a compaction or a large delete needs more entries, even without requests."""
-        is_paused = self.is_fetching_state or self.failed.is_paused("keys", self.stamp_ms)
+        is_paused = self.is_fetching_state or self.failed.is_paused("keys", self._clock.stamp_ms)
         return not is_paused and self._has_garbage
 
     def on_error(self, handler: Callable[[Exception], None]) -> None:
@@ -254,7 +254,7 @@ class Store:
         keys = self._keys
         sessions = self._sessions
         self._clock.advance(batch)
-        now_ms = self.stamp_ms
+        now_ms = self._clock.stamp_ms
         keys.begin_entry(now_ms)
         known_failures = self.failed.take_known_failures(index)
         self._step = StepCursor(known_failures)
@@ -401,11 +401,11 @@ class Store:
         root = Root(
             genesis=self._genesis,
             applied_index=self.applied_index,
-            stamp_ms=self.stamp_ms,
+            stamp_ms=self._clock.stamp_ms,
             next_session=self._sessions.next_number,
             spent=self._recent_work.saved(),
-            start_ms=self.start_ms,
-            wall_ms=self.wall_ms,
+            start_ms=self._clock.start_ms,
+            wall_ms=self._clock.wall_ms,
             sessions_known_from_ms=self._sessions.known_from_ms,
         )
         return encode(root)
@@ -434,7 +434,7 @@ class Store:
                 )
             self.applied_index = root.applied_index
             self._clock = StoreClock(root.stamp_ms, root.start_ms, root.wall_ms)
-            self._keys.leases.set_time(self.stamp_ms)  # reads may come before the next entry
+            self._keys.leases.set_time(self._clock.stamp_ms)  # reads may come before the next entry
             self._recent_work = RecentWork(root.spent)
             self._sessions.load(self.storage, root.next_session, root.sessions_known_from_ms)
 
@@ -468,7 +468,7 @@ class Store:
         """Execute a step with `_attempt`, and record its changes in the audit trail."""
         trail = self.trail
         where = (self.applied_index, self._step.place + 1, self.record.epoch)
-        request = Request(*where, self.wall_ms, *trail.names.get(client, ()))
+        request = Request(*where, self._clock.wall_ms, *trail.names.get(client, ()))
         result = self._attempt(partial(trail.record, request, step))
         if result is None:
             trail.undone()
@@ -516,10 +516,10 @@ class Store:
             task()
             return True
 
-        if not is_due or self.failed.is_paused(name, self.stamp_ms):
+        if not is_due or self.failed.is_paused(name, self._clock.stamp_ms):
             self._step.advance()
         elif not self._attempt(step):
-            self.failed.pause(name, self.stamp_ms)
+            self.failed.pause(name, self._clock.stamp_ms)
 
     def _fail(self, envelope: Envelope) -> Outcome:
         """Answer an envelope that failed as a whole, now or before."""
@@ -542,7 +542,9 @@ class Store:
             return self._refuse(envelope.client, body, request, refusal.failure)
         if not self._keys.access.knows(envelope.client):
             (operation,) = body.operations
-            result = self.members.take(envelope.client, operation, self.record, self.stamp_ms)
+            result = self.members.take(
+                envelope.client, operation, self.record, self._clock.stamp_ms
+            )
             self.trail.note(1, operation, result)
             return self._outcome(envelope.client, body, request, encode((result,)))
         verdict = self._judge(envelope.client, body, request)
@@ -580,15 +582,17 @@ class Store:
         if body.session == 0 and body.operations:
             operation = body.operations[0]
             if isinstance(operation, OpenSession):
-                return self._sessions.judge_open(client, operation, request, self.stamp_ms)
-        return self._sessions.judge(client, body, request, self.stamp_ms)
+                return self._sessions.judge_open(client, operation, request, self._clock.stamp_ms)
+        return self._sessions.judge(client, body, request, self._clock.stamp_ms)
 
     def _open(self, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
         operation = body.operations[0]
         assert isinstance(operation, OpenSession), "judged as an OpenSession"
         results = encode((SessionOpened(self._sessions.next_number),))
         outcome = self._outcome(client, body, request, results)
-        self._sessions.open(client, operation, _stored(outcome, read_only=False), self.stamp_ms)
+        self._sessions.open(
+            client, operation, _stored(outcome, read_only=False), self._clock.stamp_ms
+        )
         return outcome
 
     def _run(self, fresh: Fresh, client: bytes, body: EnvelopeBody, request: bytes) -> Outcome:
@@ -613,7 +617,7 @@ class Store:
         outcome = self._outcome(client, body, request, encode(results))
         read_only = all(map(reads_only, body.operations))
         reply = _stored(outcome, read_only=read_only)
-        self._sessions.record(fresh, body, reply, self.stamp_ms)
+        self._sessions.record(fresh, body, reply, self._clock.stamp_ms)
         self._recent_work.add(payer, cost)
         return outcome
 
@@ -682,7 +686,7 @@ class Store:
             case HandOverRequest():
                 if not self._keys.access.may_administer(client):
                     return failures.PERMISSION_DENIED, 0
-                return self.modes.hand_over(operation, self.stamp_ms), 0
+                return self.modes.hand_over(operation, self._clock.stamp_ms), 0
 
     def _command(self, payload: bytes, client: bytes) -> tuple[Result, int]:
         if self._machine_setting is None:
@@ -692,7 +696,7 @@ class Store:
         if self._results.skips_commands(self.applied_index):
             self._results.skip_command(self._keys.quota)
             return CommandResult(b"", b""), 0  # no client sees the answers in a recovery
-        moment = Moment(self.applied_index, self.stamp_ms, self._keys.access.of(client).name)
+        moment = Moment(self.applied_index, self._clock.stamp_ms, self._keys.access.of(client).name)
         answer = self.machine.apply(
             self._machine_setting, payload, moment, self._keys, self._signature
         )

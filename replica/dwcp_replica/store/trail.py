@@ -1,12 +1,15 @@
 """The audit trail: who changed what, without values. It is part of the replicated state.
 
-This module turns operations into rows, and chooses their log. trail_logs.py stores them. They are
-written like keys, so a failed step undoes them too.
+The store calls `Trail.record` around each request, and `Trail.note` after each of its operations.
+This module turns the operations into rows, and trail_logs.py stores them. Rows are written like
+keys, so they are undone if the request fails with an exception.
 
-A row goes to the log of the client that signed the request. The user that a gateway names gets no
-log, because any client can invent users. Nobody signs the expiry of a lease, so each owner of
-leases has another log for that. It is not the owner's own log: other clients can attach keys to the
-lease, and could then push out what the owner did.
+Each client has its own *logs* of rows, so that a busy client cannot push out the rows of the
+others. A row goes to the client that signed the request. A gateway can also name the user for whom
+it acts, but users get no logs, because any client can invent them.
+
+Nobody signs the expiry of a lease, so its rows go to an extra log of the lease's owner. If they
+went to the owner's usual log, other clients could flood that log by attaching keys to the lease.
 """
 
 from __future__ import annotations
@@ -55,19 +58,20 @@ class Trail:
         self._records = tables.records
         self._access = tables.access
         self._shares: dict[int, Share] = {}
-        """By kind. They are loaded for the first row, when no state transfer can be running."""
+        """The writer for each kind of row. It is loaded late, when no state transfer is running."""
         self.users: Sequence[bytes] = ()
-        """Those of the current step's envelope."""
+        """The user that the current request names for each of its operations."""
         self.noted: list[TrailChange] = []
         """The rows of the latest step."""
 
     def enter(self, record: EpochRecord) -> None:
         """Use an epoch's clients and quota, after `Tables.enter`. This changes no state."""
-        site_of = dict(sites.owners()) if (sites := sites_of(record)) else {}
+        sites = sites_of(record)
+        site_of = dict(sites.owners()) if sites else {}
         self.names = {
             client.key: (client.name, site_of.get(client.key, "")) for client in record.clients
         }
-        self._current = {("", "")}  # the log of the switches
+        self._current = {("", "")}  # changes of the configuration have no site and no client
         for key, (name, site) in self.names.items():
             self._current.add((site, name))
             self._current.add(_expiry_names(self._access.of(key).owner))
@@ -75,7 +79,7 @@ class Trail:
         self._shares.clear()
 
     def record(self, request: Request, step: Callable[[], _Result]) -> _Result:
-        """Run a step, and store what it notes."""
+        """Run a step, such as one request, and store the rows that it notes."""
         self.noted = []
         self.users = ()
         result = step()
@@ -99,10 +103,10 @@ class Trail:
         self._shares.clear()
 
     def note(self, position: int, operation: wire.Operation, result: wire.Result) -> None:
-        """Take what the envelope's operation number `position` has just done."""
+        """Note the rows of the operation that has just run. `position` counts from 1."""
         changed = self._keys.changed
         users = self.users
-        if result is PUT_DONE and not users:  # the usual case, and much faster
+        if result is PUT_DONE and not users:  # a shortcut for a plain put
             changed[0].position = position
             self.noted.append(changed.pop())
             return
@@ -110,8 +114,10 @@ class Trail:
             return
         if type(operation) is wire.TxnRequest:
             rows = self._of_transaction(operation, result)
+        elif changed:
+            rows = changed
         else:
-            rows = changed or self._without_effect_on_keys(operation, result)
+            rows = self._without_effect_on_keys(operation, result)
         for change in rows:
             change.position = position
             if position <= len(users):
@@ -120,8 +126,9 @@ class Trail:
         changed.clear()
 
     def note_switch(self) -> TrailChange:
-        """Note an order. The next epoch's record has its content, but no date and no revision."""
-        self.noted.append(change := TrailChange(self._keys.revision, "switch"))
+        """Note when the configuration changed. The next epoch's record says what has changed."""
+        change = TrailChange(self._keys.revision, "switch")
+        self.noted.append(change)
         return change
 
     def _of_transaction(self, txn: wire.TxnRequest, result: wire.Result) -> list[TrailChange]:
@@ -141,7 +148,7 @@ class Trail:
     def _of_refused_transaction(
         self, txn: wire.TxnRequest, failure: wire.Failure
     ) -> list[TrailChange]:
-        """A row for each write that was asked for. One in any branch can cause the refusal."""
+        """Make a row for each write in both branches, since any of them can cause the refusal."""
         writes = _writes(txn)
         rows = []
         for write in writes[:AUDITED_KEYS_MAX]:
@@ -160,7 +167,7 @@ class Trail:
             )
         for change in rows:
             change.detail = (Detail.TXN_REFUSED, "")
-        # Otherwise a client without any rights could cause this work for free.
+        # Charge for the rows, so that a client without any rights cannot cause this work for free.
         self._keys.meter.charge(TRAIL_ROW_UNITS * len(rows))
         return rows
 
@@ -185,7 +192,7 @@ class Trail:
     # --- reading ---------------------------------------------------------------------------------
 
     def backlogs(self) -> Backlogs:
-        """A view for the metrics. It leaves the caches of the writer alone."""
+        """Take a snapshot for the metrics, without changing the caches that writes use."""
         rooms_bytes: dict[Log, int] = {}
         for kind, bytes_max in enumerate(self._bytes_max):
             rooms_bytes |= Share(self._records, kind, bytes_max, self._current).rooms_bytes()
@@ -193,13 +200,13 @@ class Trail:
 
 
 def _expiry_names(owner: bytes) -> tuple[str, str]:
-    """The site and the client in the name of the log for an owner's expired leases."""
+    """Return the (site, client) under which an owner's expired leases are logged."""
     site = owner.removeprefix(SITE_OWNER) if owner.startswith(SITE_OWNER) else b""
     return site.decode(), EXPIRED + owner.decode()
 
 
 def _outcome(failure: wire.Failure) -> str:
-    # Only the code, because a machine's message may quote its command.
+    # Record only the code. The message of a user's state machine may quote the command's payload.
     return Code(failure.code).name.lower()
 
 

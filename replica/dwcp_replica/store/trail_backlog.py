@@ -1,11 +1,15 @@
-"""Tells how close an archive of the audit trail is to losing rows, for the metrics.
+"""Measures how close the audit trail is to dropping rows that are not archived yet, for metrics.
 
-A busy trail is always full, mostly of rows that are archived. A log drops its oldest rows first, so
-it loses an unarchived one when these fill its *room*: the size up to which other logs make way for
-it. With many clients, that is only a small part of the share.
+The trail records who changed what, in separate *logs* for each client. The logs of one kind have a
+common size limit, called their *share*. When the share is full, the largest log drops its oldest
+rows. Auditors copy the rows to an archive before that happens.
 
-The room shrinks quickly while many logs grow into an empty share. So the unarchived bytes of all
-logs are also compared with the share, and the higher ratio counts.
+A busy trail is always full, mostly of archived rows, so its size says nothing about the danger. We
+report the higher of two ratios instead:
+
+- A log's unarchived bytes, divided by its *room*: the size at which the log begins to drop rows.
+- The unarchived bytes of all logs, divided by their share. This warns earlier when many logs grow
+  at once, because the room of each then shrinks quickly.
 """
 
 from __future__ import annotations
@@ -20,14 +24,14 @@ from dwcp_replica.store.trail_pages import cursors_in
 
 
 class Backlog(NamedTuple):
-    """How much of their room the unarchived rows fill, and whether any were dropped."""
+    """How far an archive is behind. At a `ratio` of 1, unarchived rows begin to be dropped."""
 
     ratio: float
     has_lost_rows: bool
 
 
 class Backlogs:
-    """The trail as it is now. `shares_bytes` has the share of each kind."""
+    """Computes backlogs from a snapshot of the trail. `shares_bytes` is indexed by kind of log."""
 
     def __init__(
         self, records: ReadableRecords, shares_bytes: Sequence[int], rooms_bytes: Mapping[Log, int]

@@ -1,20 +1,22 @@
 """Stores the rows of the audit trail, and decides which ones to drop when it is full.
 
-There are two *kinds* of rows, each with a share of the quota: the changes, and the *attempts*,
-which changed nothing. Each client has a *log* of each kind. A log is a series of blocks, each named
-by its offset. A block has the records of many requests, because hashing and storing each alone
-would cost more than the write that it describes.
+The trail records who changed what; trail.py makes the rows. There are two *kinds* of rows: changes,
+and *attempts*, which changed nothing. Each kind has a size limit, called its *share*.
 
-*Fair shares.* If a share is full, the site with the most bytes drops the oldest block of its client
-with the most bytes. So a client loses nothing while it has at most an equal part of its site's
-equal part, whatever the others send. A site's former clients count as one client. Otherwise they
-would leave less and less room for the current ones.
+Each client has one *log* of each kind. A log is a series of blocks, each named by its byte offset.
+A block holds the rows of many requests. Hashing and storing each request alone would cost more than
+the write that it describes.
 
-*Forgetting.* Even an empty log has an `Extent`, which says what it has lost. Clients come and go,
-so only a limited number of former clients keep their logs. When a log is forgotten, its site's log
-FORGOTTEN grows by the same length, as if it had dropped those rows itself. So the gap stays
-visible. New logs start at the end of FORGOTTEN, which lies beyond each forgotten block. So a client
-that returns never uses an offset again.
+*Fairness.* A *site* is one of the organizations that run a cluster together. When a share is full,
+we take the site with the most bytes, and drop the oldest block of its largest log. For example,
+with two sites of five logs each, every log can keep a tenth of the share, whatever the others
+send. A site's former clients count as one client. Otherwise they would crowd out the current ones.
+
+*Forgetting.* Even an empty log has an `Extent`, which tells readers that rows were dropped. Clients
+come and go, so the logs of former clients must eventually be forgotten. To keep the loss visible,
+each site has a placeholder log named FORGOTTEN. It has no rows, but its offsets advance by the
+length of each forgotten log. New logs start at its end, so a client that returns never reuses an
+offset.
 
 *Cost.* Most requests write only their block. The sizes of the logs are cached in memory, and are
 compared only to drop a block or to start a log.
@@ -54,9 +56,10 @@ class Point(Struct, frozen=True, array_like=True, order=True, gc=False):
 class Extent(Struct, frozen=True, array_like=True, gc=False):
     """The offsets of a log.
 
-    - `start`: where it began. The blocks from there up to `first` were dropped.
-    - `last`: its newest block, which can still grow. In an empty log, that block does not exist.
-    - `lost`: its newest dropped row. It has all rows of later entries and of later revisions.
+    - `start`: the offset at which the log began.
+    - `first`: the oldest block that is still stored. Earlier blocks were dropped.
+    - `last`: the newest block, which can still grow. In an empty log, that block does not exist.
+    - `lost`: the newest dropped row. The log has all rows of later entries and later revisions.
     """
 
     start: int = 0
@@ -84,7 +87,7 @@ def read_block(records: ReadableRecords, log: Log, offset: int) -> bytes:
 
 
 def block_from(records: ReadableRecords, log: Log, offset: int) -> int | None:
-    """Where the first block begins that is not before an offset, if there is one."""
+    """The offset of the first block that begins at or after `offset`, or None."""
     key = next(records.keys(_block_key(log, offset), after(TRAIL + _name(log))), None)
     return None if key is None else int.from_bytes(key[-8:], "big")
 
@@ -110,7 +113,7 @@ class _SiteSizes:
         return log
 
     def rooms_bytes(self, site_room_bytes: int) -> dict[Log, int]:
-        """The size up to which each log is not the one to shorten."""
+        """How large each log can grow before it has to drop blocks."""
         rivals = [*self.current.values(), sum(self.former.values())]
         *current_rooms, shared_room = _rooms_bytes(rivals, site_room_bytes)
         former_rooms = _rooms_bytes(list(self.former.values()), shared_room)
@@ -118,7 +121,7 @@ class _SiteSizes:
 
 
 def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
-    """How large each of these can become, if the largest always has to make way."""
+    """How far each size can grow within a total, if the largest one is always cut first."""
     ascending = sorted(sizes)
     rooms = {}
     for size_bytes in set(sizes):
@@ -137,9 +140,9 @@ def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
 
 
 class Share:
-    """Writes the logs of one kind. Make a new one for each epoch, and after an undo.
+    """Writes the logs of one kind. Create a new Share when the clients change, and after an undo.
 
-    `current` has the site and the client of each log that is not a former client's.
+    `current` contains (site, client) for each current client. Other logs belong to former clients.
     """
 
     def __init__(
@@ -154,18 +157,22 @@ class Share:
         # With a tiny quota, even a single log would keep dropping its newest block.
         self._bytes_max = max(bytes_max, TRAIL_BLOCKS_MIN * TRAIL_BLOCK_BYTES)
         self._current = current
-        self._extents = {log: at for log, at in read_logs(records).items() if log[0] == kind}
+        self._extents = {
+            log: extent for log, extent in read_logs(records).items() if log[0] == kind
+        }
         self._sites: defaultdict[str, _SiteSizes] = defaultdict(_SiteSizes)
         self._size_bytes = 0
         for log, extent in self._extents.items():
-            if log[2] != FORGOTTEN:
+            _, _, client = log
+            if client != FORGOTTEN:
                 end = extent.last + len(read_block(records, log, extent.last))
                 self._count(log, end - extent.first)
 
     def append(self, log: Log, request: Request, changes: list[TrailChange]) -> None:
         """Add rows of one request to a log, and drop old blocks if the share is full."""
         record = encode((request, changes))
-        if len(record) > TRAIL_BLOCK_BYTES and (half := len(changes) // 2):
+        if len(record) > TRAIL_BLOCK_BYTES and len(changes) > 1:
+            half = len(changes) // 2
             self.append(log, request, changes[:half])
             self.append(log, request, changes[half:])
             return
@@ -183,10 +190,9 @@ class Share:
         self._records.set(key, longer)
         self._count(log, len(longer) - len(block))
         if self._size_bytes > self._bytes_max:
-            # After the quota was lowered, no single request has to delete all the excess.
-            self._shrink_to(
-                max(self._bytes_max, self._size_bytes - TRAIL_SHRINK_FACTOR * len(longer))
-            )
+            # Shrink gradually. After the quota was lowered, the excess is too much for one request.
+            step_bytes = TRAIL_SHRINK_FACTOR * len(longer)
+            self._shrink_to(max(self._bytes_max, self._size_bytes - step_bytes))
 
     def rooms_bytes(self) -> dict[Log, int]:
         """The size at which each log begins to drop rows, if no other log grows."""

@@ -1,7 +1,12 @@
 """Reads the audit trail in pages, in the order of execution.
 
-A reader has a cursor in each log. If a log has dropped rows beyond that cursor, the page reports a
-gap. Offsets count bytes and are never reused, so there is a gap exactly if a row was lost.
+The audit trail records who changed what. It has separate *logs* for each client, which drop their
+oldest rows when the trail is full (trail_logs.py). This module merges the logs for auditors and
+archives. A log is stored in blocks, and each *record* in a block has rows of one request.
+
+A reader has a *cursor* in each log: the byte offset up to which it has read. If a log has dropped
+rows after that offset, the page reports a *gap*. Offsets are never reused, so every lost row shows
+as a gap, and no gap is reported without a loss.
 """
 
 from __future__ import annotations
@@ -54,14 +59,17 @@ class _Record(NamedTuple):
 
 def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log, Cursor]:
     """A reader's cursor in each log that exists now. It may point at dropped rows."""
-    cursors = {log: Cursor(log, at.start, at.start, at.start) for log, at in logs.items()}
+    cursors = {
+        log: Cursor(log, extent.start, extent.start, extent.start) for log, extent in logs.items()
+    }
     forgotten = []
     for cursor in position.cursors:
         if cursor.log in logs and logs[cursor.log].start == cursor.start:
             cursors[cursor.log] = cursor
         else:
             forgotten.append(cursor)
-    # A forgotten log counts as dropped rows of the log FORGOTTEN. What was read of it is no gap.
+    # When a former client's log is forgotten, its rows count as dropped from the log FORGOTTEN.
+    # Move the cursor in that log past the rows that this reader has seen, as they are not a gap.
     for cursor in forgotten:
         kind, site, _ = cursor.log
         if (heir := cursors.get((kind, site, FORGOTTEN))) is not None:
@@ -72,7 +80,7 @@ def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log,
 
 
 class TrailPages:
-    """The trail in these records, for readers."""
+    """Answers requests for pages of the trail, and charges the work to a meter."""
 
     def __init__(self, records: ReadableRecords, meter: WorkMeter) -> None:
         self._records = records
@@ -90,7 +98,7 @@ class TrailPages:
             times_ms = [record.request.wall_ms for record in taken]
             spans.append(Span(min(revisions), max(revisions), min(times_ms), max(times_ms)))
         span = Span.around(spans) if spans else None
-        # Not the store's revision: the rows of the current request are not in the trail yet.
+        # The store's revision could be too high: the current request's rows are not stored yet.
         revision = span.revision_max if span else 0
         if following is not None:
             revision = following.changes[0].revision - 1
@@ -142,7 +150,7 @@ class TrailPages:
         return found
 
     def _take(self, cursors: list[Cursor]) -> tuple[list[_Record], _Record | None]:
-        """The records of a page, and the one that follows them."""
+        """Return the records of a page, and the first record of the next page if there is one."""
         taken: list[_Record] = []
         size_bytes = 0
         logs = map(self._records_after, cursors)
@@ -158,10 +166,13 @@ class TrailPages:
 
     def _records_after(self, cursor: Cursor) -> Iterator[_Record]:
         offset = cursor.block
-        # A client can invent a cursor. It must not make us pass a whole log for nothing.
-        while (block := self._block(cursor.log, offset)) and offset + len(block) >= cursor.offset:
-            records = _split_block(block) if offset + len(block) > cursor.offset else []
-            end = offset + len(block) - sum(map(len, records))
+        while block := self._block(cursor.log, offset):
+            block_end = offset + len(block)
+            # A client can invent a cursor beyond its block. Do not search the whole log for it.
+            if block_end < cursor.offset:
+                return
+            records = _split_block(block) if block_end > cursor.offset else []
+            end = block_end - sum(map(len, records))
             for encoded in records:
                 end += len(encoded)
                 if end > cursor.offset:
@@ -169,7 +180,7 @@ class TrailPages:
                     self._meter.charge(TRAIL_RECORD_UNITS + len(changes) // TRAIL_ROWS_PER_UNIT)
                     after = Cursor(cursor.log, cursor.start, offset, end)
                     yield _Record(request, changes, encoded, after)
-            offset += len(block)
+            offset = block_end
 
     def _block(self, log: Log, offset: int) -> bytes:
         block = read_block(self._records, log, offset)

@@ -1,4 +1,15 @@
-"""Records that can undo changes, so that an operation is executed completely or not at all."""
+"""Lets the store undo its writes, so that an operation is executed completely or not at all.
+
+The store keeps its whole state in *records*: an ordered map from bytes to bytes. `UndoRecords`
+wraps that map with savepoints, which are called marks:
+
+    records.mark()
+    records.set(key, value)
+    records.undo()  # or records.keep()
+
+It also counts the size of the records for the quota. The size of the *history*, which is the part
+that a compaction can delete, is counted separately.
+"""
 
 from __future__ import annotations
 
@@ -9,19 +20,18 @@ from dwcp_replica.store.layout import HISTORY, LIVE, record_bytes
 from dwcp_replica.store.records import BulkRecords
 
 Join = Callable[[bytes, int, Sequence[bytes]], bytes]
-"""Adds parts to a value. The number is that of the first part."""
+"""`join(value, number, parts)` appends parts to a value. `number` is the first part's number."""
 _Growing = tuple[bytes, int, bytes, Join]
-"""A record's key, the number of the first part that its value lacks, that value, and its Join."""
+"""The record that `extend` is adding to: (key, number of the next part, value so far, join)."""
 _NOTHING: _Growing = (b"", 0, b"", lambda value, *_: value)
 
 
 class UndoRecords:
     """Records that remember old values between `mark` and its `keep` or `undo`. Marks nest.
 
-    They also follow the size of the records (`layout.record_bytes`), and its part that is history.
-
-    Within a mark, changes are passed on together: before a scan, and when the outermost mark ends.
-    That is much faster than one at a time. Until then, read the records only through this object.
+    Within a mark, changes are buffered, because writing them together is much faster. The buffer is
+    flushed before a scan, and when the outermost mark ends. Until then, read the records only
+    through this object.
     """
 
     def __init__(self, records: BulkRecords, size_bytes: int = 0, history_bytes: int = 0) -> None:
@@ -29,42 +39,44 @@ class UndoRecords:
         self.size_bytes = size_bytes
         self.history_bytes = history_bytes
         self.replaced_bytes = 0
-        """All that was added to the history. Only its differences are the same on all members."""
+        """The total added to the history. It restarts at 0, so members share only its growth."""
         self._before: list[tuple[bytes, bytes | None]] = []
+        """The undo log: each written key with its previous value, oldest first."""
         self._marks: list[tuple[int, int, int, int, _Growing, tuple[bytes, ...]]] = []
         self._held: dict[bytes, bytes | None] = {}
-        """The changes that are not passed on yet."""
+        """The buffered changes. None stands for a removed record."""
         self._growing = _NOTHING
         self._parts: tuple[bytes, ...] = ()
-        """What `extend` has counted, but not yet added to the growing record."""
+        """Parts that `extend` has counted in the sizes, but not yet joined to their record."""
 
     def get(self, key: bytes) -> bytes | None:
-        """See ReadableRecords."""
+        """Return the value of a key, or None."""
         if key == self._growing[0]:
             self._join_parts()
         return self._held[key] if key in self._held else self._records.get(key)
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """See ReadableRecords."""
+        """Iterate over the keys in [low, high)."""
         self.flush()
         return self._records.keys(low, high)
 
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See ReadableRecords. Returns nothing if `high` is not above `low`."""
+        """Iterate over the keys in [low, high) with their values."""
         if high is not None and high <= low:
             return iter(())
-        if low and high == low + b"\0":  # a scan would sort all changes that are still in memory
+        if low and high == low + b"\0":
+            # Look up a single key directly. A scan would sort all changes that are in memory.
             value = self.get(low)
             return iter(() if value is None else ((low, value),))
         self.flush()
         return self._records.scan(low, high, reverse=reverse)
 
     def set(self, key: bytes, value: bytes | None) -> None:
-        """See WritableRecords. None removes the record."""
+        """Set a key. The value None removes the record."""
         old = self.get(key)
-        if old and value and key[0] == LIVE[0]:  # the usual case, and much faster
+        if old and value and key[0] == LIVE[0]:  # a shortcut for overwriting a client's key
             self.size_bytes += len(value) - len(old)
         else:
             change_bytes = record_bytes(key, value) - record_bytes(key, old)
@@ -79,9 +91,10 @@ class UndoRecords:
             self.flush()
 
     def extend(self, key: bytes, number: int, part: bytes, join: Join) -> None:
-        """Add a numbered part to a record of the history. Consecutive parts share one `join`.
+        """Append a numbered part to a record of the history.
 
-        `join` must lengthen an existing value by exactly the size of the parts.
+        Consecutive parts are collected and joined in one call, to avoid copying the record for
+        each. `join` must lengthen an existing value by exactly the size of the parts.
         """
         growing, first, _, _ = self._growing
         if key == growing and number == first + len(self._parts):
@@ -92,12 +105,13 @@ class UndoRecords:
             self.replaced_bytes += size_bytes
             return
         self._join_parts()
-        self.set(key, value := join(self.get(key) or b"", number, (part,)))
+        value = join(self.get(key) or b"", number, (part,))
+        self.set(key, value)
         if self._marks:
             self._growing = (key, number + 1, value, join)
 
     def remove(self, key: bytes) -> None:
-        """See WritableRecords."""
+        """Remove a key, if it exists."""
         self.set(key, None)
 
     def move_to_history(self, data: Mapping[bytes, bytes], history: Mapping[bytes, bytes]) -> None:
@@ -122,7 +136,7 @@ class UndoRecords:
         return self.size_bytes - size_bytes, self.history_bytes - history_bytes
 
     def flush(self) -> None:
-        """Pass the changes on. They can still be undone."""
+        """Write the buffered changes to the wrapped records. They can still be undone."""
         self._join_parts()
         if None in self._held.values():  # `update` removes only records that exist
             held = self._held.items()

@@ -27,7 +27,7 @@ def test_the_stores_stay_equal_with_random_logs() -> None:
 def test_checkpoint_counters_that_survive_a_transfer_are_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    reset = "self._log_bytes, self._before = 0, self._measure()"
+    reset = "self._log_bytes = 0\n    self._before = self._measure()"
     leave_out(monkeypatch, CheckpointStore, "end_transfer", reset)
     with pytest.raises(AssertionError, match="differ in their checkpoints"):
         all(compare(seed) for seed in range(20))

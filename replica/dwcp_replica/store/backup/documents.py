@@ -1,12 +1,17 @@
-"""The documents in a backup. They are not part of the certified state, so they have other proofs.
+"""Writes the documents into a backup, and verifies them in a restore.
 
-- *Nothing is forged.* Each operation has its author's signature. Each image has the digest that the
-  backup's state names as the document's frontier. If the members have compacted the document again
-  while the backup was taken, f+1 witnesses have signed the digest instead.
-- *Nothing is missing.* Each witness is a member that has signed the heads of all its documents. A
-  head's hash covers its whole history, and the backup must contain every head.
-- *Nothing deleted comes back.* The backup's state says which documents exist. What a witness has of
-  another incarnation is ignored.
+Documents are CRDTs that members exchange outside the log, so the state's certificate does not cover
+them. A document consists of an *image*, which is a snapshot, and the signed operations after it.
+Its *heads* are the hashes of its newest operations. A *witness* is a member that has signed the
+heads of all its documents for this backup. Up to f members may lie, and up to d may be down.
+
+- *Nothing is forged.* Each operation has its author's signature. The backup's state has the digest
+  of each image, in the document's *frontier*. If the members made a newer image while the backup
+  was taken, f+1 witnesses have signed its digest instead.
+- *Nothing is missing.* The backup must contain every head that a witness has signed, and a head's
+  hash covers all operations before it.
+- *Nothing deleted comes back.* The backup's state says which documents exist. A document that is
+  created again gets a new *incarnation* number, and copies with another number are ignored.
 
 An edit is confirmed by d+1 members, so it is in the backup unless more than d members lied or did
 not answer.
@@ -103,7 +108,7 @@ def witness_of(
     holdings: Sequence[Holding], genesis: bytes, signer: Signer, at_ms: int, state: bytes = b""
 ) -> Witness:
     """Sign that these are all documents of a member, at a time in Unix milliseconds."""
-    inventory = inventory_of((one.name, one.versions[0]) for one in holdings)
+    inventory = inventory_of((holding.name, holding.versions[0]) for holding in holdings)
     unsigned = Witness(signer.public_key, at_ms, inventory, bytes(SIGNATURE_BYTES), state)
     return msgspec.structs.replace(unsigned, sig=signer.sign(unsigned.signing_bytes(genesis)))
 
@@ -162,13 +167,15 @@ def holdings_in(parts: Iterable[BackupPart], witnesses: int) -> Iterator[Holding
 
 
 def time_of(witnesses: Sequence[Witness]) -> int:
-    """When the documents were read, in Unix milliseconds. One wrong clock of three is ignored."""
-    return median_high([one.at_ms for one in witnesses] or [0])
+    """When the documents were read, in Unix milliseconds. The median ignores a wrong clock."""
+    return median_high([witness.at_ms for witness in witnesses] or [0])
 
 
 def covers(document: Document, held: HeldVersion) -> bool:
-    """True if the document has a witness's heads, or an image or a deletion has replaced them."""
-    if held.incarnation != document.incarnation or all(one in document.graph for one in held.heads):
+    """True if the document contains a witness's version, or has made that version obsolete."""
+    if held.incarnation != document.incarnation or all(
+        head in document.graph for head in held.heads
+    ):
         return True
     return document.compactions > held.compactions
 
@@ -177,12 +184,12 @@ def is_current(holding: Holding, store: DocumentStore) -> bool:
     """True if a member's document is one that exists in the store, and was not deleted since."""
     incarnation = store.find(holding.name).incarnation
     return holding.name in store and all(
-        one.incarnation == incarnation for one in holding.versions if one
+        held.incarnation == incarnation for held in holding.versions if held
     )
 
 
 def follow_log(store: DocumentStore, frontiers: Mapping[str, Frontier]) -> None:
-    """Create and delete documents, so that the store has those of a state."""
+    """Create and delete documents until the store has exactly those in `frontiers`."""
     for name in {*store.names(), *frontiers}:
         incarnation = frontiers[name].incarnation if name in frontiers else 0
         if store.find(name).incarnation != incarnation:
@@ -193,7 +200,7 @@ class DocumentImporter:
     """Verifies and merges the documents of a chain of backups.
 
     - `at_ms`: when the members read the newest documents, or None if there were none so far
-    - `warning`: why these may lack confirmed edits, or ""
+    - `losses`: the reasons why confirmed edits may be missing
     - `witnessed`: by key, the witnesses of the newest documents, and the versions that they signed
     - `image_signers`: for each image that the state does not name, the witnesses that have it
     """
@@ -232,10 +239,10 @@ class DocumentImporter:
 
     def log(self, requests: Iterable[DocumentChange]) -> None:
         """Keep edits that came through the log, until the documents before them are known."""
-        self._logged += (one for one in requests if isinstance(one, DocumentRequest))
+        self._logged += (request for request in requests if isinstance(request, DocumentRequest))
 
     def is_attested(self, keys: Iterable[bytes]) -> bool:
-        """True if these keys include one of an honest current member."""
+        """True if over f of these keys belong to current members, so that one must be honest."""
         record = self.chain.current
         count = len({member.identity for member in record.members}.intersection(keys))
         return count > liars(len(record.members), record.trust)
@@ -243,12 +250,15 @@ class DocumentImporter:
     def is_witness(self, witness: Witness) -> bool:
         """True if a member of any epoch has signed this."""
         signed = witness.signing_bytes(self.rules.genesis)
-        is_member = any(one.member_with(witness.key) is not None for one in self.chain.records)
+        is_member = any(
+            record.member_with(witness.key) is not None for record in self.chain.records
+        )
         return is_member and self.rules.verifier.verify(witness.key, signed, witness.sig)
 
     def check(self, frontiers: Mapping[str, Frontier]) -> None:
         """Verify and merge the parts that were taken. Raises BackupFaultError."""
-        (first, *parts), self._parts = self._parts, []
+        first, *parts = self._parts
+        self._parts = []
         if not isinstance(first, BackupWitnesses) or not first.sources:
             raise BackupFaultError("no member has signed the list of documents")
         witnesses = first.witnesses
@@ -257,7 +267,7 @@ class DocumentImporter:
         for number, witness in enumerate(witnesses):
             if not self.is_witness(witness):
                 raise BackupFaultError("the list of documents has a signature that is not valid")
-            versions = {one.name: one.versions[number] for one in holdings}
+            versions = {holding.name: holding.versions[number] for holding in holdings}
             if inventory_of(versions.items()) != witness.inventory:
                 raise BackupFaultError("documents are missing: the members have signed others")
             self.witnessed[witness.key] = witness, versions
@@ -273,9 +283,10 @@ class DocumentImporter:
                 self._witnessed_heads.update(held.heads)
         lost = {name for name, frontier in frontiers.items() if frontier.number}
         for holding in holdings:
-            if holding.name in frontiers and self._merge(
-                holding, witnesses, frontiers[holding.name]
-            ):
+            if holding.name not in frontiers:
+                continue
+            has_proven_image = self._merge(holding, witnesses, frontiers[holding.name])
+            if has_proven_image:
                 lost.discard(holding.name)
         self.merge_log(frontiers)
         self.at_ms = time_of(sources)
@@ -287,9 +298,9 @@ class DocumentImporter:
         witnesses: Sequence[Witness],
         frontiers: Mapping[str, Frontier],
     ) -> list[Holding]:
-        """Merge what is valid, and drop the witnesses whose versions that does not reach.
+        """Merge the valid images and operations. Drop each witness that has signed more than those.
 
-        Returns the documents with only the versions that were reached.
+        Returns the holdings with only the versions that the merged documents cover.
         """
         merged = []
         for holding in holdings:
@@ -330,8 +341,8 @@ class DocumentImporter:
         document = self.store.find(holding.name)
         image = image_digest(holding.image or document.image or b"")
         versions = [
-            (w.key, held)
-            for w, held in zip(witnesses, holding.versions, strict=True)
+            (witness.key, held)
+            for witness, held in zip(witnesses, holding.versions, strict=True)
             if held and held.incarnation == document.incarnation
         ]
         # An image has no signatures of authors. Only its digest proves it.
@@ -355,11 +366,15 @@ class DocumentImporter:
     def merge_log(self, frontiers: Mapping[str, Frontier]) -> None:
         """Merge the edits that came through the log. Invalid ones are ignored, as by a member."""
         follow_log(self.store, frontiers)
-        logged, self._logged = self._logged, []
+        logged = self._logged
+        self._logged = []
         for request in logged:
-            for data in request.operations if request.document in frontiers else ():
+            if request.document not in frontiers:
+                continue
+            for data in request.operations:
                 with suppress(msgspec.DecodeError):
-                    if document_of(operation := decode_operation(data)) == request.document:
+                    operation = decode_operation(data)
+                    if document_of(operation) == request.document:
                         self.store.receive(operation)
                         self._logged_hashes.add(operation.hash())
 
@@ -375,8 +390,10 @@ class DocumentImporter:
         return authors
 
     def lacking(self, holdings: Iterable[Holding]) -> str | None:
-        """Name the first of these documents that has edits which ours lacks, or return None."""
-        for holding in (one for one in holdings if is_current(one, self.store)):
+        """Describe the first of these documents that has edits missing here, or return None."""
+        for holding in holdings:
+            if not is_current(holding, self.store):
+                continue
             ours = self.store.find(holding.name)
             # Versions are not enough: a later image need not have all edits of an earlier version.
             has_versions = all(covers(ours, held) for held in holding.versions if held)

@@ -1,14 +1,17 @@
-"""Notes who has signed each part of a backup, so that the user's trusted history can judge it.
+"""Collects who has signed each part of a backup, and decides whether that proves the backup.
 
-A backup is proven if all its parts are. Former members' keys could forge any one of them alone:
+Valid signatures are not enough, because a thief with former members' keys could forge any part. So
+a restore compares the signers with the *trusted history*: the lists of members that the user
+already trusts. A backup is proven only if all of these parts are:
 
-- The log: its last entry has a certificate, or it leads to the start of a trusted record.
-- The state: its checkpoint has a certificate. Witnesses confirm their checkpoint too, because an
-  idle cluster still has the one of its former members.
-- The documents: witnesses sign their list, and images that the state does not name.
-- The note that commands were left out.
+- The log. Its last entry has a certificate, or leads to an entry that the trusted history names.
+- The documents. *Witnesses*, the members that supplied them, sign their list. They also sign any
+  snapshot (*image*) of a document whose digest is not in the state.
+- The state. Its checkpoint has a certificate. Witnesses sign the checkpoint too, because in an idle
+  cluster the newest certificate may still be from former members.
+- The note that commands of a user's state machine were left out, if there is one.
 
-A former client's key could add an edit to a document, so a witness must have such edits.
+A former client's key could forge an edit of a document, so a witness must confirm such edits.
 """
 
 from __future__ import annotations
@@ -66,8 +69,8 @@ class BackupSigners:
             yield trusted.judge("the backup's state", self.state)
         for keys in self.images:
             yield trusted.judge("a document in the backup", keys)
-        # These two can only leave data out, and the backup warns of that. So one member is enough,
-        # and a failing cluster can still be backed up.
+        # The next two parts can only leave data out, and the backup warns of that. So one current
+        # member's signature is enough, which lets users back up a failing cluster.
         if trusted.has_former_key(self.document_list):
             yield trusted.judge("the backup's list of documents", self.document_list)
         if trusted.has_former_key(self.skipped_commands):

@@ -1,14 +1,21 @@
 """Writes and restores backups of the replicated state. Every part is verified when it is restored.
 
-dwcp_runtime/wire/backup.py has the format, and why a backup need not be trusted. To write one, the
-state is read from a view of the last saved checkpoint, range by range, so that only one part is in
-memory at a time.
+A backup is a stream of *parts* (dwcp_runtime/wire/backup.py). Only one is in memory at a time while
+it is written. `Importer` checks them in this order:
 
-A restored state belongs to a new cluster. It is as it was after the last final entry, except:
+1. The head has the cluster's founding record (its *genesis*), and the members of each later
+   *epoch*.
+2. The records of the state must match the digest that a quorum signed at a checkpoint.
+3. The log entries after the checkpoint must form a hash chain. They are executed.
+4. The end must prove that the last entry is final.
+
+Documents have parts of their own, which documents.py checks.
+
+A restored state belongs to a new cluster. It equals the state after the last entry, except:
 
 - Sessions are deleted, because signatures for the old cluster are not valid in the new one. For the
-  same reason each document becomes an image, with an agreed frontier.
-- What the old members measured and voted for is deleted.
+  same reason, each document's signed edits are replaced by a snapshot, called an *image*.
+- The old members' reports, and their votes on documents, are deleted.
 - The audit trail is deleted, because its rows name the old cluster's entries and epochs. The hashes
   of its archives stay, and each archive notes the restore.
 - The revision jumps ahead, and all earlier ones are compacted.
@@ -87,7 +94,10 @@ class ViewLostError(Exception):
 def full_parts(head: BackupHead, outline: Outline, view: View | None) -> Iterator[BackupPart]:
     """Generate the parts of a backup. Raises ViewLostError."""
     yield head
-    yield from (BackupRecords(()),) if view is None else _record_parts(view)
+    if view is None:
+        yield BackupRecords(())
+    else:
+        yield from _record_parts(view)
     for entry in outline.entries:
         yield BackupEntries((entry,))
     yield BackupEnd(outline.certificate)
@@ -160,8 +170,9 @@ class Importer:
     restored documents by name. A restart before `settle` finds an incomplete state, and the restore
     has to begin again.
 
-    Records and entries that contradict `trusted` are refused before they are used, and only its
-    state machines are imported. `signers` tells whether it proves the rest.
+    `trusted` is the history of the cluster that the user already trusts. Parts that contradict it
+    are refused before they are used, and only the state machines that it names are imported.
+    Afterwards, `signers.judge` tells whether that history proves the backup.
     """
 
     def __init__(
@@ -186,8 +197,10 @@ class Importer:
         self._chain: RecordChain | None = None
         self._store: Store | None = None
         self._top = ZERO_HASH
+        """The hash of the newest entry so far, whose index is `_index`."""
         self._index = 0
         self._cut: tuple[int, bytes] | None = None
+        """The index and hash of the last entry to restore, if only headers follow it."""
         self._ahead: deque[Entry] = deque()
         self._ahead_bytes = 0
         self._unsaved_bytes = 0
@@ -267,7 +280,8 @@ class Importer:
                 self._take_epochs(part)
             case BackupLinks(headers):
                 self.flush()
-                self._cut = self._cut or (self._index, self._top)
+                if self._cut is None:
+                    self._cut = (self._index, self._top)
                 for header in headers:
                     self._trusted.check_entry(header)
                     self._link(header)
@@ -356,7 +370,8 @@ class Importer:
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise UncheckableError("this is an incremental backup: use `dwcp backup export` first")
-        if self._results.skipped_from is not None:  # its marks would not be signed
+        # The member that left out commands has not signed the result marks of a later backup.
+        if self._results.skipped_from is not None:
             raise BackupFaultError("nothing can follow a backup that leaves out commands")
         if (problem := self._chain.extend(head.records.unpacked())) is not None:
             raise BackupFaultError(f"the backup's epoch records are not valid: {problem}")
@@ -391,7 +406,8 @@ class Importer:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
         for bound in bounds:
-            # A cut below existing records reads them, and a forged backup could repeat that.
+            # Cutting a range reads the records above the bound. With bounds out of order, a forged
+            # backup could make us read the same records again and again.
             if bound <= self._highest or len(bound) > KEY_BYTES_MAX:
                 raise BackupFaultError("the backup's state is not the one that was certified")
             self._records.ranges().cut(bound)
@@ -400,7 +416,8 @@ class Importer:
             if not 0 < len(key) <= KEY_BYTES_MAX or len(value) > VALUE_BYTES_MAX:
                 raise BackupFaultError("the backup has a record of an invalid size")
             self._highest = max(self._highest, key)
-            if self._records.get(key) is not None:  # the digest would not show the padding
+            # Duplicates do not change the digest, so a forger could pad a backup with them.
+            if self._records.get(key) is not None:
                 raise BackupFaultError("the backup has a record twice")
             self._records.set(key, value)
         self.count += len(pairs)
@@ -525,11 +542,11 @@ class Importer:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
         is_named = self.index <= self._named_index
         self.signers.log = set() if is_named else keys
-        # Only now: a forger can put the list before the entries that create the documents.
+        # Decide this last: a forger can put the list before the entries that create the documents.
         self.signers.document_list = set(self.documents.witnessed) if self.frontiers else set()
 
     def _other_signers_of_last_entry(self) -> set[bytes]:
-        """The keys that have certified it as the checkpoint, or as the start of an epoch."""
+        """The keys that have certified the last entry as a checkpoint or as an epoch's start."""
         keys: set[bytes] = set()
         if (checkpoint := self.checkpoint) is not None and checkpoint.header.hash() == self._top:
             keys |= signers_of(checkpoint, self.record(checkpoint.header.epoch))
@@ -546,9 +563,11 @@ class Importer:
         store = self._checked_store()
         record = self._chain.current
         index, top = self._cut or (self._index, self._top)
-        if pending := store.failed.state.pending:  # it may have been acknowledged
+        if pending := store.failed.state.pending:
+            # The operation may have succeeded on the members, and a client may rely on it.
+            (failed_index, _, _), _ = pending[0]
             raise UncheckableError(
-                f"a part of entry {pending[0][0][0]} fails here, and the backup does not show that "
+                f"a part of entry {failed_index} fails here, and the backup does not show that "
                 "it failed on the members: use a later backup or another version, or end the "
                 "backup before this entry"
             )
@@ -570,8 +589,10 @@ class Importer:
         self._records.remove(MODES)
         self._records.ranges().rebalance()
         state = self._rewrite(ZERO_HASH)
-        # Not the newest record: a restore to an earlier time also undoes the end of a rule.
-        *_, in_force = (one for one in self._chain.records if one.start_index <= index)
+        # Use the append-only prefixes as of the restored entry, even if they were lifted later.
+        started = [epoch for epoch in self._chain.records if epoch.start_index <= index]
+        in_force = started[-1]
+        machine, _ = store.machine.latest()
         self.origin = Origin(
             self._chain.genesis.hash(),
             record.epoch,
@@ -583,13 +604,13 @@ class Importer:
             keys.quota.data_bytes,
             keys.quota.size_bytes,
             sum(map(len, self.images.values())),
-            machine=store.machine.latest()[0],
+            machine=machine,
             append_only=in_force.settings.append_only,
             commands_skipped_from=self._results.skipped_from,
         )
 
     def _restart_documents(self) -> dict[str, Frontier]:
-        """Make the documents' images. With their frontiers, the state's digest covers them."""
+        """Make the documents' images. Returns frontiers, which put their digests into the state."""
         self.documents.merge_log(self.frontiers)
         self.signers.unwitnessed_edits = self.documents.unwitnessed_authors()
         frontiers = {}
@@ -610,7 +631,8 @@ class Importer:
 class _WithoutTarget:
     """Records that hide their `target`, so that entries can be executed during a restore.
 
-    A crash makes the restored state useless anyway.
+    A store refuses to execute while a target marks its records as incomplete. The target stays on
+    disk, so that a crash during the restore does not leave a state that looks complete.
     """
 
     target = None

@@ -1,13 +1,16 @@
-"""Checks what a client may do. This follows from the epoch record alone.
+"""Checks whether a client may execute an operation. operations.py chooses the rule for each kind.
 
-The record lists each client's name, key and rights. So a key and its rights begin and end at the
-same log entry, and no operation can change them. Any other key has no rights.
+The rights come from the *epoch record*, the cluster's configuration for one part of the log. It
+lists each client's name, public key and rights. No operation can change them, and unknown keys have
+no rights.
 
-A client that renews a lease, revokes it or attaches a key to it decides how long its keys live. As
-in etcd, this needs the right to write all of them now. A lease also belongs to the name of the
-client that granted it: others must be allowed to write every key that the owner may write, unless
-the owner is no longer a client. Gateways with equal rights thus share their leases. In a cluster of
-sites, a lease belongs to a site instead.
+A client that renews a lease, revokes it or attaches a key to it decides how long the lease's keys
+live. So it must meet two conditions:
+
+- As in etcd, it may write all keys that are attached to the lease.
+- It may act for the client that granted the lease. This is so if it may write every key that this
+  owner may write, or if the owner was removed. Gateways with equal rights thus share their leases.
+  If several organizations (*sites*) run the cluster, it must belong to the owner's site instead.
 
 A lease expires whatever has become of its owner's rights. Otherwise the locks of a revoked client
 would be held forever.
@@ -51,7 +54,7 @@ class Caller(KeyRights):
         self.name = name
         self.rights = rights
         self.owner = name.encode() if site is None else SITE_OWNER + site.encode()
-        """Who owns the leases that it grants. This outlasts its key."""
+        """The owner of the leases that this client grants. It stays the same if the key changes."""
         self.has_all_rights = rights == ALL_RIGHTS
         self.check_units = len(self.grants) // GRANTS_PER_UNIT
         """The work of checking one interval."""
@@ -125,7 +128,7 @@ class AccessTable:
         return self.covers(client, MACHINE_KEY, b"", write=True)
 
     def document_owner(self, client: bytes) -> tuple[bytes, int]:
-        """For whom this client's new documents count, and how many such owners there are."""
+        """Return whose limit this client's documents count towards, and the number of owners."""
         return (self.of(client).owner, len(self._sites)) if self._sites else (b"", 1)
 
     def may_list(self, client: bytes, document: str) -> bool:
@@ -144,7 +147,9 @@ class AccessTable:
             return True
         if caller.check_units:
             self._meter.charge(caller.check_units)
-        return (rule or AccessTable.may_use_keys)(self, caller, operation)
+        if rule is None:
+            return self.may_use_keys(caller, operation)
+        return rule(self, caller, operation)
 
     # --- rules -----------------------------------------------------------------------------------
 
@@ -153,7 +158,7 @@ class AccessTable:
         if type(operation) is PutRequest:
             if operation.lease and not self._may_use(caller, operation.lease):
                 return False
-            if not operation.prev_kv:  # this case and the next are the usual ones, and faster
+            if not operation.prev_kv:  # plain puts and ranges take a shortcut
                 return caller.covers(operation.key, b"", write=True)
         elif type(operation) is RangeRequest:
             return caller.covers(operation.key, operation.range_end, write=False)
@@ -170,17 +175,17 @@ class AccessTable:
         """As in etcd, both branches are checked before the comparisons choose one."""
         if units := caller.check_units:
             self._meter.charge(units * len(txn.compare))
-        for comparison in txn.compare:  # it reveals a key's value
+        for comparison in txn.compare:  # a comparison reveals a value, so it counts as a read
             if not caller.covers(comparison.key, comparison.range_end, write=False):
                 return False
         for operation in txn.success + txn.failure:
             if units:
                 self._meter.charge(units)
-            if not (
-                self.may_transact(caller, operation)
-                if type(operation) is TxnRequest
-                else self.may_use_keys(caller, operation)
-            ):
+            if type(operation) is TxnRequest:
+                is_allowed = self.may_transact(caller, operation)
+            else:
+                is_allowed = self.may_use_keys(caller, operation)
+            if not is_allowed:
                 return False
         return True
 
@@ -193,11 +198,11 @@ class AccessTable:
         return bool(caller.rights.write)
 
     def may_renew(self, caller: Caller, request: wire.LeaseKeepAliveRequest) -> bool:
-        """A renewal decides how long the lease's keys live."""
+        """True if the client may renew the lease, and so keep its keys alive."""
         return self.may_grant(caller, request) and self._may_use(caller, request.id)
 
     def may_revoke(self, caller: Caller, request: wire.LeaseRevokeRequest) -> bool:
-        """A revocation deletes the lease's keys."""
+        """True if the client may revoke the lease, and so delete its keys."""
         if not self.may_grant(caller, request):
             return False
         lease = self._leases.get(request.id)
@@ -207,7 +212,7 @@ class AccessTable:
         return self._may_use(caller, request.id)
 
     def may_see_lease(self, caller: Caller, request: wire.LeaseTimeToLiveRequest) -> bool:
-        """The answer can list the names of the lease's keys."""
+        """True if the client may see the lease, and may read its keys if it asks for them."""
         if not self.may_list_leases(caller, request):
             return False
         return not request.keys or self._covers_keys(caller, request.id, write=False)
@@ -232,14 +237,18 @@ class AccessTable:
         return are_within(written, caller.rights.write)
 
     def _site_of(self, owner: bytes) -> bytes:
-        """The site that has a lease. One from before the first policy belongs to the founder."""
+        """The site of a lease's owner. Leases older than the sites belong to the founding site."""
         return owner if owner.startswith(SITE_OWNER) else self._founder
 
     def _covers_keys(self, caller: Caller, id_: int, *, write: bool) -> bool:
-        """Looks at one key for each grant, so that a large lease is as cheap as a small one."""
+        """True if the client may read or write all keys of a lease.
+
+        This skips to the end of each permitted range, so a large lease is as cheap as a small one.
+        """
         start: bytes | None = b""
         while start is not None and (keys := self._leases.attached(id_, 1, start)):
             self._meter.charge(caller.check_units)
-            if (start := caller.first_denied(keys[0], write=write)) == keys[0]:
+            start = caller.first_denied(keys[0], write=write)
+            if start == keys[0]:
                 return False
         return True

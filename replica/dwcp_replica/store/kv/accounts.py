@@ -1,4 +1,8 @@
-"""The gateways' users and roles, as replicated state. See dwcp.wire.accounts."""
+"""Stores the users and roles of the gateways, which serve etcd's API in front of the cluster.
+
+They are replicated so that all gateways see the same accounts. The store keeps them as one opaque
+value with a version number. The messages are in dwcp.wire.accounts.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +16,7 @@ from dwcp_replica.store.layout import ACCOUNTS, decoder, encode
 from dwcp_replica.store.undo import UndoRecords
 
 _DATA: Final = ACCOUNTS + b"d"
-"""A record of its own, because gateways ask for the version much more often than for the data."""
+"""The data has its own record, because gateways read the version much more often than the data."""
 _decode = decoder(AccountsResponse)
 
 
@@ -23,7 +27,7 @@ class AccountTable:
         self._records = records
 
     def get(self, request: AccountsGetRequest, *, is_admin: bool) -> AccountsResponse:
-        """Return the version, and to an administrator who has another version also the data."""
+        """Return the version. An administrator whose copy is outdated also gets the data."""
         head = self._head()
         # The data contains password hashes, which others could try to crack offline.
         if not is_admin or request.version == head.version:

@@ -1,7 +1,13 @@
 """The hashes of the audit trail's archives, as replicated state. See dwcp.wire.audit.
 
-Only its owner can add to an archive, so one auditor cannot make the members name a part that
-another has not stored. The records don't count towards the quota: a full store can be archived.
+The audit trail records who changed what, and drops old rows when it is full. An auditor keeps them
+in an *archive* outside the cluster, one *part* at a time. `prepare` builds the next part, the
+auditor stores it, and `commit` adds its hash here. The hashes later prove that the archive is
+unchanged.
+
+Only an archive's owner can add to it. Otherwise another auditor could commit a part that the owner
+has never stored. These records do not count towards the quota, so a full store can still be
+archived.
 """
 
 from __future__ import annotations
@@ -76,6 +82,8 @@ class ArchiveTable:
             archive = replace(archive, is_new=False)
             self._set(ARCHIVE, archive)
             return audit.ArchivePrepared(b"", archive, is_last=True)
+        # If the two newest hash trees have the same size, the new part becomes their parent. This
+        # keeps the number of stored hashes logarithmic.
         trees = archive.trees
         has_twins = len(trees) >= 2 and trees[-1].parts == trees[-2].parts
         children = trees[-2:] if has_twins else ()
@@ -140,8 +148,9 @@ class ArchiveTable:
         if self._access.has_client_named(archive.owner):
             return caller.name == archive.owner
         if self._access.is_outside_sites(archive.holder):
-            # It has no heir, because sites have no admin. It must not block a place forever, but
-            # one site must not end the proof of old rows without need.
+            # The organization (site) that held this archive is gone, and a cluster of sites has no
+            # admin. Any auditor may delete the archive, but only if no place is left for a new one,
+            # because the proof of its rows is lost with it.
             return len(self.find(audit.ArchiveListRequest()).archives) >= ARCHIVES_MAX
         return caller.rights.admin or caller.owner == archive.holder
 

@@ -1,4 +1,4 @@
-"""Reads for people who look through the keys: folders, a key's history, a revision's changes.
+"""Read operations for browsing the store: folders, the history of a key, and lists of changes.
 
 The work for one answer is limited, and does not grow with the number of keys or revisions. With
 etcd's operations, a folder would need one round trip for each subfolder, and a history would need a
@@ -62,13 +62,14 @@ def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
 
 
 def _first_keys(keys: Mvcc, request: ListRequest) -> Iterator[tuple[KeyValue, bytes]]:
-    """The keys outside of folders, and the first key of each folder with the folder's prefix."""
+    """Yield (key, folder) for the first key of each folder, and (key, b"") for keys outside any."""
     start = max(request.start, request.prefix)
     end = prefix_end(request.prefix)
     while True:
         for kv in keys.current(start, end):
             slash = kv.key.find(b"/", len(request.prefix)) if request.folders else -1
-            yield kv, (folder := kv.key[: slash + 1])
+            folder = kv.key[: slash + 1]
+            yield kv, folder
             if folder:
                 start = prefix_end(folder)
                 break
@@ -145,24 +146,25 @@ def _change_of(event: Event, revision: int) -> KeyChange:
 
 
 def change_bytes(change: KeyChange) -> int:
-    """The size of a change, as it counts towards the envelope's answer."""
+    """The size of a change, as it counts towards the limit of an answer."""
     return len(change.key) + len(change.old_value or b"") + VERSION_OVERHEAD_BYTES
 
 
 def history_bytes(response: HistoryResponse) -> int:
-    """The size of a history, as it counts towards the envelope's answer."""
+    """The size of a history, as it counts towards the limit of an answer."""
     whole = 0 if response.kv is None else stored_bytes(response.kv)
     return whole + sum(stored_bytes(change.kv) for change in response.changes)
 
 
 def list_bytes(response: ListResponse) -> int:
-    """The size of a list, as it counts towards the envelope's answer."""
-    return sum(
-        stored_bytes(one.kv)
-        if isinstance(one, Preview)
-        else len(one.prefix) + VERSION_OVERHEAD_BYTES
-        for one in response.entries
-    )
+    """The size of a list, as it counts towards the limit of an answer."""
+    size_bytes = 0
+    for entry in response.entries:
+        if isinstance(entry, Preview):
+            size_bytes += stored_bytes(entry.kv)
+        else:
+            size_bytes += len(entry.prefix) + VERSION_OVERHEAD_BYTES
+    return size_bytes
 
 
 def _preview(kv: KeyValue) -> Preview:

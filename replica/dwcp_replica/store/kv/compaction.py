@@ -1,20 +1,21 @@
-"""Automatic compaction: on a schedule, or else whenever the history is too large for the quota.
+"""Deletes old versions of keys automatically, on a schedule or when they take too much space.
 
-No member decides on a compaction. It follows from the state, the epoch's settings and the agreed
-time, so all members compact at the same place in the log.
+A *compaction* forbids reads below a revision at once. The history is then deleted in *slices*, so
+that no log entry takes long. Compactions follow only from the state, the settings and the time in
+the log, so all members compact at the same entry. There are three triggers:
 
-*By age.* The store notes its revision sixteen times per period (`KeyHead.marks`), and compacts up
-to the newest mark that is a whole period old. *By revisions.* It compacts in steps of a sixteenth
-of the revisions that it keeps. Both happen at the start of an entry, so an idle store waits for
-its next one.
+- *Age.* The store notes its revision sixteen times per retention period (`KeyHead.marks`). It
+  compacts up to the newest mark that is a whole period old.
+- *Number of revisions.* The store compacts in steps of a sixteenth of the revisions that it keeps.
+- *Space.* If a request leaves too much history (quota.py), the store deletes at least as many bytes
+  as the request has added. So compaction keeps up with any rate of writes. If the history is too
+  large for another reason, such as a smaller quota, each entry deletes one slice.
 
-*For room.* A request that leaves too much history (quota.py) deletes at least as many bytes of the
-oldest events as it has added. Compaction thus keeps up with any rate of writes, and deletes little
-more than it must. If the history is too large for another reason, such as a smaller quota, each
-entry deletes one slice. With a retention, this only speeds up the deletion of what the schedule or
-a client has compacted.
+The first two are checked at the start of an entry, so an idle store waits for its next one. If the
+user has chosen how much history to keep, a lack of space only speeds up the deletion of compacted
+history.
 
-Each entry also weighs a slice of a large delete (pending_deletes.py).
+Each entry also measures, or *weighs*, some keys of a large delete (pending_deletes.py).
 """
 
 from __future__ import annotations
@@ -66,18 +67,19 @@ class Compactor:
         if self._needs_mark(now_ms):
             head.add_mark(now_ms)
         if self._needs_room and not keys.has_garbage:
-            # The events of the compacted revision stay, and one deletion can have very many. A
-            # full store gets no next revision from its clients, so it needs an empty one.
+            # A compaction keeps the events of its own revision, and one delete can have very many.
+            # Freeing them needs a later revision. A full store refuses puts, so add an empty one.
             if head.compacted == head.revision:
                 head.end_revision()
             head.compact(keys.revision_that_frees(self._excess_bytes, EVENTS_PER_SLICE))
         keys.collect(IDLE_EVENTS_PER_SLICE if is_idle else EVENTS_PER_SLICE)
 
     def make_room(self) -> None:
-        """End the request that `Quota.begin_request` began."""
+        """Free as much history as the last request has added, if the history is too large."""
         keys = self._keys
         quota = self._quota
-        if (needed_bytes := min(quota.added_bytes, self._excess_bytes)) <= 0:
+        needed_bytes = min(quota.added_bytes, self._excess_bytes)
+        if needed_bytes <= 0:
             return
         ahead_bytes = min(quota.history_bytes_max // COMPACT_AHEAD_PART, COMPACT_AHEAD_BYTES_MAX)
         goal_bytes = quota.history_bytes - needed_bytes - ahead_bytes
@@ -87,7 +89,8 @@ class Compactor:
             if not keys.has_garbage:
                 if quota.counts_history:
                     return
-                # No empty revision here: clients count a request's revisions by its writes.
+                # Unlike `advance`, do not add an empty revision. Clients compute the revision of
+                # each operation by counting the request's writes.
                 if keys.head.compacted == keys.head.revision:
                     return
                 keys.head.compact(keys.revision_that_frees(left_bytes, EVENTS_PER_SLICE))

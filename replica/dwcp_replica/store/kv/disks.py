@@ -1,7 +1,7 @@
-"""What the members have reported about their disks, and what follows from it.
+"""Decides two things from the reports that members send through the log about their disks.
 
-*Low space.* The store raises NOSPACE when so many members are low on space that the others are no
-quorum. So f liars cannot stop writes, and one full disk does not either.
+*Low space.* The store raises the alarm NOSPACE, and refuses new data, when fewer than a quorum of
+members have enough space. So neither a few lying members nor one full disk can stop writes.
 
 *Turns.* Members defragment one at a time, in the order in which they asked. A turn ends when its
 member says so, or when its time is over. A liar can therefore delay each other member by one turn.
@@ -34,7 +34,7 @@ class Disks(Struct, frozen=True, array_like=True):
     """The members' reports, by their keys.
 
     - `queue`: the members that want to defragment. The first has had its turn since `turn_ms`.
-    - `file_bytes`: the size of the state's file, which f liars can neither raise nor lower.
+    - `file_bytes`: the size of the state's file. Liars cannot move it outside the honest reports.
     - `defragmented`: the number of the last DefragmentRequest that a quorum has dealt with.
     """
 
@@ -49,7 +49,7 @@ class Disks(Struct, frozen=True, array_like=True):
         return dict(self.reports).get(member, NO_REPORT)
 
     def is_low(self, record: EpochRecord) -> bool:
-        """True if the members of this record that have enough space are no quorum."""
+        """True if fewer than a quorum of the members have enough space."""
         healthy = sum(not self.report_of(member.identity).is_low for member in record.members)
         return healthy < quorum(len(record.members), record.trust)
 
@@ -62,7 +62,7 @@ class DiskTable:
 
     @property
     def state(self) -> Disks:
-        """The current content."""
+        """The reports as of the last executed entry."""
         data = self._records.get(DISKS)
         return Disks() if data is None else _decoder.decode(data)
 
@@ -82,7 +82,7 @@ class DiskTable:
         if (failure := self.stale(member, report)) is not None:
             return failure
         before = self.state
-        keys = [one.identity for one in record.members]
+        keys = [listed.identity for listed in record.members]
         reports = {key: report if key == member else before.report_of(key) for key in keys}
         queue = [key for key in before.queue if reports.get(key, NO_REPORT).wants_turn]
         turn_ms = TURN_MS_MIN + record.settings.quota_bytes // COPIED_BYTES_PER_MS
@@ -92,12 +92,14 @@ class DiskTable:
         if report.wants_turn and member not in queue:
             queue.append(member)
         needed = quorum(len(keys), record.trust)
+        file_sizes = sorted(latest.file_bytes for latest in reports.values())
+        defragmented = sorted(latest.defragmented for latest in reports.values())
         after = Disks(
-            tuple(reports.items()),
-            tuple(queue),
-            before.turn_ms if is_same_turn else now_ms,
-            sorted(one.file_bytes for one in reports.values())[needed - 1],
-            sorted(one.defragmented for one in reports.values())[-needed],
+            reports=tuple(reports.items()),
+            queue=tuple(queue),
+            turn_ms=before.turn_ms if is_same_turn else now_ms,
+            file_bytes=file_sizes[needed - 1],
+            defragmented=defragmented[-needed],
         )
         self._records.set(DISKS, encode(after))
         head.set_disks_low(is_low=after.is_low(record))

@@ -1,15 +1,21 @@
-"""Stores the encoded events of the key space by their position: (revision, place in it).
+"""Stores the history of the keys, for watches and for reads of older revisions.
 
-Each record costs a hash in the digest and a write to LMDB, which is a large part of a put's cost.
-So one record holds the first event of each of 32
-consecutive revisions. This record is a *block*:
+An *event* is one change of one key. Its position is (revision, sub), where `sub` numbers the
+changes within the revision from 0.
+
+Each stored record costs a hash in the state's digest and a write to LMDB, which is a large part of
+a put's cost. So up to 32 events share one record, called a *block*:
 
     33 offsets of 2 bytes | the events, one after the other
 
 Event i lies between the offsets i and i + 1. The two are equal if the event is not in the block.
 
-The further events of a revision, which a transaction or a delete has, share blocks by their place
-in the revision. An event has its own record if it is large, or is one of the first few of these.
+An event is stored in one of three places:
+
+- The first events of 32 consecutive revisions share a block.
+- The further events of a large transaction or delete share blocks that belong to their revision.
+- A large event has its own record. So do the first few further events, since a block would save
+  nothing for a small transaction.
 """
 
 from __future__ import annotations
@@ -43,7 +49,7 @@ _decode_event = decoder(Event)
 
 
 class EventLog:
-    """The events in `records`."""
+    """Reads and writes encoded events by position, wherever they are stored."""
 
     def __init__(self, records: WritableRecords) -> None:
         self._records = records
@@ -74,7 +80,7 @@ class EventLog:
     def _write(
         self, changes: Mapping[Position, bytes], is_for_block: Callable[[bytes, bytes], bool]
     ) -> None:
-        """`is_for_block` gets what the block has at an event's place, and the new event."""
+        """Write events. `is_for_block(old_in_block, new)` chooses a block or a separate record."""
         blocks: dict[bytes, list[bytes]] = {}
         for position, event in changes.items():
             key, index = _slot(*position)
@@ -134,7 +140,11 @@ def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:
 def jumps(
     tip: Tip, event_at: Callable[[int, int], bytes | None]
 ) -> tuple[Place | None, Place | None]:
-    """Compute the two jump pointers of an event that follows `tip` (Myers 1983)."""
+    """Compute the two jump pointers of a key's next event. `tip` describes its newest event.
+
+    Jumps let a search reach any older event of the key in O(log n) steps (Myers 1983). If the last
+    two jumps have the same length, the new one spans both. Otherwise it goes back one event.
+    """
     near = tip.jump
     far = tip.further
     if near is None or far is None or tip.place[2] - near[2] != near[2] - far[2]:

@@ -1,11 +1,15 @@
-"""The documents that exist, their agreed frontiers, and the votes for the next ones.
+"""Records which documents exist, and up to where their old edits may be deleted.
 
-A deleted document leaves no record. Its edits cannot come back, because they are signed for an
-incarnation that no document gets again.
+Documents are CRDTs, whose edits travel outside the log. To delete old edits, all members must
+replace them by the same snapshot, called an *image*. A *frontier* names such a version and its
+image's digest.
 
-Only members vote, each for any number of frontiers. The first with a quorum becomes the document's
-next one. Each member's latest FRONTIER_VOTES_MAX votes count. This limits the space that a lying
-member can use, without affecting other members.
+Members vote for frontiers through the log, and may vote for several. The first frontier with a
+quorum becomes the document's next one. Only each member's latest FRONTIER_VOTES_MAX votes are kept,
+which limits the space that a lying member can use.
+
+Each new document gets an *incarnation* number that is never used again, and edits are signed for
+that number. So a deleted document needs no record: its edits cannot come back.
 """
 
 from __future__ import annotations
@@ -85,7 +89,7 @@ class FrontierTable:
         return Registry() if data is None else _decode_registry(data)
 
     def create(self, document: str, owner: bytes, count_max: int) -> FrontierResponse | Failure:
-        """Create a document, unless it exists or its owner has `count_max`."""
+        """Create a document, unless it exists or its owner already has `count_max` documents."""
         if self.agreed(document) is None:
             registry = self.registry()
             if (count := registry.counts.get(owner, 0)) >= count_max:
@@ -112,7 +116,9 @@ class FrontierTable:
         low = _record_key(max(query.prefix, query.after + "\0"))
         records = self._records.scan(low, _record_key(query.prefix) + b"\xff")
         names = filter(readable, (_name_in(key) for key, _ in records))
-        return DocumentNames(tuple(islice(names, query.limit)), next(names, None) is not None)
+        page = tuple(islice(names, query.limit))
+        has_more = next(names, None) is not None
+        return DocumentNames(page, has_more)
 
     def get(self, document: str) -> FrontierResponse:
         """Return the agreed frontier as an answer to a client."""
@@ -144,7 +150,7 @@ class FrontierTable:
         data = self._records.get(VOTES + member)
         before = () if data is None else _decode_votes(data).votes
         cast = vote.document, vote.frontier
-        kept = [one for one in before if one != cast]
+        kept = [earlier for earlier in before if earlier != cast]
         # An image is made from the one before it, so only the next number can be agreed.
         last = self.agreed(vote.document)
         new = vote.frontier
@@ -153,12 +159,14 @@ class FrontierTable:
             kept.append(cast)
         updated = Votes(vote.stamp_ms, tuple(kept[-FRONTIER_VOTES_MAX:]))
         self._records.set(VOTES + member, encode(updated))
-        equal = sum(cast in one.votes for one in self.votes().values())
+        supporters = sum(cast in stored.votes for stored in self.votes().values())
         # Replicas accept an image by this digest alone, and delete operations for it. So honest
         # members must be among the voters (documents.md, Deleting old edits).
         size = len(record.members)
-        # Any one member may be the only honest one that has confirmed an edit.
-        if is_next and equal >= (size if new.forgets else quorum(size, record.trust)):
+        # An image that forgets editing sessions needs all votes, because any member may be the only
+        # honest one that has confirmed an edit in them.
+        needed = size if new.forgets else quorum(size, record.trust)
+        if is_next and supporters >= needed:
             self._agree(vote.document, vote.frontier)
             self._forget_votes(vote.document)
         return FrontierVoted()
@@ -171,13 +179,15 @@ class FrontierTable:
             self._agree(document, frontier)
 
     def _agree(self, document: str, frontier: Frontier) -> None:
-        if (data := self._records.get(key := _record_key(document))) is not None:
+        key = _record_key(document)
+        data = self._records.get(key)
+        if data is not None:
             self._records.set(key, encode(Agreed(_decode_agreed(data).owner, frontier)))
 
     def _forget_votes(self, document: str) -> None:
-        for member, one in self.votes().items():
-            others = tuple(vote for vote in one.votes if vote[0] != document)
-            self._records.set(VOTES + member, encode(Votes(one.stamp_ms, others)))
+        for member, stored in self.votes().items():
+            others = tuple((name, frontier) for name, frontier in stored.votes if name != document)
+            self._records.set(VOTES + member, encode(Votes(stored.stamp_ms, others)))
 
     def _forget_former_members(self, record: EpochRecord) -> None:
         """Delete the votes of replicas that are no longer members."""

@@ -1,4 +1,8 @@
-"""The counters and alarms of the key space. They are stored in one record (layout.KEY_HEAD)."""
+"""The key-value store's counters and alarms, such as its revision and its size.
+
+They are replicated, and stored together in one record (layout.KEY_HEAD). As in etcd, the alarm
+NOSPACE makes the store refuse new data, and a *compaction* discards the history before a revision.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ class KeyHead(Struct, array_like=True, gc=False):
     - `compacted` is the last compacted revision, or -1. Events below `collected` have been deleted.
     - `marks` are pairs of an agreed time and the revision at that time, see compaction.py.
     - `size_bytes` and `history_bytes` are the size of the records when the head was last saved.
-    - `machine_bytes` is the size of a user's machine.
+    - `machine_bytes` is the size of the data of a user's own state machine.
     - `history` is the hash of all changes so far.
     - `full` means that the store raised NOSPACE itself. `raised` lists alarms that an administrator
       raised.
@@ -72,16 +76,19 @@ class KeyHead(Struct, array_like=True, gc=False):
 
     def compact(self, revision: int) -> None:
         """Forbid reads below a revision."""
-        # The events of the last compacted revision were kept for watches. Visit them again.
-        self.collected = (min(self.collected[0], max(0, self.compacted)), 0)
+        # The events of the last compacted revision were kept for watches. Move `collected` back, so
+        # that they are deleted now.
+        collected_revision, _ = self.collected
+        self.collected = (min(collected_revision, max(0, self.compacted)), 0)
         self.compacted = revision
-        self.marks = tuple(mark for mark in self.marks if mark[1] > revision)
+        self.marks = tuple((at_ms, marked) for at_ms, marked in self.marks if marked > revision)
 
     def jump(self, revision: int) -> None:
         """Continue at a later revision after a restore, as if all history was compacted."""
         self.revision = revision
         self.compact(revision)
-        # The old cluster granted more leases after the backup, and clients still know their ids.
+        # Avoid the ids of leases that the old cluster granted after the backup. Clients may still
+        # use them.
         self.leases_granted = max(self.leases_granted, revision)
 
     def collect_to(self, position: tuple[int, int]) -> None:
@@ -93,7 +100,10 @@ class KeyHead(Struct, array_like=True, gc=False):
     @property
     def alarms(self) -> tuple[str, ...]:
         """All active alarms, sorted."""
-        return tuple(sorted({*self.raised, *(("NOSPACE",) if self.full or self.disks_low else ())}))
+        active = set(self.raised)
+        if self.full or self.disks_low:
+            active.add("NOSPACE")
+        return tuple(sorted(active))
 
     def refuses_writes(self) -> bool:
         """True if NOSPACE is raised, no matter by whom."""

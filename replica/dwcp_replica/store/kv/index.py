@@ -1,9 +1,14 @@
-"""The number of existing keys in each of many short ranges, to count any range quickly.
+"""Counts the keys in a range without reading all of them, for the `count` of range requests.
 
-It is not part of the replicated state. Results and their reported cost are the same without it. A
-block that has grown too large, or whose changes were undone, is stale: its keys are counted again.
-At first there is one stale block with all keys. A running member counts stale blocks in the
-background, so that a request rarely has to. If it must, it counts only those in its own range.
+The index cuts the keys into short *blocks*, and knows how many keys each block has. To count a
+range, it adds up the blocks inside, and reads only the keys at both ends.
+
+A block is *stale* if it has grown too large or its changes were undone. Its keys must then be
+counted again. After a start, one stale block holds all keys. A member counts stale blocks in the
+background, so a request rarely has to. A request counts only the stale blocks in its own range.
+
+The index is a cache, and not part of the replicated state. It changes no result and no charged
+cost.
 """
 
 from __future__ import annotations
@@ -18,7 +23,7 @@ from dwcp_replica.store.layout import LIVE, after
 from dwcp_replica.store.records import ReadableRecords
 
 KEY_WEIGHT: Final = 256
-"""A key weighs this much more than its length. The time to pass it grows with its weight."""
+"""A key's weight is its length plus this number. It estimates the time to read the key."""
 _END: Final = after(LIVE)
 
 
@@ -53,8 +58,9 @@ class KeyIndex:
         return edges + sum(self._counts[first:last])
 
     def refresh(self, start: bytes = LIVE, end: bytes = _END) -> bool:
-        """Count the beginning of a stale block that begins in [start, end), or return False."""
-        if (low := next(self._stale.irange(start), end)) >= end:
+        """Count one block's worth of stale keys in [start, end). Returns False if none is left."""
+        low = next(self._stale.irange(start), end)
+        if low >= end:
             return False
         at = bisect_left(self._bounds, low)
         count = 0
@@ -66,7 +72,8 @@ class KeyIndex:
             count += 1
             weight += KEY_WEIGHT + len(key)
         self._stale.remove(low)
-        self._counts[at], self._weights[at] = count, weight
+        self._counts[at] = count
+        self._weights[at] = weight
         self._drop_if_empty(at)
         return True
 
@@ -91,7 +98,7 @@ class KeyIndex:
             start = end
 
     def restored(self, keys: Iterable[bytes]) -> None:
-        """Update the index after records were undone, whether or not it had their changes."""
+        """Mark the blocks of undone records as stale. The index may have seen only some changes."""
         for key in keys:
             if key.startswith(LIVE):
                 self._stale.add(self._bounds[bisect_right(self._bounds, key) - 1])

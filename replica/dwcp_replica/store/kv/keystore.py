@@ -1,9 +1,15 @@
-"""Executes the operations of the key-value store, each inside the same layers.
+"""Executes the operations of the key-value store, such as a put or a transaction.
 
-    all or nothing > the quotas of sites > the store's quota > checks and rights > metered execution
+Each operation passes through these layers, from the outside in:
 
-As with etcd's appliers, a layer knows its rule and no operation: it reads the operation's row in
-operations.py. The layers are put together once, so an operation passes only those that concern it.
+1. Undo all changes if the operation fails.
+2. Enforce the quotas of sites, if several organizations run the cluster.
+3. Enforce the store's quota.
+4. Check the request and the client's rights.
+5. Execute the operation, and count its work.
+
+As with etcd's appliers, a layer has no code for particular operations. It looks them up in the
+table in operations.py. The layers are put together at import time, and reads get only the last two.
 """
 
 from __future__ import annotations
@@ -22,7 +28,7 @@ from dwcp_replica.store.meter import OverBudgetError
 
 _Answer = tuple[Result, int]
 _Applier = Callable[[Tables, Any, int, bytes], _Answer]
-"""Gets the operation, the largest size of its answer, and the client."""
+"""A layer. Its arguments are the state, the operation, the answer's size limit and the client."""
 
 
 class KeyStore(Tables):
@@ -42,9 +48,11 @@ class KeyStore(Tables):
         Without a `client`, permissions are not checked. `budget` replaces the usual budget, and
         also applies to deletions.
         """
-        usual = budget is None
+        has_default_budget = budget is None
+        if budget is None:
+            budget = self._limits.operation_budget
         appliers = _APPLIERS if self.quota.sites is None else _SITE_APPLIERS
-        self.meter.start(self._limits.operation_budget if budget is None else budget, exempts=usual)
+        self.meter.start(budget, exempts=has_default_budget)
         try:
             return appliers[type(operation)](self, operation, bytes_max, client)
         except OverBudgetError:
@@ -61,7 +69,9 @@ def _layered(kind: type, *, has_sites: bool) -> _Applier:
     if kind in READ_KINDS:
         return applier
     applier = _with_quota(rules, applier)
-    return _all_or_nothing(_with_sites(applier) if has_sites and rules.adds_data else applier)
+    if has_sites and rules.adds_data:
+        applier = _with_sites(applier)
+    return _all_or_nothing(applier)
 
 
 def _all_or_nothing(inner: _Applier) -> _Applier:
@@ -70,7 +80,8 @@ def _all_or_nothing(inner: _Applier) -> _Applier:
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
         store.mark()
         try:
-            result, _ = answer = inner(store, operation, bytes_max, client)
+            answer = inner(store, operation, bytes_max, client)
+            result, _ = answer
             if result is PUT_DONE or type(result) not in (Failure, Deferred):
                 store.keep()
                 return answer
@@ -79,7 +90,7 @@ def _all_or_nothing(inner: _Applier) -> _Applier:
             raise
         full = store.keys.head.full
         store.undo()
-        if result is failures.NO_SPACE:  # its alarm outlasts the undo
+        if result is failures.NO_SPACE:  # the undo has also cleared the alarm, so raise it again
             store.quota.refuse(full=full)
         return result, 0
 
@@ -95,7 +106,8 @@ def _with_sites(inner: _Applier) -> _Applier:
         if store.usage.state is usage or type(answer[0]) is Failure:
             return answer
         assert store.quota.sites is not None, "only clusters of sites have this layer"
-        refusal = store.quota.sites.admit(client, usage, store.records.added_bytes[0])
+        added_bytes, _ = store.records.added_bytes
+        refusal = store.quota.sites.admit(client, usage, added_bytes)
         return answer if refusal is None else (refusal, 0)
 
     return apply
@@ -109,9 +121,12 @@ def _with_quota(rules: OperationRules[Any, Result], inner: _Applier) -> _Applier
         answer = inner(store, operation, bytes_max, client)
         if store.quota.is_far_away() or type(answer[0]) is Failure:
             return answer
-        # A transaction that only reads can skip the log, and must not change the alarm.
+        # Touch the alarm only if a size has changed. A transaction that only reads can run outside
+        # the log, and must not change the state.
         added_bytes, history_bytes = store.records.added_bytes
-        if added_bytes < history_bytes + store.keys.records.weighed_bytes - weighed_bytes:
+        history_bytes += store.keys.records.weighed_bytes - weighed_bytes
+        has_data_shrunk = added_bytes < history_bytes
+        if has_data_shrunk:
             store.quota.update_alarm()
         elif rules.adds_data and added_bytes > 0 and not store.quota.admit():
             return failures.NO_SPACE, 0
@@ -127,8 +142,9 @@ def _with_checks(rules: OperationRules[Any, Result], inner: _Applier) -> _Applie
         failure = None if rules.check is None else rules.check(operation, store.meter)
         if failure is None and client and not store.access.allows(client, operation, rules.who):
             failure = failures.PERMISSION_DENIED
-        if "CORRUPT" in store.keys.head.raised and not rules.despite_corrupt:
-            failure = failure if reads_only(operation) else failures.CORRUPT
+        is_corrupt = "CORRUPT" in store.keys.head.raised
+        if is_corrupt and not rules.despite_corrupt and not reads_only(operation):
+            failure = failures.CORRUPT
         return inner(store, operation, bytes_max, client) if failure is None else (failure, 0)
 
     return apply

@@ -1,25 +1,26 @@
 """Leases: when a lease ends, the keys attached to it are deleted.
 
-*The end.* A lease ends when f+1 members have voted that its time has passed since its latest
-renewal (dwcp.wire.reports; lease_voter.py decides when). At least one of them is honest, so
-a liar cannot end a lease early. The honest members are enough, so it cannot keep one either. Under
-Crash trust, one vote is enough. Votes are stored in the lease, one for each member, and a renewal
-deletes them.
+*Expiry.* Up to f members may lie. A lease ends when f+1 members have voted that its time has passed
+since its latest renewal (lease_voter.py decides when to vote). At least one of them is honest, so
+liars cannot end a lease early. The honest members have enough votes alone, so liars cannot keep a
+lease alive either. The lease stores one vote for each member, and a renewal deletes the votes.
 
 *The remaining time.* All members must give the same answer, so none can read its clock. The answer
 is estimated from the entries' timestamps, which a leader can shift. Members therefore also vote
 when half of the time has passed, and the estimate must lie in the half that their votes show.
 
-*The cost of votes.* Each renewal that a vote names costs its member a credit, and the rest of the
-vote is ignored when none is left. An honest member names a renewal once as halfway and once as
-expired, and again after an outage. Credits for both come with the clients' renewals, so a liar can
-only add work in proportion to theirs. They don't come with time, which a leader could hold back.
+*The cost of votes.* One vote can name many leases, and each costs the member a *credit*. When it
+has no credits left, the rest of its vote is ignored. An honest member names a renewal once as
+halfway and once as expired, and again after an outage. Members earn credits when clients renew
+leases, so a liar can only add work in proportion to the clients' work. Credits do not grow with
+time, because a leader could hold the time back.
 
-*Append-only keys.* A key may have had a lease before its prefix became append-only. It outlives the
-lease unchanged, with its attachment record: to rewrite any number of keys would stall the members.
+*Append-only keys.* A key may have had a lease before its prefix became append-only. Such a key
+outlives the lease. It even stays attached, because rewriting many keys would stall the members.
 
-*Fair share.* An eighth of all leases is reserved, in equal parts for each client. Sites share
-nothing: each has an equal part, and together their leases take at most a sixteenth of the quota.
+*Fair share.* An eighth of all leases is reserved, in equal parts for each client. If several
+organizations (*sites*) run the cluster, each gets an equal part of all leases instead. Together,
+their leases take at most a sixteenth of the quota.
 """
 
 from __future__ import annotations
@@ -70,11 +71,11 @@ from dwcp_replica.store.layout import (
     Voter,
     after,
     clamped,
+    decode_signed,
     decoder,
     encode,
     number,
     signed,
-    unsigned,
 )
 from dwcp_replica.store.refusals import STALE_VOTE
 
@@ -102,7 +103,9 @@ class Leases:
         self.stamp_ms = 0
         """The agreed time. It only serves to estimate the remaining time."""
         self._members: tuple[bytes, ...] = (b"",)
-        self._needed = self._clients = 1
+        self._needed = 1
+        """The number of votes that end a lease."""
+        self._clients = 1
         self._per_site: int | None = None
         self._renewed: dict[int, None] | None = None
         """The ids for `take_renewed`, or None for all. They are not part of the state."""
@@ -201,7 +204,8 @@ class Leases:
         credit = self._credits(before or Voter(0, 0, 0))
         if before is None or before.first != vote.first:
             before = Voter(0, vote.first, max(0, self.stamp_ms - vote.running_ms))
-        voter = voters[member] = structs.replace(before, sequence=vote.sequence)
+        voter = structs.replace(before, sequence=vote.sequence)
+        voters[member] = voter
         meter = self._keys.meter
         used_max = meter.used + self._keys.limits.vote_budget
         for expired, renewals in ((False, vote.halfway), (True, vote.expired)):
@@ -211,7 +215,7 @@ class Leases:
                 credit[expired] -= 1
                 if (lease := self.renewed_by(renewal, id_)) is None:
                     continue
-                votes = {key: one for key, one in lease.votes.items() if key in voters}
+                votes = {key: earlier for key, earlier in lease.votes.items() if key in voters}
                 votes[member] = (vote.sequence, expired)
                 voted = structs.replace(lease, votes=votes)
                 if self.has_enough_votes(voted, voters):
@@ -241,19 +245,23 @@ class Leases:
 
     def renewed_by(self, renewal: int, id_: int) -> StoredLease | None:
         """Return a lease if its latest renewal has this number, or None."""
-        return lease if (lease := self.get(id_)) and lease.renewal == renewal else None
+        lease = self.get(id_)
+        if lease is None or lease.renewal != renewal:
+            return None
+        return lease
 
     def items(self) -> Iterator[tuple[int, StoredLease]]:
         """All leases, with their ids."""
         for key, data in self._records.scan(LEASE, after(LEASE)):
-            yield unsigned(key[1:]), _decode_lease(data)
+            yield decode_signed(key[1:]), _decode_lease(data)
 
     def take_renewed(self, count_max: int) -> tuple[int, ...]:
         """The ids of leases that may have been granted or renewed since they were last taken."""
         if self._renewed is None:
             keys = self._records.keys(LEASE, after(LEASE))
-            self._renewed = dict.fromkeys(unsigned(key[1:]) for key in keys)
-        for id_ in (ids := tuple(islice(self._renewed, count_max))):
+            self._renewed = dict.fromkeys(decode_signed(key[1:]) for key in keys)
+        ids = tuple(islice(self._renewed, count_max))
+        for id_ in ids:
             del self._renewed[id_]
         return ids
 
@@ -286,6 +294,7 @@ class Leases:
         ttl_ms = lease.ttl * 1000
         voter = voters.get(member)
         since_ms = max(lease.stamp_ms, voter.since_ms if voter else 0)
+        # The member's vote bounds the estimate: it has not voted, voted halfway, or voted expired.
         windows = {None: (ttl_ms // 2, ttl_ms), False: (1, ttl_ms // 2), True: (1, 1)}
         low, high = windows[vote_of(member, lease, voters)]
         return min(max(since_ms + ttl_ms - self.stamp_ms, low), high)

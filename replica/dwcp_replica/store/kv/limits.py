@@ -1,4 +1,7 @@
-"""Limits of the key-value store."""
+"""The limits of the key-value store, collected in one object so that tests can pass smaller ones.
+
+Most of them affect results, so all members must use the same values.
+"""
 
 from dataclasses import dataclass
 
@@ -28,7 +31,7 @@ from dwcp_replica.store.kv.index import KEY_WEIGHT
 
 @dataclass(frozen=True, slots=True)
 class KeyLimits:
-    """Limits of the store. Tests pass smaller ones. wire/constants.py explains the defaults."""
+    """Limits on work, reads, deletes and caches. dwcp.wire.constants explains the defaults."""
 
     leases: int = LEASES_MAX
     operation_budget: int = OPERATION_BUDGET
@@ -56,8 +59,8 @@ class KeyLimits:
 
     # Caches. These change no result, so they may differ between members.
     block_weight: int = 16 * KEY_WEIGHT
-    """The weight of an index block that was just counted. At twice as much, it is stale."""
+    """The target size of a block in index.py. A block that grows to twice this size is split."""
     gaps_bytes_min: int = 256 * 1024
-    """Gaps of this size are kept, however few keys are pending."""
+    """The cache of deleted key ranges may always grow to this size (pending_deletes.py)."""
     large_value_bytes: int = 32 * 1024
-    """Scans read a hidden record of this size only once, because they don't pay for it."""
+    """Scans remember deleted values of at least this size, to avoid reading them again."""

@@ -6,7 +6,12 @@ revision for all its changes.
 
 `create_revision` is the revision in which a key was created, and `version` counts the puts since
 then. Both start again after the key was deleted. Old versions can be read until they are compacted.
-layout.py describes the records.
+
+An existing key has a *Live record* with its newest version. Each change adds an *event*, which
+holds the replaced version. An event's position is (revision, sub), where `sub` numbers the changes
+within the revision. A deleted key has a *tombstone* that points to its last event. layout.py
+describes these records. All work is charged to a meter, which stops an operation that is too
+expensive.
 """
 
 from __future__ import annotations
@@ -113,7 +118,9 @@ class Mvcc:
         """The epoch's append-only prefixes."""
         self.meter = WorkMeter()
         self.records = KeyRecords(records, self.meter, limits)
-        self._sub = self._deleted_bytes = 0
+        self._sub = 0
+        """The number of changes so far in the revision that is being made."""
+        self._deleted_bytes = 0
         self._event_log = EventLog(self.records)
         self._stored = records
         self.index = KeyIndex(self.records, limits.block_weight)
@@ -134,7 +141,7 @@ class Mvcc:
 
     @property
     def newest_revision(self) -> int:
-        """The revision that is being made, or else the newest completed one."""
+        """Like `revision`, but includes an unfinished revision that already has changes."""
         return self.head.revision + min(self._sub, 1)
 
     # --- operations ------------------------------------------------------------------------
@@ -154,7 +161,8 @@ class Mvcc:
             lease = old.lease if request.ignore_lease else request.lease
             now = KeyVersion(old.create_revision, revision, old.version + 1, value, lease)
             if request.prev_kv:
-                if stored_bytes(prev_kv := key_value(key, old)) > answer_bytes_max:
+                prev_kv = key_value(key, old)
+                if stored_bytes(prev_kv) > answer_bytes_max:
                     return failures.ANSWER_TOO_LARGE
                 response = PutResponse(prev_kv)
         if self.head.refuses_writes():
@@ -229,14 +237,16 @@ class Mvcc:
     def changes(self, key: bytes) -> Iterator[KeyValue]:
         """Return the versions of a key that can be read, newest first. Version 0 is a deletion."""
         live = self.live(key)
-        tip, version = (self._dead(key), None) if live is None else (live.tip, live.now)
+        tip = self._dead(key) if live is None else live.tip
+        version = None if live is None else live.now
         place = None if tip is None else tip.place
         while place is not None:
+            revision, _, _ = place
             if version is not None:
                 yield key_value(key, version)
-            elif place[0] >= self.head.compacted:
-                yield KeyValue(key, create_revision=0, mod_revision=place[0], version=0)
-            if place[0] <= self.head.compacted:
+            elif revision >= self.head.compacted:
+                yield KeyValue(key, create_revision=0, mod_revision=revision, version=0)
+            if revision <= self.head.compacted:
                 return
             event = self._event(place)
             place = event.earlier
@@ -269,7 +279,10 @@ class Mvcc:
         return keys
 
     def delete(self, keys: list[bytes], gap: tuple[bytes, bytes] | None) -> None:
-        """Delete keys in the current revision. None remains between the record keys of `gap`."""
+        """Delete keys in the current revision.
+
+        `gap` is an interval of record keys that is empty afterwards, so that scans can skip it.
+        """
         for done, key in enumerate(keys):
             are_many = self._sub >= self.limits.at_once_keys_max
             if are_many or self._deleted_bytes >= self.limits.at_once_bytes_max:
@@ -311,7 +324,7 @@ class Mvcc:
         events, is_all = _first_events(scan, events_max, self.limits.compact_bytes_max)
         self.head.collect_to((compacted + 1, 0))
         if not is_all:
-            revision, sub = events[-1][0]
+            (revision, sub), _ = events[-1]
             self.head.collect_to((revision, sub + 1))
         self.records.finish_events(position for position, _ in events)
         changes: dict[Position, bytes] = {}
@@ -327,13 +340,17 @@ class Mvcc:
         self._event_log.replace(changes)
 
     def revision_that_frees(self, size_bytes: int, events_max: int) -> int:
-        """The next revision to compact, to delete about this many bytes but at most `events_max`.
+        """Choose a revision whose compaction frees about `size_bytes`.
 
-        The newest revision must not be compacted yet.
+        This reads at most `events_max` events. Call it only if the newest revision is not
+        compacted.
         """
         scan = self._event_log.scan((max(0, self.head.compacted), 0), self.head.revision)
         events, _ = _first_events(scan, events_max, min(size_bytes, self.limits.compact_bytes_max))
-        return events[-1][0][0] + 1 if events else self.head.revision
+        if not events:
+            return self.head.revision
+        (last_revision, _), _ = events[-1]
+        return last_revision + 1
 
     @property
     def has_garbage(self) -> bool:
@@ -355,7 +372,7 @@ class Mvcc:
     def at(self, key: bytes, revision: int, sub: int = LAST) -> KeyVersion | None:
         """Return the version of a key at a position of the history, or None.
 
-        It must not be compacted.
+        The position must not be compacted.
         """
         live = self.live(key)
         if live is not None:
@@ -370,8 +387,9 @@ class Mvcc:
             raise AppendOnlyError(next(filter(key.startswith, self.append_only)))
 
     def _delete_later(self, keys: list[bytes]) -> None:
-        for key in keys if self.append_only else ():
-            self._require_mutable(key)
+        if self.append_only:
+            for key in keys:
+                self._require_mutable(key)
         revision = self.head.revision + 1
         self.records.delete_later(keys, (revision, self._sub))
         self.index.removed([LIVE + key for key in keys])
@@ -392,6 +410,7 @@ class Mvcc:
         self, key: bytes, live: Live | None, now: KeyVersion | None, size_bytes: int
     ) -> None:
         """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
+        # An append-only key can be created, but not with a lease, whose end would delete it.
         if self.append_only and (live or (now and now.lease)):
             self._require_mutable(key)
         head = self.head
@@ -400,13 +419,14 @@ class Mvcc:
         self.meter.charge(WRITE_UNITS + len(key) // WRITTEN_KEY_BYTES_PER_UNIT, 0, size_bytes)
         revision = head.revision + 1
         history = b"" if sub else head.history
-        previous, old_tip = (None, self._dead(key)) if live is None else (live.now, live.tip)
+        previous = None if live is None else live.now
+        old_tip = self._dead(key) if live is None else live.tip
         if old_tip is None:
             earlier = None
             tip = Tip((revision, sub, 0), None, None)
         else:
             earlier = old_tip.place
-            (jump, further) = jumps(old_tip, self._event_log.get)
+            jump, further = jumps(old_tip, self._event_log.get)
             tip = Tip((revision, sub, earlier[2] + 1), jump, further)
         event = Event(key, now is None, previous, earlier, tip.jump, history)
         append_event(self._stored, revision, sub, encode(event))

@@ -1,9 +1,10 @@
-"""Large deletes: they only list their keys, whose records stay in place until they are compacted.
+"""Makes large deletes fast: their keys are only listed as deleted, and are removed later.
 
-To delete a key is to remove its Live record, and to write an event and a tombstone. For many keys
-at once, this would stop every member for seconds, and keep all their values in memory. So a large
-delete only writes *lists* of its keys. A list has the position of its first key's event, and the
-other keys follow in order. The listed keys are *pending*: their Live records are still there.
+A normal delete removes the key's *Live record*, which has its current version. It writes an *event*
+for the history, and a *tombstone* that points to the event (layout.py). For many keys at once, this
+would stop every member for seconds, and keep all their values in memory. So a large delete only
+writes *lists* of its keys. A list is named by the position of its first key's event, and the other
+keys follow in order. The listed keys are *pending*: their Live records are still there.
 
 `KeyRecords` shows the records as if the work were done. It hides the Live and attachment records
 of pending keys, and derives their events and tombstones from the Live records. So reads, watches
@@ -70,7 +71,10 @@ _Item = TypeVar("_Item", bound=bytes | tuple[bytes, bytes])
 
 
 class _List(Struct, array_like=True, gc=False):
-    """Deleted keys in order. The first `weighed` have `size_bytes`. A finished key is empty."""
+    """Deleted keys in order. A finished key is replaced by b"", so the others keep their places.
+
+    The first `weighed` keys have been weighed, and `size_bytes` is the size of their records.
+    """
 
     keys: list[bytes]
     weighed: int = 0
@@ -86,7 +90,7 @@ _decode_list = decoder(_List)
 class _Gaps:
     """Intervals of record keys that are known to contain no visible record.
 
-    A scan pays only for the first hidden records of a gap, so it must not pass the others again.
+    A scan is charged only for the first hidden records of a gap, so it needs to skip the rest fast.
     This is only a cache: results and their cost are the same without it.
     """
 
@@ -96,9 +100,10 @@ class _Gaps:
         self.size_bytes = 0
 
     def mark(self, low: bytes, high: bytes, *, is_gap: bool) -> None:
-        """Make [low, high) part of a gap, or of none."""
+        """Record whether [low, high) is a gap."""
         start = bisect_left(self._edges, low)
         end = bisect_right(self._edges, high)
+        # An odd position is inside a gap. An end needs an edge only if its outer side differs.
         edges = [edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap]
         self.size_bytes += _size_bytes(edges) - _size_bytes(self._edges[start:end])
         self._edges[start:end] = edges
@@ -108,11 +113,12 @@ class _Gaps:
         return bisect_right(self._edges, key) % 2 == 1
 
     def around(self, key: bytes) -> tuple[bytes, bytes, bool]:
-        """The gap with this record key and True, or its kind's space between two gaps and False."""
+        """Return (low, high, is_gap) for the gap, or the space between gaps, that has this key."""
         at = bisect_right(self._edges, key)
         kind = key[:1]
         low = max([kind, *self._edges[max(0, at - 1) : at]])
-        return low, min([after(kind), *self._edges[at : at + 1]]), at % 2 == 1
+        high = min([after(kind), *self._edges[at : at + 1]])
+        return low, high, at % 2 == 1
 
 
 class KeyRecords:
@@ -142,8 +148,9 @@ class KeyRecords:
         """The pending keys whose large values a scan has read. Like the gaps, this is a cache."""
         self.usage = PrefixUsage(records)
         for name, data in records.scan(PENDING, after(PENDING)):
-            self._remember(name, one := _decode_list(data))
-            self._join(name, one.keys)
+            key_list = _decode_list(data)
+            self._remember(name, key_list)
+            self._join(name, key_list.keys)
 
     @property
     def has_work(self) -> bool:
@@ -165,7 +172,7 @@ class KeyRecords:
     # --- reading -------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        """See ReadableRecords."""
+        """Return the value of a record, or None."""
         if self._pending:
             if self._is_pending(key):
                 return self._tombstone(key[1:]) if key.startswith(DEAD) else None
@@ -178,7 +185,7 @@ class KeyRecords:
     def scan(
         self, low: bytes, high: bytes | None = None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """See ReadableRecords. Events can only be read in ascending order."""
+        """Iterate over the records in [low, high). Events can only be read in ascending order."""
         if not self._pending:
             return self._records.scan(low, high, reverse=reverse)
         kind = low[:1]
@@ -199,7 +206,7 @@ class KeyRecords:
         return stored
 
     def keys(self, low: bytes, high: bytes) -> Iterator[bytes]:
-        """See ReadableRecords."""
+        """Iterate over the record keys in [low, high)."""
         if self._pending and low.startswith((LIVE, ATTACHED)):
             return self._visible(self._records.keys, low, high)
         if self._pending and low.startswith((DEAD, EVENT)):
@@ -232,15 +239,24 @@ class KeyRecords:
         """Scan the stored records. Large hidden ones may come without their values."""
         while low < high:
             large = self._first_large(low, high, reverse=reverse)
-            span = (low, high) if not large else (large + b"\0", high) if reverse else (low, large)
+            if not large:
+                span = (low, high)
+            elif reverse:
+                span = (large + b"\0", high)
+            else:
+                span = (low, large)
             for record in self._records.scan(*span, reverse=reverse):
-                if len(record[1]) >= self._limits.large_value_bytes and self._is_pending(record[0]):
-                    self._large.add(record[0][1:])
+                record_key, data = record
+                if len(data) >= self._limits.large_value_bytes and self._is_pending(record_key):
+                    self._large.add(record_key[1:])
                 yield record
             if not large:
                 return
             yield large, b""
-            low, high = (low, large) if reverse else (large + b"\0", high)
+            if reverse:
+                high = large
+            else:
+                low = large + b"\0"
 
     def _first_large(self, low: bytes, high: bytes, *, reverse: bool) -> bytes:
         """The first record key of `_large` in [low, high), or empty bytes."""
@@ -253,29 +269,35 @@ class KeyRecords:
     def _visible(
         self, read: Callable[..., Iterator[_Item]], low: bytes, high: bytes, **order: bool
     ) -> Iterator[_Item]:
-        """What `read` returns of Live or attachment records, without the hidden ones."""
+        """Read Live records or attachments to leases, and leave out those of pending keys."""
         start = _KEY_STARTS[low[:1]]
         pending = self._pending
         passed = 0
         while low < high:
-            for item in read(low, high, **order):
-                key = item if isinstance(item, bytes) else item[0]
+            for record in read(low, high, **order):
+                key = record if isinstance(record, bytes) else record[0]
                 if key[start:] not in pending:
                     passed = 0
-                    yield item
+                    yield record
                     continue
-                # Every member reads these, whatever gaps it knows.
+                # Charge only for the first hidden records. Every member reads those, whichever gaps
+                # it has cached, so the cost is the same on all members.
                 if passed <= self._limits.passed_max:
                     self._meter.charge(len(key) // SCANNED_KEY_BYTES_PER_UNIT)
-                if (passed := passed + 1) > self._limits.passed_max:
+                passed += 1
+                if passed > self._limits.passed_max:
                     break
             else:
                 return
-            if passed > self._limits.passed_max + 1:  # keys have cut the gap, and are gone again
+            if passed > self._limits.passed_max + 1:
+                # Another gap follows directly, because the key between them is gone. Join them.
                 between = (key, high) if order.get("reverse") else (low, key + b"\0")
                 self._gaps.mark(*between, is_gap=True)
-            gap = self._gap_around(key)
-            low, high = (low, gap[0]) if order.get("reverse") else (gap[1], high)
+            gap_low, gap_high = self._gap_around(key)
+            if order.get("reverse"):
+                high = gap_low
+            else:
+                low = gap_high
 
     def _gap_around(self, hidden: bytes) -> tuple[bytes, bytes]:
         low, high, is_gap = self._gaps.around(hidden)
@@ -304,21 +326,25 @@ class KeyRecords:
     def _key_at(self, position: Position) -> bytes:
         """The pending key whose event has this position, or empty bytes."""
         if at := self._lists.bisect_right(_list_name(position)):
-            name, one = self._lists.peekitem(at - 1)
+            name, key_list = self._lists.peekitem(at - 1)
             revision, first = event_place(name)
-            if revision == position[0] and position[1] - first < len(one.keys):
-                return bytes(one.keys[position[1] - first])
+            if revision == position[0] and position[1] - first < len(key_list.keys):
+                return bytes(key_list.keys[position[1] - first])
         return b""
 
     def _tombstone(self, key: bytes) -> bytes:
         return self._tombstone_at(self._position(key), self._live(key))
 
     def _tombstone_at(self, position: Position, live: Live) -> bytes:
-        return encode(((*position, live.tip.place[2] + 1), *jumps(live.tip, self._event_log.get)))
+        _, _, earlier_events = live.tip.place
+        place = (*position, earlier_events + 1)
+        jump, further = jumps(live.tip, self._event_log.get)
+        return encode((place, jump, further))
 
     def _listed(self, start: Position = (0, 0)) -> Iterator[tuple[Position, bytes]]:
         """The pending keys in the order of their events, from the event at `start` on."""
-        for name in self._lists.islice(max(0, self._lists.bisect_right(_list_name(start)) - 1)):
+        first_list = max(0, self._lists.bisect_right(_list_name(start)) - 1)
+        for name in self._lists.islice(first_list):
             revision, first = event_place(name)
             if revision >= start[0]:
                 for sub, key in enumerate(self._lists[name].keys, first):
@@ -334,7 +360,7 @@ class KeyRecords:
     # --- writing -------------------------------------------------------------------------------
 
     def set(self, key: bytes, value: bytes | None) -> None:
-        """See WritableRecords. None removes the record."""
+        """Set a record, or remove it if the value is None."""
         if self._pending:
             self._before_write(key)
         if self.usage.state.prefixes and key.startswith(LIVE):
@@ -342,7 +368,7 @@ class KeyRecords:
         self._records.set(key, value)
 
     def remove(self, key: bytes) -> None:
-        """See WritableRecords."""
+        """Remove a record, if it exists."""
         self.set(key, None)
 
     def _before_write(self, record_key: bytes) -> None:
@@ -379,16 +405,18 @@ class KeyRecords:
 
     @property
     def _gaps_bytes_max(self) -> int:
-        """To find the gaps again costs less than the writes that have made edges of this size."""
+        """The cache's size limit. It grows with the pending keys, as does the cost of a refill."""
         return max(self._limits.gaps_bytes_min, self._pending_bytes // 2)
 
     def delete_later(self, keys: Sequence[bytes], position: Position) -> None:
         """Make existing keys pending. The first event gets `position`, and the others follow."""
+        revision, first = position
         start = 0
         while start < len(keys):
             part = list(keys[start : start + self._limits.list_keys_max])
             del part[1 + PENDING_LIST_BYTES_MAX // max(map(len, part)) :]
-            self._store(name := _list_name((position[0], position[1] + start)), _List(part))
+            name = _list_name((revision, first + start))
+            self._store(name, _List(part))
             self._join(name, part)
             start += len(part)
 
@@ -409,25 +437,28 @@ class KeyRecords:
             self._finish(islice(self._listed(), min(excess, keys_max)), bytes_max)
 
     def _is_weighed(self, key: bytes) -> bool:
-        one = self._lists.get(self._pending.get(key), _NO_LIST)
-        return key in one.keys[: one.weighed]
+        key_list = self._lists.get(self._pending.get(key), _NO_LIST)
+        return key in key_list.keys[: key_list.weighed]
 
     def _weigh(self, keys_max: int, bytes_max: int) -> None:
         get = self._records.get
         while self._unweighed and keys_max > 0 and bytes_max > 0:
-            old = self._lists[name := self._unweighed[0]]
+            name = self._unweighed[0]
+            old = self._lists[name]
             weighed = old.weighed
             size_bytes = old.size_bytes
             for key in old.keys[weighed : weighed + keys_max]:
                 weighed += 1
                 if key:
-                    data = get(record_key := LIVE + key) or b""
+                    record_key = LIVE + key
+                    data = get(record_key) or b""
                     size_bytes += record_bytes(record_key, data)
                     if self.usage.state.prefixes:
                         self.usage.change(key, data, None)
                     if lease := _decode_newest(data).now.lease:
                         size_bytes += record_bytes(ATTACHED + signed(lease) + key, b"")
-                    if (bytes_max := bytes_max - KEY_BYTE_WEIGHT * len(key) - len(data)) <= 0:
+                    bytes_max -= KEY_BYTE_WEIGHT * len(key) + len(data)
+                    if bytes_max <= 0:
                         break
             self._store(name, _List(old.keys, weighed, size_bytes))
             keys_max -= weighed - old.weighed
@@ -439,8 +470,14 @@ class KeyRecords:
 
     def drop(self, compacted: int, keys_max: int) -> int:
         """Remove some keys that were deleted before a compacted revision. Returns their number."""
-        listed = takewhile(lambda one: one[0][0] < compacted, islice(self._listed(), keys_max))
-        return self._finish(listed, self._limits.slice_bytes_max, has_history=False)[0]
+
+        def is_compacted(deletion: tuple[Position, bytes]) -> bool:
+            (revision, _), _ = deletion
+            return revision < compacted
+
+        listed = takewhile(is_compacted, islice(self._listed(), keys_max))
+        count, _ = self._finish(listed, self._limits.slice_bytes_max, has_history=False)
+        return count
 
     def _finish(
         self,
@@ -458,27 +495,32 @@ class KeyRecords:
         lists: dict[bytes, _List] = {}
         finished: list[bytes] = []
         name = b""
-        one = _NO_LIST
+        key_list = _NO_LIST
         first = 0
         size_bytes = 0
         for position, key in listed:
             record_key = LIVE + key
-            data = removed[record_key] = get(record_key) or b""
+            data = get(record_key) or b""
+            removed[record_key] = data
             weight = record_bytes(record_key, data)
             if has_history:
-                events[position] = _event(key, live := _decode_live(data))
+                live = _decode_live(data)
+                events[position] = _event(key, live)
                 tombstones[DEAD + key] = self._tombstone_at(position, live)
             if lease := _decode_newest(data).now.lease:
-                removed[attached := ATTACHED + signed(lease) + key] = b""
+                attached = ATTACHED + signed(lease) + key
+                removed[attached] = b""
                 weight += record_bytes(attached, b"")
             if pending[key] != name:
                 name = pending[key]
                 old = self._lists[name]
-                first = event_place(name)[1]
-                one = lists.setdefault(name, _List(old.keys.copy(), old.weighed, old.size_bytes))
-            one.keys[position[1] - first] = b""
-            if position[1] - first < one.weighed:
-                one.size_bytes -= weight
+                _, first = event_place(name)
+                key_list = lists.setdefault(
+                    name, _List(old.keys.copy(), old.weighed, old.size_bytes)
+                )
+            key_list.keys[position[1] - first] = b""
+            if position[1] - first < key_list.weighed:
+                key_list.size_bytes -= weight
             else:
                 self.usage.change(key, data, None)
             finished.append(key)
@@ -486,30 +528,30 @@ class KeyRecords:
             if size_bytes >= bytes_max:
                 break
         if finished:
-            for name, one in lists.items():
-                self._store(name, one)
+            for name, key_list in lists.items():
+                self._store(name, key_list)
             self._leave(finished)
             self._event_log.insert(events)
             self._records.move_to_history(removed, tombstones)
         return len(finished), size_bytes
 
-    def _store(self, name: bytes, one: _List) -> None:
+    def _store(self, name: bytes, key_list: _List) -> None:
         # The record comes first: after an exception, `undone` repairs only the lists that changed.
-        if any(one.keys):
-            self._records.set(name, encode(one))
+        if any(key_list.keys):
+            self._records.set(name, encode(key_list))
         else:
             self._records.remove(name)
-        self._remember(name, one)
+        self._remember(name, key_list)
 
     # --- the copy in memory --------------------------------------------------------------------
 
-    def _remember(self, name: bytes, one: _List) -> None:
-        self.weighed_bytes += one.size_bytes - self._lists.get(name, _NO_LIST).size_bytes
-        if any(one.keys):
-            self._lists[name] = one
+    def _remember(self, name: bytes, key_list: _List) -> None:
+        self.weighed_bytes += key_list.size_bytes - self._lists.get(name, _NO_LIST).size_bytes
+        if any(key_list.keys):
+            self._lists[name] = key_list
         else:
             self._lists.pop(name, None)
-        if any(one.keys[one.weighed :]):
+        if any(key_list.keys[key_list.weighed :]):
             self._unweighed.add(name)
         else:
             self._unweighed.discard(name)
@@ -524,12 +566,16 @@ class KeyRecords:
     def _leave(self, keys: Iterable[bytes]) -> None:
         left = [key for key in keys if self._pending.pop(key, None)]
         self._pending_bytes -= _size_bytes(left)
-        for key in left if self._large else ():
-            self._large.discard(key)
-        for key in () if self._order is None else left:
-            self._order.remove(key)
+        if self._large:
+            for key in left:
+                self._large.discard(key)
+        if self._order is not None:
+            for key in left:
+                self._order.remove(key)
         if not self._pending:
-            self._gaps, self._order, self._pending = _Gaps(), None, {}  # a dict never shrinks
+            self._gaps = _Gaps()
+            self._order = None
+            self._pending = {}  # an emptied dict would keep its memory
         self._limit_gaps()
 
     def undone(self, restored: Mapping[bytes, bytes | None]) -> Iterable[bytes]:
@@ -538,12 +584,12 @@ class KeyRecords:
         joined: dict[bytes, set[bytes]] = {}
         for name, data in restored.items():
             if name.startswith(PENDING):
-                one = _NO_LIST if data is None else _decode_list(data)
+                key_list = _NO_LIST if data is None else _decode_list(data)
                 before = {b"", *self._lists.get(name, _NO_LIST).keys}
-                now = {b"", *one.keys}
+                now = {b"", *key_list.keys}
                 left += before - now
                 joined[name] = now - before
-                self._remember(name, one)
+                self._remember(name, key_list)
         if not (joined or self._pending):
             return restored
         moved = [*left, *chain(*joined.values())]
@@ -554,7 +600,9 @@ class KeyRecords:
         changed += [LIVE + key for key in moved]
         if _size_bytes(changed) > self._gaps_bytes_max // 4:
             self._gaps = _Gaps()
-        for key in changed if self._gaps.size_bytes else ():
+        if not self._gaps.size_bytes:
+            return changed
+        for key in changed:
             if (data := self.get(key)) is not None:
                 self._cut(key)
                 self._cut(ATTACHED + signed(_decode_newest(data).now.lease) + key[1:])
@@ -576,4 +624,4 @@ def _event(key: bytes, live: Live) -> bytes:
 
 
 def _no_event(_revision: int, _sub: int) -> None:
-    """Only a tombstone's second jump needs an older event."""
+    """Skip the lookup in `jumps`. It only serves the second jump, which an event does not store."""

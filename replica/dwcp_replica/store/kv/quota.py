@@ -4,20 +4,21 @@ The *size* counts every record as it is stored (`layout.record_bytes`), and the 
 machine. It has two parts:
 
 - *History* is what a compaction can delete: events, tombstones, and the records that a large delete
-  has left in place. It may take three quarters of what the data leaves free. Beyond that, the store
-  compacts itself (compaction.py). By default, history is thus no reason to refuse a write.
-- *Data* is the rest. If it would exceed 15/16 of the quota, the store raises NOSPACE. The last
-  sixteenth leaves watches some history. The alarm ends when the data is down to 14/16.
+  has left in place. It may take three quarters of the space that the data leaves free. Beyond that,
+  the store compacts itself (compaction.py). So by default, history never causes a refused write.
+- *Data* is the rest. If it would exceed 15/16 of the quota, the store raises the alarm NOSPACE. The
+  last sixteenth keeps some history for watches. The alarm ends when the data is down to 14/16.
 
-If the user has set a *retention*, the store never compacts for room. The history then counts like
-data, as in etcd, and the alarm ends after a compaction.
+The user can set a *retention*, which says how much history to keep. Then the store never compacts
+to make room. The history counts like data, as in etcd, and the alarm ends after a compaction.
 
 A full store refuses only puts, new leases, and commands that enlarge a user's machine. A deletion
 needs no room, because each key's size includes its tombstone. Sessions, settings and the votes of
 members have small limits of their own.
 
-With sites, the size of the data raises no alarm, because one site's data would then stop the writes
-of all. Each prefix has a quota instead, and each site a share of the history (site_quota.py).
+If several organizations (*sites*) run the cluster, the size of the data raises no alarm, because
+one site could then stop the writes of all. Each prefix has a quota instead, and each site has a
+share of the history (site_quota.py).
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class Quota:
 
     @property
     def replaced_bytes(self) -> int:
-        """See UndoRecords."""
+        """The total size that was added to the history since this state was loaded."""
         return self._records.replaced_bytes
 
     @property
@@ -108,7 +109,8 @@ class Quota:
     def _is_short_of_room(self) -> bool:
         if self.counts_history:
             return self.head.full or self.head.disks_low
-        # The rates of sites protect a retention only if the history may use all of its room.
+        # With sites and a retention, do not shrink the history. The sites' write rates assume that
+        # it can use all of its room.
         return self.head.disks_low and not self._has_retention
 
     @property
@@ -127,7 +129,7 @@ class Quota:
         return min(for_data, size_bytes_max - self.size_bytes)
 
     def is_far_away(self) -> bool:
-        """True if no rule of the quota can concern the last operation. This is quick to check."""
+        """True if the store is below its limit and has no alarm, so other checks can be skipped."""
         head = self._keys.head
         size_bytes = self._records.size_bytes + head.machine_bytes
         return size_bytes <= self._safe_bytes and not (head.full or head.disks_low or head.raised)
@@ -177,7 +179,7 @@ class Quota:
 
     @property
     def alarms(self) -> tuple[str, ...]:
-        """The alarms that the next write would meet. An idle store may have a new quota."""
+        """The alarms under the current quota, which may have changed since the last log entry."""
         return structs.replace(self.head, full=self.is_full).alarms
 
     def view(self) -> StoreView:

@@ -1,4 +1,14 @@
-"""Reads and counts ranges of keys, at the newest revision or at an older one."""
+"""Reads and counts ranges of keys, at the newest revision or at an older one.
+
+`read` implements etcd's Range request, with its sorting and filters. `page` reads a long range in
+parts.
+
+An existing key has a *Live record* with its newest version, and a deleted key has a *tombstone*.
+Both point to the key's *events*, which hold its older versions (layout.py). A read of an older
+revision therefore scans both kinds, and follows the events of each key that has changed since.
+
+All work is charged to a meter, which stops a read that is too expensive (meter.py).
+"""
 
 from __future__ import annotations
 
@@ -59,7 +69,7 @@ _Scan = Callable[..., Iterator[tuple[bytes, bytes]]]
 
 
 def _page_bytes(request: PageRequest, limits: KeyLimits) -> int:
-    """Only values can fill the largest pages. Keys cost more to read, and so do dropped values."""
+    """A page's size limit. It is lower with `keys_only`, as keys cost more to read than values."""
     if request.small:
         return limits.small_page_bytes
     return min(request.size_bytes, PAGE_BYTES if request.keys_only else MAX_PAGE_BYTES)
@@ -79,6 +89,12 @@ def _fetch_max(request: RangeRequest) -> int | None:
     return min(request.limit + 1, sys.maxsize)  # `islice` takes no larger number
 
 
+def _client_key(record: tuple[bytes, bytes]) -> bytes:
+    """The key of a Live record or tombstone, without the first byte that gives its kind."""
+    record_key, _ = record
+    return record_key[1:]
+
+
 def _is_reversed(request: RangeRequest) -> bool:
     return request.sort_order == "DESCEND" and request.sort_target == "KEY"
 
@@ -86,11 +102,13 @@ def _is_reversed(request: RangeRequest) -> bool:
 def _gather(
     kvs: Iterator[KeyValue], request: RangeRequest, limits: KeyLimits
 ) -> tuple[list[KeyValue] | None, int, bool]:
-    """Keep the keys that may be part of the answer, or None if they are too large.
+    """Collect the keys that may be part of the answer.
 
-    Also returns how many keys it took from `kvs`, and whether these are all.
+    Returns (the keys, how many were read from `kvs`, whether `kvs` was read to its end). The keys
+    are None if they need too much memory.
     """
     fetch_max = _fetch_max(request)
+    # Zipping with a counter tells us afterwards how many keys were read, including filtered ones.
     counter = itertools.count()
     wanted: Iterator[KeyValue] = map(itemgetter(0), zip(kvs, counter, strict=False))
     if is_filtered(request):
@@ -107,7 +125,8 @@ def _gather(
                 size_bytes = sum(map(stored_bytes, kept))
             if size_bytes > limits.held_bytes_max // SORTED_KEPT_PART:
                 return None, 0, True
-    return kept, next(counter), fetch_max is None or len(kept) < fetch_max
+    is_all = fetch_max is None or len(kept) < fetch_max
+    return kept, next(counter), is_all
 
 
 class Ranges:
@@ -154,20 +173,22 @@ class Ranges:
         weight = DROPPED_BYTES_PER_BYTE if keys_only else 1
         keys_bytes = values_bytes = charged_bytes = 0
         charge = self._keys.meter.charge
-        one: Uncopied | KeyVersion | None
+        version: Uncopied | KeyVersion | None
         self._keys.seek()
         span = request.key, request.range_end, revision
         # This loop is most of a list's cost. For most keys, it calls no Python function.
         for record_key, data in self._candidates(self._keys.records.scan, *span):
             if record_key[0] != live_kind:
-                one = self._version(record_key, data, revision)
-            elif (one := _decode_newest(data).now).mod_revision > revision:
-                charge(1 + len(record_key) // SCANNED_KEY_BYTES_PER_UNIT, len(data))
-                one = self._version(record_key, data, revision)
-            if one is None:
+                version = self._version(record_key, data, revision)
+            else:
+                version = _decode_newest(data).now
+                if version.mod_revision > revision:
+                    charge(1 + len(record_key) // SCANNED_KEY_BYTES_PER_UNIT, len(data))
+                    version = self._version(record_key, data, revision)
+            if version is None:
                 continue
             key = record_key[1:]
-            value = one.value
+            value = version.value
             keys_bytes += len(key) + VERSION_OVERHEAD_BYTES
             values_bytes += len(value)
             if keys_bytes - charged_bytes > UNCHARGED_BYTES_MAX:
@@ -178,8 +199,17 @@ class Ranges:
                 next_key = key
                 break
             value = b"" if keys_only else value
-            # encoded like a KeyValue, and faster
-            rows.append((key, one.create_revision, one.mod_revision, one.version, value, one.lease))
+            # This tuple has the same encoding as a KeyValue, and is faster to build.
+            rows.append(
+                (
+                    key,
+                    version.create_revision,
+                    version.mod_revision,
+                    version.version,
+                    value,
+                    version.lease,
+                )
+            )
         charge((keys_bytes - charged_bytes) // SCANNED_KEY_BYTES_PER_UNIT, values_bytes)
         count = 0
         if next_key and request.count and 0 < request.limit == len(rows):
@@ -219,7 +249,10 @@ class Ranges:
         return kept, count if is_all else self._count_at(*span, revision)
 
     def _count_at(self, key: bytes, range_end: bytes, revision: int) -> int:
-        """Count the keys at a revision, from the later events or one by one: whichever is less."""
+        """Count the keys at a revision.
+
+        If few events came later, correct the current count by them. Otherwise read the whole range.
+        """
         count_now = self.count(key, range_end)
         if revision == self._keys.newest_revision:
             return count_now
@@ -243,13 +276,13 @@ class Ranges:
     def _candidates(
         self, scan: _Scan, key: bytes, range_end: bytes, revision: int, *, reverse: bool = False
     ) -> Iterable[tuple[bytes, bytes]]:
-        """The Live records from `scan`, and tombstones, of keys that may have existed then."""
+        """The Live records and tombstones of the keys that may have existed at a revision."""
         records = scan(*bounds(LIVE, key, range_end), reverse=reverse)
         if revision < self._keys.newest_revision:
             tombstones = self._tombstones(key, range_end, revision, reverse=reverse)
             if (first := next(tombstones, None)) is not None:
                 tombstones = chain((first,), tombstones)
-                return merge(records, tombstones, key=lambda one: one[0][1:], reverse=reverse)
+                return merge(records, tombstones, key=_client_key, reverse=reverse)
         return records
 
     def _version(self, record_key: bytes, data: bytes, revision: int) -> KeyVersion | None:
@@ -262,27 +295,31 @@ class Ranges:
     def _tombstones(
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The records of deleted keys: at least of those that existed at a revision."""
+        """The tombstones of all keys that existed at a revision, and possibly some others."""
         scan = self._keys.scan(*bounds(DEAD, key, range_end), reverse=reverse)
         yield from islice(scan, self._keys.limits.tombstones_max)
         if (following := next(scan, None)) is None:
             return
         yield following
-        # A list must not pay for all the keys that were deleted long before it began.
+        # There are many tombstones, and most may be older than the revision. Try to find the rest
+        # of the relevant ones from the later events instead.
         low, high = bounds(LIVE, key, range_end)
-        reached = LIVE + following[0][1:]
-        low, high = (low, reached) if reverse else (reached + b"\0", high)
+        reached = LIVE + _client_key(following)
+        if reverse:
+            high = reached
+        else:
+            low = reached + b"\0"
         removed = self._removed_since(revision, low, high, LATER_EVENTS_MAX)
         if removed is None:
             yield from scan
             return
-        for gone in sorted(+removed, reverse=reverse):
+        for gone in sorted(+removed, reverse=reverse):  # `+` keeps only the positive counts
             yield from self._keys.scan(*bounds(DEAD, gone, b""))
 
     def _removed_since(
         self, revision: int, low: bytes, high: bytes, events_max: int, *, pending: bool = True
     ) -> Counter[bytes] | None:
-        """By key: 1 if it existed at a revision and doesn't now, and -1 for the opposite.
+        """Map each key that was deleted since a revision to 1, and each created key to -1.
 
         `low` and `high` are record keys. Returns None if there are over `events_max` later events.
         For `pending`, see `Mvcc.events`.

@@ -1,6 +1,10 @@
 """Remembers which keys were written recently, so that a compaction need not cancel idle watches.
 
-This is not replicated state. A member that remembers too little reports the compaction instead.
+A compaction deletes old events, which normally cancels a watch that has not read them yet. But if
+none of the watched keys was written in those revisions, the watch has missed nothing and can go on.
+
+This is not replicated state. If a member's memory does not reach back far enough, it tells the
+client that the revisions were compacted.
 """
 
 from __future__ import annotations
@@ -29,8 +33,10 @@ class RecentWrites:
 
     def rules_out(self, matches: Callable[[bytes], bool], first: int, end: int) -> bool:
         """True if it is certain that no matching key was written in the revisions [first, end)."""
-        is_full = len(self._writes) == self._writes.maxlen
-        if first <= (self._writes[0][0] if is_full else self._start):
+        complete_after = self._start
+        if len(self._writes) == self._writes.maxlen:
+            complete_after, _ = self._writes[0]  # earlier writes of this revision may be forgotten
+        if first <= complete_after:
             return False
         for revision, key in reversed(self._writes):
             if revision < first:

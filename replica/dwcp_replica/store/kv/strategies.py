@@ -1,7 +1,8 @@
 """The settings for documents, as replicated state. Only administrators can change them.
 
-They say which strategy resolves which conflicts. All rules are in one record. The results of the
-strategies are not part of the state: see dwcp.wire.documents.strategies.
+Several clients can edit a document at once, so their edits can conflict. The settings have rules
+that choose a *strategy* for such conflicts, such as "last write wins". Only the rules are stored
+here. Each reader applies the strategy itself (dwcp.wire.documents.strategies).
 """
 
 from __future__ import annotations

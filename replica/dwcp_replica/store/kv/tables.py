@@ -1,7 +1,12 @@
 """The state that operations work on: keys, leases, documents' names and alarms.
 
-It is kept in any records. Compactions and large deletes are spread over many log entries, so no
-single entry takes long. Their progress is part of the replicated state.
+`Tables` puts these parts together on top of the *records*, the ordered map that holds the
+replicated state. It can undo changes to all parts at once. keystore.py adds the execution of
+operations.
+
+Compactions and large deletes are spread over many log entries, so no single entry takes long. Their
+progress is part of the replicated state. The settings, in contrast, come from the record of the
+current *epoch*: a part of the log with fixed members, clients and settings.
 """
 
 from __future__ import annotations
@@ -38,7 +43,7 @@ _decode_head = decoder(KeyHead)
 class Tables:
     """The parts of the key-value store.
 
-    Call `save` at the end of each entry: only `records` are part of the state.
+    Some counters are kept in memory. Call `save` before the records are hashed or stored.
     """
 
     def __init__(self, records: BulkRecords, limits: KeyLimits | None = None) -> None:
@@ -106,7 +111,8 @@ class Tables:
 
         They are not part of the state.
         """
-        taken, self._documents = self._documents, []
+        taken = self._documents
+        self._documents = []
         return taken
 
     @property
@@ -119,7 +125,9 @@ class Tables:
         self.leases.set_time(stamp_ms)
         if self.quota.sites is not None:
             self.quota.sites.begin_entry(stamp_ms)
-        elif self.usage.state.prefixes:  # a single operator has restored the backup of sites
+        elif self.usage.state.prefixes:
+            # This state was restored from a cluster that had quotas for prefixes. Drop the
+            # counters.
             self.usage.follow((), ())
 
     def is_due(self, stamp_ms: int) -> bool:
@@ -136,7 +144,7 @@ class Tables:
         self.quota.update_alarm()
 
     def save(self) -> None:
-        """End an entry."""
+        """Write the counters that are kept in memory to the records."""
         self.usage.save()
         self.keys.head.set_sizes(self.records.size_bytes, self.records.history_bytes)
         data = encode(self.keys.head)

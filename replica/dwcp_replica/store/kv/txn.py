@@ -90,7 +90,7 @@ def check_put(request: PutRequest, _: WorkMeter | None = None) -> Failure | None
 def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
     """Check the number of operations.
 
-    A nested transaction can use what the outer ones have left.
+    As in etcd, the operations of the outer transactions count towards a nested one's limit.
     """
     count = max(len(request.compare), len(request.success), len(request.failure))
     if count > operations_max:
@@ -124,9 +124,8 @@ class _Touched:
 
         As in etcd, open-ended deletions are not considered.
         """
-        self._meter.charge(
-            1 + (len(keys) + len(self.deletes) if keys else 0) // OVERLAP_CHECKS_PER_UNIT
-        )
+        checks = len(keys) + len(self.deletes) if keys else 0
+        self._meter.charge(1 + checks // OVERLAP_CHECKS_PER_UNIT)
         if not keys.isdisjoint(self.puts):
             return False
         self.puts |= keys
@@ -161,7 +160,10 @@ def _touched(branch: tuple[TxnOperation, ...], meter: WorkMeter) -> _Touched | N
             return None
         changes.deletes += [pair for side in inner if side is not None for pair in side.deletes]
     own = [operation.key for operation in branch if isinstance(operation, PutRequest)]
-    return changes if len(set(own)) == len(own) and changes.add_puts(set(own)) else None
+    distinct = set(own)
+    if len(distinct) < len(own) or not changes.add_puts(distinct):
+        return None
+    return changes
 
 
 def _has_put(operation: TxnOperation) -> bool:
@@ -185,8 +187,9 @@ class Transactions:
 
     def __init__(self, keys: Mvcc) -> None:
         self._keys = keys
-        self.answer_bytes = self._answer_bytes_max = 0
-        """The size of the last transaction's result, and its limit."""
+        self.answer_bytes = 0
+        """The size of the last transaction's result."""
+        self._answer_bytes_max = 0
 
     def execute(self, request: TxnRequest, answer_bytes_max: int) -> TxnResponse | Failure:
         """Execute a checked transaction. After a Failure, the caller must undo its changes."""
@@ -195,7 +198,10 @@ class Transactions:
         choices: list[bool] = []
         self.answer_bytes = 0
         self._answer_bytes_max = answer_bytes_max
-        return self._choose(request, choices) or self._run(request, iter(choices))
+        failure = self._choose(request, choices)
+        if failure is not None:
+            return failure
+        return self._run(request, iter(choices))
 
     def _choose(self, request: TxnRequest, choices: list[bool]) -> Failure | None:
         """Note which transactions succeed, depth first, and check the chosen operations."""
@@ -205,15 +211,15 @@ class Transactions:
         for comparison in request.compare:
             succeeded = succeeded and self._holds(comparison)
         choices.append(succeeded)
-        for one in request.success if succeeded else request.failure:
-            if type(one) is PutRequest:
-                failure = keys.check_put(one)
-            elif type(one) is RangeRequest:
-                # unlike a range by itself, etcd doesn't take a negative revision for the newest
-                is_negative = one.revision < min(0, keys.head.compacted)
-                failure = failures.COMPACTED if is_negative else keys.check_range(one)
-            elif type(one) is TxnRequest:
-                failure = self._choose(one, choices)
+        for operation in request.success if succeeded else request.failure:
+            if type(operation) is PutRequest:
+                failure = keys.check_put(operation)
+            elif type(operation) is RangeRequest:
+                # In etcd, a negative revision means the newest one only outside transactions.
+                is_negative = operation.revision < min(0, keys.head.compacted)
+                failure = failures.COMPACTED if is_negative else keys.check_range(operation)
+            elif type(operation) is TxnRequest:
+                failure = self._choose(operation, choices)
             if failure is not None:
                 break
         return failure
@@ -228,6 +234,7 @@ class Transactions:
                 return all(outcomes)
         elif (live := self._keys.live(comparison.key)) is not None:
             return compare(field(live.now), wanted)
+        # No key exists. Its numbers count as 0, and every comparison of its value fails.
         return comparison.target != "VALUE" and compare(0, wanted)
 
     def _run(self, request: TxnRequest, choices: Iterator[bool]) -> TxnResponse | Failure:
@@ -238,19 +245,19 @@ class Transactions:
         branch = request.success if succeeded else request.failure
         if len(branch) > 1 and keys.records.pending_count:
             keys.records.finish_keys(put.key for put in branch if type(put) is PutRequest)
-        for one in branch:
-            if type(one) is TxnRequest:
-                result = self._run(one, choices)
+        for operation in branch:
+            if type(operation) is TxnRequest:
+                result = self._run(operation, choices)
             else:
                 keys.meter.charge(1)
                 left_bytes = self._answer_bytes_max - self.answer_bytes
-                if isinstance(one, PutRequest):
-                    result = keys.put(one, left_bytes)
-                elif isinstance(one, RangeRequest):
-                    result = Ranges(keys).read(one, left_bytes)
+                if isinstance(operation, PutRequest):
+                    result = keys.put(operation, left_bytes)
+                elif isinstance(operation, RangeRequest):
+                    result = Ranges(keys).read(operation, left_bytes)
                 else:
-                    assert isinstance(one, DeleteRangeRequest), "there is no other kind"
-                    result = keys.delete_range(one, left_bytes)
+                    assert isinstance(operation, DeleteRangeRequest), "there is no other kind"
+                    result = keys.delete_range(operation, left_bytes)
                 if result is not PUT_DONE:
                     self.answer_bytes += answer_bytes(result)
             if result is not PUT_DONE and isinstance(result, Failure):  # `isinstance` is slow

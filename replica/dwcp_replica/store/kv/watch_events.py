@@ -1,5 +1,8 @@
 """Finds the events that a watch asks for, in order, from any revision that is not compacted.
 
+A client watches keys by sending *pulls*. Each asks for the events after a position in the history.
+A position is (revision, number of the event in it), and (revision, LAST) is the end of a revision.
+
 Replicas that have executed the same entries return the same events. A replica that is behind
 returns a prefix of them.
 """
@@ -36,11 +39,14 @@ class PulledEvents(Struct, frozen=True):
 
 def needs_answer(pull: Pull, page: PulledEvents) -> bool:
     """True if the client needs this answer now. Otherwise its pull waits."""
-    if page.events or page.compact_revision or 0 < pull.prompt_at <= page.upto[0]:
+    _, after_sub = pull.after
+    upto_revision, upto_sub = page.upto
+    if page.events or page.compact_revision or 0 < pull.prompt_at <= upto_revision:
         return True
-    # A client delivers nothing before a revision's end. But it pulls again at once, so a replica
-    # that has not executed the revision yet must not answer.
-    return page.upto > pull.after and min(pull.after[1], page.upto[1]) < LAST
+    # A client delivers only whole revisions, so inside a revision it needs to hear of any progress.
+    # Without progress, do not answer: the client would pull again at once, in a busy loop.
+    is_inside_revision = min(after_sub, upto_sub) < LAST
+    return is_inside_revision and page.upto > pull.after
 
 
 def trimmed(pull: Pull) -> Pull:
@@ -77,7 +83,7 @@ def read_page(
     """
     revision, sub = max(pull.after, quiet)
     start = (revision, sub + 1) if sub + 1 < LAST else (revision + 1, 0)
-    first = revision + (sub == LAST)
+    first = revision + 1 if sub == LAST else revision
     compacted = keys.head.compacted
     if first < compacted:
         if not (pull.resumes and keys.recent.rules_out(partial(covers, pull), first, compacted)):
@@ -91,10 +97,8 @@ def read_page(
         start = _skip_to_change(keys, pull.key, start)
     events = keys.events(start, newest + 1)
     for count, (place, event) in enumerate(events, start=1):
-        if (
-            covers(pull, event.key)
-            and (match := _watch_event(keys, pull, place, event)) is not None
-        ):
+        match = _watch_event(keys, pull, place, event) if covers(pull, event.key) else None
+        if match is not None:
             matches.append(match)
             size_bytes += stored_bytes(match.kv)
             size_bytes += 0 if match.prev_kv is None else stored_bytes(match.prev_kv)
@@ -106,7 +110,8 @@ def read_page(
 def _skip_to_change(keys: Mvcc, key: bytes, start: Place) -> Place:
     """Move `start` to the key's next change, if that is cheap to find.
 
-    A standby that waits for a lock resumes its watch from when it began to wait, perhaps days ago.
+    A client that waits for a lock may resume a watch that is days old. This saves reading the
+    events of all other keys since then.
     """
     changes = islice(keys.changes(key), CHANGES_MAX)
     later = [kv.mod_revision for kv in changes if kv.mod_revision >= start[0]]

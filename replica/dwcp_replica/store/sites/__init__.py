@@ -1,1 +1,1 @@
-"""The rights and quotas of a cluster of sites."""
+"""Quotas for a cluster that several organizations run together. Each of them is called a site."""

@@ -1,10 +1,13 @@
-"""How large the keys of each prefix of the sites' policy are, and how fast each site writes.
+"""Counts the size of the keys under each prefix, and how much each site has recently written.
 
-A key counts with its Live record and its attachment to a lease. The keys of a large delete count
-until they are weighed (pending_deletes.py), as they do for the whole store.
+A site is one of several organizations that run a cluster together. Their policy gives each key
+prefix a quota, which site_quota.py enforces with these counters.
 
-A new prefix may have any number of keys already. So each log entry counts a slice of them, and a
-write changes the sum only if the count has passed its key.
+A key's size covers its current version (its Live record) and its attachment to a lease. After a
+large delete, the keys still count until pending_deletes.py has measured, or *weighed*, them.
+
+A new prefix may already have too many keys to count at once. So each log entry counts a slice of
+them, in order. Meanwhile, a write changes the sum only if its key has been counted already.
 """
 
 from __future__ import annotations
@@ -28,9 +31,10 @@ from dwcp_replica.store.records import WritableRecords
 
 
 class Use(Struct, frozen=True, array_like=True):
-    """The size of a prefix's keys below `next_key`, or of all if that is None.
+    """The size of the keys under one prefix.
 
-    `grown_bytes` is what writes have added during the count.
+    `counted_bytes` covers the keys below `next_key`, which is None once all keys are counted.
+    `grown_bytes` is the size that writes have added since the count began.
     """
 
     counted_bytes: int
@@ -46,7 +50,7 @@ class Use(Struct, frozen=True, array_like=True):
 class Usage(Struct, frozen=True, array_like=True):
     """The replicated state. It is replaced and never modified, so an undo can go back to it.
 
-    `written` has, by site, the bytes that it has recently written as of an agreed time.
+    `written` maps a site to the bytes that it has recently written, and the time of that figure.
     """
 
     prefixes: dict[bytes, Use] = {}
@@ -79,8 +83,8 @@ class PrefixUsage:
         """Start to count new prefixes, and forget former prefixes and sites."""
         before = self.state
         state = Usage(
-            {one: before.prefixes.get(one) or Use(0, one) for one in sorted(prefixes)},
-            {one: before.written.get(one, (0, 0)) for one in sorted(sites)},
+            {prefix: before.prefixes.get(prefix) or Use(0, prefix) for prefix in sorted(prefixes)},
+            {site: before.written.get(site, (0, 0)) for site in sorted(sites)},
         )
         if state != before:
             self.state = state
@@ -90,7 +94,7 @@ class PrefixUsage:
         return next(filter(key.startswith, self.state.prefixes), None)
 
     def change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """Count that a key's Live record is replaced."""
+        """Update the size after a write. `old` and `new` are the key's Live records, if any."""
         if (prefix := self.prefix_of(key)) is None:
             return
         use = self.state.prefixes[prefix]
@@ -123,8 +127,10 @@ class PrefixUsage:
                 if left_bytes <= 0:
                     self._set(prefix, Use(counted_bytes, key, use.grown_bytes))
                     break
-                left_bytes -= (size_bytes := _weight(key, data))
-                counted_bytes += 0 if is_weighed(key) else size_bytes
+                size_bytes = _weight(key, data)
+                left_bytes -= size_bytes
+                if not is_weighed(key):
+                    counted_bytes += size_bytes
             else:
                 self._set(prefix, Use(counted_bytes, None))
 

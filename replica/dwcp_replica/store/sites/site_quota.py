@@ -1,13 +1,18 @@
-"""The quotas of a cluster of sites: one for each prefix, and a rate of writes for each site.
+"""Keeps one site from using up the store. A site is one of several organizations in a cluster.
 
-All keys share one history, and a compaction cuts it for everybody. So a site that could write at
-any rate could cancel the others' watches. The store compacts for room only above three quarters of
-its quota (quota.py). What the prefixes and the leases leave of that is shared out among the sites.
-A site may add half of its share at once, and the other half in each window. So the history of
-one window fits. A deletion is free: it only turns data into history.
+The key-value store calls `SiteQuota.admit` after each write, which checks two limits:
 
-The window is the policy's retention, and at least SITE_WINDOW_MS. A site that writes too much thus
-stops only its own writes. They wait if the window is short, and are refused if it is longer.
+1. Each key prefix in the sites' policy has a quota for its data.
+2. Each site has a maximum rate of writes. All keys share one history, which is compacted when it
+   gets too large. Without this limit, one site could force compactions that cancel others' watches.
+
+The rate is a token bucket. The store can fill three quarters of its quota without compacting
+(quota.py). We subtract the space for prefixes and leases, and divide the rest equally among the
+sites. A site's bucket holds half of its share, and refills once per *window*. So the writes of one
+window always fit. A deletion is free, because it only turns data into history.
+
+The window is the time for which the policy keeps history, and at least SITE_WINDOW_MS. With that
+minimum, a write above the rate is deferred. With a longer window, it is refused.
 """
 
 from __future__ import annotations
@@ -22,13 +27,13 @@ from dwcp_replica.store.sites.prefix_usage import Usage
 
 
 class SiteQuota:
-    """The limits of one epoch. Their lasting state is the Usage."""
+    """The limits under one policy. The counters are replicated state, see prefix_usage.py."""
 
     def __init__(self, keys: Mvcc, sites: Sites, keep_ms: int) -> None:
         self._window_ms = max(SITE_WINDOW_MS, keep_ms)
         self._keys = keys
         self._usage = keys.records.usage
-        self._quotas = {one.prefix.encode(): one.quota_bytes for one in sites.policy.prefixes}
+        self._quotas = {rule.prefix.encode(): rule.quota_bytes for rule in sites.policy.prefixes}
         self._site_of = {key: site.encode() for key, site in sites.owners()}
         self._sites = set(self._site_of.values())
         sites_bytes = sites.policy.quota_bytes * SITES_SIXTEENTHS // SIXTEENTHS
@@ -44,9 +49,11 @@ class SiteQuota:
             self._keys.head.clear_alarm(alarm)
 
     def view(self) -> dict[str, tuple[int, int]]:
-        """The size and the quota of each prefix that the log has reached."""
+        """The size and the quota of each prefix. A new prefix appears after the next log entry."""
         known = sorted(self._quotas.keys() & self._usage.state.prefixes.keys())
-        return {one.decode(): (self._size_bytes(one), self._quotas[one]) for one in known}
+        return {
+            prefix.decode(): (self._size_bytes(prefix), self._quotas[prefix]) for prefix in known
+        }
 
     def overflow(self, key: bytes) -> Failure | None:
         """The failure if this key's prefix is above its quota, or None."""
@@ -56,7 +63,7 @@ class SiteQuota:
         return failures.prefix_full(prefix.decode(), self._quotas[prefix])
 
     def admit(self, client: bytes, before: Usage, added_bytes: int) -> Failure | Deferred | None:
-        """Count the write that was just made. After any result, the caller must undo it."""
+        """Count the write that was just made. Unless this returns None, the caller must undo it."""
         for prefix, use in self._usage.state.prefixes.items():
             old = before.prefixes[prefix]
             has_grown = (use.grown_bytes, use.counted_bytes) > (old.grown_bytes, old.counted_bytes)
