@@ -1,1 +1,1 @@
-"""What all of DWCP's servers share: ports, the event loop, logs and files."""
+"""What DWCP's servers and tools share: ports, the event loop, processes, logs and files."""

@@ -139,7 +139,7 @@ class _Holder:
             return
         if number == signal.SIGINT and _is_in_foreground():
             return  # the terminal has already sent Ctrl-C to the command
-        from dwcp_cli.common.process_tree import family_of
+        from dwcp_runtime.process_tree import family_of
 
         # Note the children now. If the command is a shell, the signal ends it at once, and its
         # children would keep running without the lock.
@@ -162,7 +162,7 @@ class _Holder:
             raise errors.LockLost
 
     async def _run_command(self, environment: dict[str, str]) -> int:
-        from dwcp_cli.common.process_tree import end_with_children, family_of  # slow to load
+        from dwcp_runtime.process_tree import end_with_children, family_of  # slow to load
 
         try:
             process = await asyncio.create_subprocess_exec(*self._command, env=environment)

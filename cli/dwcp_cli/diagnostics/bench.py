@@ -1,7 +1,8 @@
 """`dwcp bench`: measures a cluster's throughput and latency.
 
-This module has the options and prints the results. workload.py generates the load. The client
-normally batches ("folds") several operations into one signed request, which is called an envelope.
+This module has the options and prints the results. dwcp_runtime/workload.py generates the load.
+The client normally batches ("folds") several operations into one signed request, called an
+envelope.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dwcp_cli.common.exit_codes import EXIT_NO_ANSWER, EXIT_NO_CLUSTER, fail
 from dwcp_cli.common.options import Duration, data_option
 from dwcp_cli.common.output import RESULT, show, table
 from dwcp_cli.common.progress import progress
-from dwcp_cli.diagnostics.workload import READ_SHARE, Benchmark, measure
+from dwcp_runtime.workload import READ_SHARE, Benchmark, measure
 
 EXIT_ERRORS: Final = 1
 

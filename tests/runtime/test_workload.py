@@ -14,8 +14,8 @@ from dwcp._session.operation_queue import Limits
 from dwcp.client import Client
 from dwcp.driver import driver_of
 from dwcp.wire.envelope import Reply
-from dwcp_cli.diagnostics import workload
-from dwcp_cli.diagnostics.workload import Benchmark, Latencies
+from dwcp_runtime import workload
+from dwcp_runtime.workload import Benchmark, Latencies
 from support.client.loopback import Loopback, LoopbackMember
 
 
