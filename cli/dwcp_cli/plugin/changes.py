@@ -22,6 +22,7 @@ from dwcp_cli.plugin.kubectl import KubeError, Object
 from dwcp_operator.cluster.changes import (
     ChangeError,
     ClusterChange,
+    ConflictError,
     Hibernate,
     IsDone,
     MoveLeader,
@@ -29,13 +30,14 @@ from dwcp_operator.cluster.changes import (
     Resource,
     Restart,
     SetMode,
+    backup_store,
+    common_backup_store,
     new_backup,
-    patched,
+    save_change,
     wait_until,
 )
 from dwcp_operator.cluster.freshness import status_to_show, why_stale
 
-CONFLICTS_MAX: Final = 10
 _WAITING: Final = stacked(
     click.option("--no-wait", is_flag=True, help="Return as soon as the request is saved."),
     timeout_option(600.0, "How long to wait. The operator continues after a timeout."),
@@ -129,46 +131,34 @@ def backup(
 def _store(cluster: KubeCluster, like: str | None) -> Object:
     """Copy the storage and key of the DWCPBackup `like`. Without it, all backups must agree."""
     if like is not None:
-        others = [cluster.get(f"dwcpbackups/{like}")]
-    else:
-        in_namespace = cluster.get("dwcpbackups")["items"]
-        others = [other for other in in_namespace if other["spec"]["cluster"] == cluster.name]
-        # Skip audit archives. Auditors can read their storage, and must not see the stored values.
-        others = [other for other in others if "auditClient" not in other["spec"]]
-    if not others:
-        advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for a bucket"
-        raise KubeError(EXIT_BAD_INPUT, f"{cluster.name} has no storage for backups yet: {advice}")
-    fields = ("claim", "bucket", "keySecretName")
-    stores = [
-        {field: value for field, value in other["spec"].items() if field in fields}
-        for other in others
-    ]
-    first = stores[0]
-    if any(store != first for store in stores):
-        names = ", ".join(other["metadata"]["name"] for other in others)
-        advice = f"choose one with --like: {names}"
-        raise KubeError(EXIT_BAD_INPUT, f"the DWCPBackups differ in storage or key; {advice}")
-    return first
-
-
-def save(cluster: KubeCluster, change: ClusterChange, retries: int = CONFLICTS_MAX) -> Resource:
-    """Check and store a change. Returns the resource as it was before. Raises KubeError."""
-    now = Resource(cluster.raw)
-    if not isinstance(change, Hibernate):
-        cluster.require_awake()  # unlike `check`, this suggests a command with the user's flags
-    # With the version in the patch, Kubernetes answers 409 if the resource changed after our check.
-    version = {"metadata": {"resourceVersion": now.raw["metadata"]["resourceVersion"]}}
+        return backup_store(cluster.get(f"dwcpbackups/{like}"))
     try:
-        change.check(now)
-        cluster.patch(patched(change.patch(now), version))
+        return common_backup_store(cluster.name, cluster.get("dwcpbackups")["items"])
+    except ChangeError as error:
+        raise KubeError(EXIT_BAD_INPUT, str(error)) from None
+
+
+def save(cluster: KubeCluster, change: ClusterChange) -> Resource:
+    """Check and store a change. Returns the resource as it was before. Raises KubeError."""
+
+    def current() -> Resource:
+        if not isinstance(change, Hibernate):
+            cluster.require_awake()  # its error suggests a command with the user's flags
+        return Resource(cluster.raw)
+
+    def write(patch: Object) -> None:
+        try:
+            cluster.patch(patch)
+        except KubeError as error:
+            if error.status != 409:
+                raise
+            cluster.read()
+            raise ConflictError(error.message) from None
+
+    try:
+        return save_change(change, current, write)
     except ChangeError as error:
         raise KubeError(EXIT_REFUSED, cell_text(str(error))) from None
-    except KubeError as error:
-        if error.status != 409 or not retries:
-            raise
-        cluster.read()
-        return save(cluster, change, retries - 1)
-    return now
 
 
 def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) -> None:

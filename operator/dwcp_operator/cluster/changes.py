@@ -29,12 +29,17 @@ from dwcp_operator.status.conditions import Reason
 
 Tree = dict[str, Any]
 Emit = Callable[[str], None]
+CONFLICTS_MAX: Final = 10
 POLL_S: Final = 0.2
 PROGRESS_S: Final = 3.0
 
 
 class ChangeError(Exception):
     """A change does not fit the cluster, or has failed. The message says what to do."""
+
+
+class ConflictError(ChangeError):
+    """Kubernetes has refused a patch, because the resource has changed since it was read."""
 
 
 class Resource:
@@ -323,6 +328,52 @@ class Hibernate(ClusterChange):
     def result(self, now: Resource) -> str:
         """The cluster's state."""
         return f"{now.name} is {'hibernated. Its volumes are kept' if self.is_on else 'available'}."
+
+
+def save_change(
+    change: ClusterChange,
+    current: Callable[[], Resource],
+    write: Callable[[Tree], None],
+    retries: int = CONFLICTS_MAX,
+) -> Resource:
+    """Check a change and store it on Kubernetes. Returns the resource as it was before.
+
+    If `write` raises ConflictError, `current` must return the newer resource for the next attempt.
+    Raises ChangeError.
+    """
+    now = current()
+    change.check(now)
+    # With the version in the patch, Kubernetes refuses it if the resource changed after our check.
+    version = {"metadata": {"resourceVersion": now.raw["metadata"]["resourceVersion"]}}
+    try:
+        write(patched(change.patch(now), version))
+    except ConflictError:
+        if not retries:
+            raise
+        return save_change(change, current, write, retries - 1)
+    return now
+
+
+def backup_store(backup: Tree) -> Tree:
+    """The fields of a DWCPBackup that name its storage and its encryption key."""
+    fields = ("claim", "bucket", "keySecretName")
+    return {field: value for field, value in backup["spec"].items() if field in fields}
+
+
+def common_backup_store(cluster: str, in_namespace: Iterable[Tree]) -> Tree:
+    """The storage and key that all DWCPBackups of this cluster use. Raises ChangeError."""
+    backups = [backup for backup in in_namespace if backup["spec"]["cluster"] == cluster]
+    # Skip audit archives. Auditors can read their storage, and must not see the stored values.
+    backups = [backup for backup in backups if "auditClient" not in backup["spec"]]
+    if not backups:
+        advice = "name a PersistentVolumeClaim with --claim, or create a DWCPBackup for a bucket"
+        raise ChangeError(f"{cluster} has no storage for backups yet: {advice}")
+    store = backup_store(backups[0])
+    if any(backup_store(backup) != store for backup in backups):
+        names = ", ".join(backup["metadata"]["name"] for backup in backups)
+        advice = f"choose one with --like: {names}"
+        raise ChangeError(f"the DWCPBackups differ in storage or key; {advice}")
+    return store
 
 
 def new_backup(cluster: Tree, store: Tree) -> Tree:
