@@ -8,7 +8,6 @@ that the cluster dropped before they were archived. dwcp_operator/audit does the
 
 from __future__ import annotations
 
-import json
 import re
 import time
 from contextlib import suppress
@@ -41,7 +40,7 @@ from dwcp_operator.audit.history import History
 from dwcp_operator.audit.location import ArchiveError, Location
 from dwcp_operator.backups.encryption import read_key
 from dwcp_operator.backups.errors import BackupError
-from dwcp_runtime.os_errors import explain
+from dwcp_operator.backups.runs import repeat, save_failure, save_result
 
 
 @click.group()
@@ -77,20 +76,21 @@ def create(
         try:
             row = await _add_rows(client, Location(url, read_key(key_file)))
         except (ArchiveError, BackupError, DWCPError, OSError) as error:
-            _save(result, {"error": explain(error)[:3000]})
+            save_failure(result, error)
             raise
-        _save(result, row | {"file": url})
+        save_result(result, row | {"file": url})
         show(row, row_text(row))
 
-    if every_s is None:
-        with exit_on_archive_errors():
-            return with_client(source, timeout_s, run)
-    while True:
-        pause_s = min(every_s, 60)  # after a failure, try again within a minute
+    def try_run() -> bool:
         with suppress(SystemExit), exit_on_archive_errors():  # the error was printed
             with_client(source, timeout_s, run)
-            pause_s = every_s
-        time.sleep(pause_s)
+            return True
+        return False
+
+    if every_s is not None:
+        repeat(try_run, every_s)
+    with exit_on_archive_errors():
+        with_client(source, timeout_s, run)
 
 
 async def _add_rows(client: Client, location: Location) -> dict[str, object]:
@@ -105,12 +105,6 @@ async def _add_rows(client: Client, location: Location) -> dict[str, object]:
         "genesis": client.genesis.hash().hex(),
         "seconds": round(time.monotonic() - began_s, 2),
     }
-
-
-def _save(result: Path | None, row: dict[str, object]) -> None:
-    """Write the outcome to the file of --result, a hidden option that the operator uses."""
-    if result is not None:
-        result.write_text(json.dumps(row))
 
 
 @archive.command(epilog=EXIT_HELP)

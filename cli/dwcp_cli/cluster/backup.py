@@ -11,10 +11,8 @@ the hidden options are meant for that.
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 import sys
-import time
 from datetime import datetime
 from pathlib import Path
 from shlex import quote
@@ -66,6 +64,7 @@ from dwcp_operator.backups.errors import (
     BackupError,
     RefutedBackupError,
 )
+from dwcp_operator.backups.runs import repeat, save_failure, save_result
 from dwcp_operator.backups.storage import is_bucket, open_storage
 from dwcp_runtime.addresses import join_address
 from dwcp_runtime.gitignore import ignore_backups
@@ -207,25 +206,25 @@ def create(
         catalog = Catalog(open_storage(location), encryption.read_key(key_file))
         if key_file is None and not is_bucket(location):
             ignore_backups(Path(location))
-    while True:
-        code = 0
+
+    def take_backup() -> int:
+        """Return the exit code."""
         attempt = None
         try:
             with TemporaryDirectory() as scratch:
                 attempt = Attempt(data_dir, permit_file, catalog, Path(scratch), series, warn)
                 row = attempt.run(policy, timeout_s, stopped, _print_removed)
         except (NotTakenError, BadCluster, BackupError, OSError) as error:
-            code = _exit_code(error, has_found_cluster=attempt is not None)
-            row = {"error": explain(error)[:3000]}
             print_error(error)
-        else:
-            _show(row)
-        if result is not None:
-            result.write_text(json.dumps(row))
-        if every_s is None:
-            sys.exit(code)
-        # After a failure, try again within a minute.
-        time.sleep(min(every_s, 60) if code else every_s)
+            save_failure(result, error)
+            return _exit_code(error, has_found_cluster=attempt is not None)
+        _show(row)
+        save_result(result, row)
+        return 0
+
+    if every_s is not None:
+        repeat(lambda: take_backup() == 0, every_s)
+    sys.exit(take_backup())
 
 
 def _exit_code(error: Exception, *, has_found_cluster: bool) -> int:

@@ -1,0 +1,37 @@
+"""Repeats the runs of `dwcp backup create` and `dwcp archive create`, and records their results.
+
+With --every, these commands keep running. On Kubernetes, the operator starts a Pod for each run
+instead, and learns the outcome from the file that it names with --result.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NoReturn
+
+from dwcp_runtime.os_errors import explain
+
+RETRY_S_MAX: Final = 60
+ERROR_LENGTH_MAX: Final = 3000
+"""The result becomes a Pod's termination message, which Kubernetes limits to 4,096 bytes."""
+
+
+def repeat(run: Callable[[], bool], every_s: float) -> NoReturn:
+    """Call `run` forever, with pauses of `every_s`. If it returns False, retry within a minute."""
+    while True:
+        has_succeeded = run()
+        time.sleep(every_s if has_succeeded else min(every_s, RETRY_S_MAX))
+
+
+def save_result(file: Path | None, result: dict[str, object]) -> None:
+    """Write a run's result as JSON, if a file is named."""
+    if file is not None:
+        file.write_text(json.dumps(result))
+
+
+def save_failure(file: Path | None, error: Exception) -> None:
+    """Write why a run has failed, if a file is named."""
+    save_result(file, {"error": explain(error)[:ERROR_LENGTH_MAX]})
