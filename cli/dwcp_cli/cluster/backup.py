@@ -398,8 +398,8 @@ def restore(
     """
     from dwcp_operator.backups.local_restore import prepare_restore
     from dwcp_operator.backups.sources import Sources
-    from dwcp_operator.local.gateway import request_port
     from dwcp_operator.local.layout import Layout
+    from dwcp_operator.local.up import disable_unsafe_gateway
     from dwcp_operator.resource.manifest import ManifestError, load_manifest
 
     with exit_on(EXIT_BAD_INPUT, ManifestError):
@@ -424,13 +424,12 @@ def restore(
     is_port_named = (
         context.get_parameter_source("gateway_port") is click.core.ParameterSource.COMMANDLINE
     )
-    if wanted is None and len(verified.record.clients) > 1 and not is_port_named:
-        # The old gateway's callers would get the first client's rights on the same port.
+    layout = Layout(new_dir)
+    if disable_unsafe_gateway(layout, verified.record, wanted, is_port_named=is_port_named):
         start["gateway_port"] = None
-        request_port(Layout(new_dir), None)  # in case this command is interrupted
         say(
             "The gateway is off, because the backup does not say which client it used. To run it "
-            f"as the first client, use `dwcp up --gateway 2379 {Layout(new_dir).flag}`."
+            f"as the first client, use `dwcp up --gateway 2379 {layout.flag}`."
         )
     context.invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
 

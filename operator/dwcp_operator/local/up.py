@@ -24,6 +24,7 @@ from tempfile import TemporaryDirectory
 from typing import Final
 
 from dwcp.errors import BadCluster
+from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import Policy
 from dwcp_operator.cluster.changes import Emit
 from dwcp_operator.local import changes, control, gateway, ports
@@ -169,6 +170,20 @@ def choose_gateway_port(layout: Layout, port: int | None, *, is_default: bool) -
             return gateway.requested_port(layout)
     gateway.request_port(layout, port)
     return port
+
+
+def disable_unsafe_gateway(
+    layout: Layout, restored: EpochRecord, wanted: DWCPCluster | None, *, is_port_named: bool
+) -> bool:
+    """Turn a restored cluster's gateway off if its client is unknown. Return True in that case.
+
+    A backup does not say which client the old gateway used. With several clients, its callers would
+    get the first client's rights on the same port. So the user must name a manifest or a port.
+    """
+    if wanted is not None or is_port_named or len(restored.clients) <= 1:
+        return False
+    gateway.request_port(layout, None)  # store it now, in case the restore is interrupted
+    return True
 
 
 def check_gateway_port(layout: Layout, port: int | None) -> None:
