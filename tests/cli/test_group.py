@@ -6,6 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import click
 import pytest
 from click.testing import CliRunner
 
@@ -120,3 +121,12 @@ def test_commands_that_only_the_operator_runs_exist_but_are_not_listed(path: str
     *parents, name = path.split()
     assert f"\n  {name} " not in CliRunner().invoke(dwcp, [*parents, "--help"]).output
     assert f"Usage: dwcp {path}" in CliRunner().invoke(dwcp, [*parents, name, "--help"]).output
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_no_group_ignores_its_options_before_a_subcommand(name: str) -> None:
+    command = dwcp.get_command(click.Context(dwcp), name)
+    if isinstance(command, click.Group) and command.params:
+        for subcommand in command.commands:
+            result = CliRunner().invoke(dwcp, [name, "--data", "staging", subcommand, "--help"])
+            assert f"write --data after `{subcommand}`" in result.stderr

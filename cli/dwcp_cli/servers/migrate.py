@@ -29,6 +29,7 @@ from dwcp_cli.common.options import (
     TLS_CLIENT_AUTHORITY,
     TLS_OPTIONS,
     Command,
+    WithSubcommands,
     data_option,
     stacked,
 )
@@ -99,11 +100,10 @@ def _side_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )(run)
 
 
-@click.group(invoke_without_command=True)
+@click.group(cls=WithSubcommands)
 @RESULT
 @_side_options
-@click.pass_context
-def migrate(context: click.Context, sides: Sides) -> None:
+def migrate(sides: Sides) -> None:
     """Move from etcd to DWCP.
 
     Without a subcommand: copy all keys and leases, follow changes until both sides are equal, and
@@ -111,8 +111,7 @@ def migrate(context: click.Context, sides: Sides) -> None:
 
     To move without stopping the programs that use etcd, run `dwcp migrate proxy`.
     """
-    if context.invoked_subcommand is None:
-        _copy(sides)
+    _copy(sides)
 
 
 @migrate.command()
