@@ -1742,7 +1742,7 @@ spec:
                               maxLength: 253
                               x-kubernetes-validations:
                               - message: 'is the name of one of the operator''s volumes: use another name'
-                                rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|restore-tls)$'')'
+                                rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|records|restore-tls)$'')'
                             emptyDir:
                               type: object
                               properties:
@@ -3515,7 +3515,7 @@ spec:
                               maxLength: 253
                               x-kubernetes-validations:
                               - message: 'is the name of one of the operator''s volumes: use another name'
-                                rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|restore-tls)$'')'
+                                rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|records|restore-tls)$'')'
                             emptyDir:
                               type: object
                               properties:
@@ -5871,7 +5871,7 @@ spec:
                                   x-kubernetes-validations:
                                   - message: 'is the name of one of the operator''s volumes: use another
                                       name'
-                                    rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|restore-tls)$'')'
+                                    rule: '!self.matches(''^(data|token|tls|users|genesis|permit|member|scratch|backup|key|records|restore-tls)$'')'
                                 emptyDir:
                                   type: object
                                   properties:

@@ -27,7 +27,7 @@ Schema = dict[str, Any]
 
 OWN_CONTAINERS: Final = ("replica", "gateway", "backup")
 _OWN_VOLUMES: Final = (
-    "^(data|token|tls|users|genesis|permit|member|scratch|backup|key|restore-tls)$"
+    "^(data|token|tls|users|genesis|permit|member|scratch|backup|key|records|restore-tls)$"
 )
 _OWN_VARIABLES: Final = "^(DWCP_|PYTHON|LD_|PATH$)"
 _OWN_PATHS: Final = (
