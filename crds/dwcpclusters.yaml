@@ -6674,7 +6674,7 @@ spec:
               reason: FieldValueInvalid
             - rule: '!has(self.site) || self.trust == ''Byzantine'' && self.replicas < 10 && !(has(self.tls)
                 && has(self.tls.secretName))'
-              message: spec.site needs spec.trust Byzantine, at most 7 replicas, and no spec.tls.secretName
+              message: spec.site needs spec.trust Byzantine, at most 9 replicas, and no spec.tls.secretName
               reason: FieldValueInvalid
             - rule: '!has(oldSelf.site) || has(self.site)'
               message: 'spec.site cannot be removed: create another cluster instead'

@@ -48,7 +48,9 @@ _BAD_ADDRESS: Final = (
     f"is not a host and the first of {2 * SLOTS} ports, such as paris.example:7000"
 )
 NEEDS_SITE: Final = ".policy needs spec.site: add its name and address"
-UNFIT: Final = ".site needs spec.trust Byzantine, at most 7 replicas, and no spec.tls.secretName"
+UNFIT: Final = (
+    f".site needs spec.trust Byzantine, at most {SLOTS - 1} replicas, and no spec.tls.secretName"
+)
 
 
 def slot_ports(address: str) -> range:

@@ -119,3 +119,10 @@ def test_durations_are_parsed_to_milliseconds(text: str, duration_ms: int | None
 def test_tls_can_be_turned_on() -> None:
     old = ClusterSpec().manifest()
     assert rules.forbidden_changes(old, {**old, "tls": {}}) == ()
+
+
+def test_the_refusal_of_a_large_site_names_the_real_limit() -> None:
+    site = {"name": "paris", "address": "paris.example:7000"}
+    ClusterSpec.model_validate({"site": site, "replicas": 9})
+    with pytest.raises(ValueError, match="at most 9 replicas"):
+        ClusterSpec.model_validate({"site": site, "replicas": 10})
