@@ -31,13 +31,13 @@ _ACTIVITIES: Final[dict[type[PlanStep], str]] = {
     steps.InviteMember: "inviting {0}",
     steps.AnnounceMembers: "announcing the next members",
     steps.OrderMembers: "changing the members to {0}",
-    steps.RemoveMember: "stopping {0}, which is not a member",
+    steps.RemoveMember: "stopping {0} (not among the members)",
     steps.ChangeKey: "changing the key of {0}",
 }
 _WAITS: Final[dict[WaitReason, str]] = {
     WaitReason.ADOPTED_VOLUME: "the volumes of {0}. If the cluster has run, restore its genesis",
-    WaitReason.BACK_OFF: "a moment before {0} is started again",
-    WaitReason.IDENTITY: "{0} to show its identity",
+    WaitReason.BACK_OFF: "a moment before starting {0} again",
+    WaitReason.IDENTITY: "the identity of {0}",
     WaitReason.START: "{0} to start or to answer",
     WaitReason.READY: "{0} to vote",
     WaitReason.ROLLED: "{0} to be back",

@@ -1,0 +1,14 @@
+"""The phrases of a status are correct for one member and for several."""
+
+from __future__ import annotations
+
+import re
+
+from dwcp_operator.plan.steps import RemoveMember, WaitFor
+from dwcp_operator.status.phrases import _WAITS, activities, waiting
+
+
+def test_several_members_are_not_described_in_the_singular() -> None:
+    phrases = [waiting([WaitFor(reason=reason, members=("a", "b"))]) for reason in _WAITS]
+    phrases.append(activities([RemoveMember("a"), RemoveMember("b")]))
+    assert [phrase for phrase in phrases if re.search(r"a, b[^.]* (is|its) ", phrase)] == []
