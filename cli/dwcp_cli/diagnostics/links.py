@@ -67,8 +67,16 @@ def _matrix(record: EpochRecord, reports: dict[str, StatusView]) -> str:
 def _cell(peer: PeerView | None) -> str:
     if peer is None or peer.rtt_us is None:
         return "-"
-    rate = "" if peer.rate_bps is None else f", {peer.rate_bps / 1e6:,.0f} Mbit/s"
+    rate = "" if peer.rate_bps is None else f", {_rate_text(peer.rate_bps)}"
     return f"{peer.rtt_us / 1000:.2f} ms{rate}"
+
+
+def _rate_text(rate_bps: int) -> str:
+    if rate_bps >= 1_000_000:
+        return f"{rate_bps / 1e6:,.0f} Mbit/s"
+    if rate_bps >= 1000:
+        return f"{rate_bps / 1000:,.0f} kbit/s"
+    return f"{rate_bps} bit/s"
 
 
 def describe_modes(reports: dict[str, StatusView]) -> list[str]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from dwcp.wire.status import ModesView, NetworkView, StatusView
-from dwcp_cli.diagnostics.links import describe_modes
+from dwcp.wire.status import ModesView, NetworkView, PeerView, StatusView
+from dwcp_cli.diagnostics.links import _cell, describe_modes
 from support.cli.local import Local
 
 pytestmark = pytest.mark.timeout(300)
@@ -39,3 +39,11 @@ def test_members_that_differ_about_the_mode_are_named() -> None:
     first, second = describe_modes(reports)
     assert first == f"According to a, b: {sentence}"
     assert second.endswith("have decided to switch to Hybrid mode.")
+
+
+@pytest.mark.parametrize(
+    ("rate_bps", "text"),
+    [(None, ""), (300, ", 300 bit/s"), (400_000, ", 400 kbit/s"), (10**9, ", 1,000 Mbit/s")],
+)
+def test_a_slow_link_is_not_rounded_to_zero(rate_bps: int | None, text: str) -> None:
+    assert _cell(PeerView(name="a", rtt_us=1000, rate_bps=rate_bps)) == f"1.00 ms{text}"
