@@ -186,7 +186,7 @@ def edit(
         document = client.doc(name)
         # An edit replaces only the values that this client has seen, so fetch the newest first.
         if _documents_dir() is None:
-            await document.synced(int(timeout_s * 1000))
+            await _sync(document, timeout_s)
         elif not offline:  # if the members do not answer, the local copy will do
             with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
@@ -333,12 +333,24 @@ def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) 
     )
 
 
+async def _sync(document: Doc, timeout_s: float) -> None:
+    """Fetch a document's edits. After a timeout, the error says how --via can help."""
+    try:
+        await document.synced(int(timeout_s * 1000))
+    except (errors.TimedOut, errors.NotEnoughReplies) as error:
+        if click.get_current_context().params["via"]:
+            advice = "Check that --via names enough members, and only those that you can reach"
+        else:
+            advice = "If you can reach only some members, name each of them with --via"
+        raise type(error)(f"{error}. {advice}") from None
+
+
 async def _existing(client: Client, name: str, timeout_s: float) -> Doc:
     """Open and sync a document. If it does not exist, raise LookupError and suggest a name."""
     from difflib import get_close_matches
 
     document = client.doc(name)
-    await document.synced(int(timeout_s * 1000))
+    await _sync(document, timeout_s)
     if document.heads:
         return document
     names: set[str] = set()

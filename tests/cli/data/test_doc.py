@@ -193,3 +193,9 @@ def test_arguments_that_are_not_unicode_are_refused_with_a_sentence(shared: Loca
         error = shared.refused(*words, code=code)
         assert "valid" in error
         assert "Traceback" not in error
+
+
+@pytest.mark.parametrize("words", [("doc edit", "late", "--set", "a=1"), ("doc get", "late")])
+def test_a_timeout_explains_via(shared: Local, words: tuple[str, ...]) -> None:
+    assert "name each of them with --via" in shared.refused(*words, "--timeout", "0")
+    assert "Check that --via" in shared.refused(*words, "--timeout", "0", "--via", "nobody")
