@@ -127,7 +127,7 @@ class Sources:
             newest = shlex.quote(catalog.storage.url(chains[-1].last.name))
             raise BackupError(f"give a time with --at, or name one backup, such as {newest}")
         at_ms = None if at is None else round(at.timestamp() * 1_000_000) // 1000
-        problems = [] if at is None else [f"no backup covers {time_text(at.timestamp())}"]
+        messages_by_cause: dict[str, list[str]] = {}
         for chain in reversed(chains):
             try:
                 with self._replay(path, at_ms) as replay:
@@ -135,5 +135,11 @@ class Sources:
             except BackupError as error:
                 if at is None:
                     raise
-                problems.append(str(error))
+                # A cause such as a wrong key affects every chain. Only the file's name differs.
+                cause = str(error).replace(chain.stem, "")
+                messages_by_cause.setdefault(cause, []).append(str(error))
+        assert at is not None, "without a time, the first chain has returned or raised"
+        problems = [f"no backup covers {time_text(at.timestamp())}"]
+        for first, *others in messages_by_cause.values():
+            problems.append(f"{first} (the same for {len(others)} more)" if others else first)
         raise BackupError("; ".join(problems))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -87,3 +88,13 @@ def test_an_interrupted_restore_does_not_become_an_empty_cluster(tmp_path: Path)
     )
     result = CliRunner().invoke(group.dwcp, ["up", "-f", str(own), "--dry-run", "--data", str(new)])
     assert "holds restored data" in result.output
+
+
+def test_a_problem_of_several_backups_is_reported_once(tmp_path: Path) -> None:
+    for day in (1, 2):
+        (tmp_path / f"demo-2026010{day}T000000Z.dwcpbackup").touch()
+    sources = Sources(TrustedHistory(GENESIS.hash()), print, at=datetime(2026, 1, 3, tzinfo=UTC))
+    with pytest.raises(BackupError) as raised:
+        prepare_restore(sources, str(tmp_path), tmp_path / "new", None)
+    assert str(raised.value).count("cut short") == 1
+    assert "(the same for 1 more)" in str(raised.value)
