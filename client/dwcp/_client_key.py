@@ -15,7 +15,8 @@ cluster, has no effect.
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
 
 from dwcp import errors
 from dwcp.directory import KeySource
@@ -41,6 +42,7 @@ class ClientKey:
         self._chain = chain
         self._awaited: ClientIdentity | None = None
         self._source_problem = _NOT_YET
+        self._reader: asyncio.Task[None] | None = None
         self.check()
 
     @property
@@ -86,6 +88,31 @@ class ClientKey:
             f"{self._source_problem}. Export the client again, or wait until Kubernetes has "
             "updated the mounted Secret"
         )
+
+    @property
+    def is_reading(self) -> bool:
+        """True while a task looks for the new key in the source."""
+        return self._reader is not None
+
+    def start_reading(
+        self,
+        start_task: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]],
+        on_new_key: Callable[[], None],
+    ) -> None:
+        """Look for the new key in the background. Call `on_new_key` once `signer` is that key."""
+
+        async def read() -> None:
+            await self.read_new_key()
+            on_new_key()
+            self.stop_reading()  # a task that ends without being cancelled fails the client
+
+        self._reader = start_task(read(), "dwcp-key")
+
+    def stop_reading(self) -> None:
+        """Stop looking for the new key."""
+        if self._reader is not None:
+            self._reader.cancel()
+            self._reader = None
 
     async def read_new_key(self) -> None:
         """Read the source until it has the awaited key, and use that key from now on."""

@@ -23,16 +23,18 @@ import math
 import os
 import secrets
 import ssl
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 import msgspec
 
 from dwcp import errors, rights, tracing
 from dwcp._client_key import ClientKey
+from dwcp._lazy_documents import LazyDocuments
+from dwcp._lifecycle import Lifecycle
 from dwcp._session.deadlines import Deadlines
 from dwcp._session.epoch_follower import Confirmations, EpochFollower
 from dwcp._session.history_guard import HistoryGuard
@@ -65,7 +67,7 @@ from dwcp.wire.decoders import decoder_of
 from dwcp.wire.documents.names import DocumentDeleteRequest, DocumentNames
 from dwcp.wire.envelope import BusyReply, Envelope, Rejected
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordChain
-from dwcp.wire.hello import EpochNotice, GatewayNotice, client_hello
+from dwcp.wire.hello import ClientHello, EpochNotice, GatewayNotice, ServerHello, client_hello
 from dwcp.wire.operations import Failure, Operation, StatusRequest, StatusResponse
 from dwcp.wire.query import Query
 from dwcp.wire.records import EpochRecord, Member
@@ -76,7 +78,6 @@ if TYPE_CHECKING:  # loaded when a program uses them: most never do
     import aiohttp
 
     from dwcp.documents._sync.hooks import Hooks
-    from dwcp.documents._sync.synchronizer import Synchronizer
     from dwcp.documents.doc import Doc
     from dwcp.tracing.client_spans import ClientSpans
 
@@ -93,6 +94,35 @@ _log = logging.getLogger("dwcp")
 class _HasDriver(Protocol):
     @property
     def _driver(self) -> Driver: ...
+
+
+class _MemberAccess:
+    """How the client proves its identity to members, and how it checks theirs."""
+
+    def __init__(
+        self, genesis_hash: bytes, key: ClientKey, authority: ssl.SSLContext | None
+    ) -> None:
+        self.authority = authority
+        self._genesis_hash = genesis_hash
+        self._key = key
+
+    def sign_hello(self, hello: ServerHello) -> ClientHello:
+        """Answer a member's greeting with the client's current key."""
+        return client_hello(self._genesis_hash, self._key.signer, hello)
+
+    def trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
+        """How to check a member's TLS certificate: by the authority, or by its fingerprint."""
+        return self.authority or pinned(member)
+
+    async def records_of(self, member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
+        """Fetch a member's records after an epoch. Returns none if the request fails."""
+        from dwcp.net.http import http_session
+        from dwcp.net.member_client import MemberClient, MemberError
+
+        with suppress(MemberError):
+            async with http_session() as http:
+                return await MemberClient.of(http, member, self.trust).records(epoch)
+        return ()
 
 
 class Driver:
@@ -136,31 +166,22 @@ class Driver:
         self.key = ClientKey(key, key_source, self._core.checker.records)
         if self.key.refusal is not None:
             raise errors.BadCluster(str(self.key.refusal))
-        self._key_task: asyncio.Task[None] | None = None
-        genesis_hash = genesis.hash()
-        self._authority = authority
-        self._sign_hello = lambda hello: client_hello(genesis_hash, self.key.signer, hello)
+        self._lifecycle = Lifecycle(self._fail_all)
+        self._access = _MemberAccess(genesis.hash(), self.key, authority)
         checker = self._core.checker
-        self._follower = EpochFollower(checker, self._records_of, self._learn)
+        self._follower = EpochFollower(checker, self._access.records_of, self._learn)
         self._confirmations = Confirmations(checker)
         self._probe = HistoryProbe(checker, self._history)
         self._usable = frozenset[int]()
-        self._connections = MemberConnections(checker, self._connection, self._start)
+        self._connections = MemberConnections(checker, self._connection, self._lifecycle.start_task)
         self._core.sources.is_sending = self._connections.is_receiving
-        self._watches = Subscriptions(
+        self.watches = Subscriptions(
             checker, self._core.sources, self._send_pull, self._history, self._on_lie
         )
-        self.has_waiter = self._watches.has_waiter
-        self._document_file = document_file
-        self._via = None if via is None else frozenset(via)
-        self._documents: Synchronizer | None = None
+        self._documents = LazyDocuments(self._hooks, document_file, via)
         self._reported_liars: set[str] = set()
         self._waiters: dict[int, Waiter] = {}
         self._deadlines = Deadlines(self._on_timeout)
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._running = False
-        self._is_closed = False
-        self._failure: BaseException | None = None
         self._loop: asyncio.AbstractEventLoop
         self._steps: StepScheduler
         self._spans = self._start_tracing() if tracing.is_enabled() else None
@@ -180,81 +201,67 @@ class Driver:
     def start(self) -> None:
         """Connect at the first use. Raises ClientClosed, ClientFailed, HistoryWentBack."""
         place.check(self.place)
-        if self._is_closed:
+        if self._lifecycle.refuses_calls:
             raise errors.ClientClosed(place.CLOSED)
         self._fail_if_history_went_back()
-        if self._failure is not None:
+        if self._lifecycle.failure is not None:
             raise self._failed()
-        if not self._running:
+        if not self._lifecycle.is_running:
             _, loop = self.place
             if loop is None:
                 raise errors.ClientClosed("use an open client: in a coroutine, or a `SyncClient`")
             self._loop = loop
             self._steps = StepScheduler(loop, self._step_or_fail)
-            self._running = True
-            self._start(place.until_cancelled(self._stop), "dwcp-loop")
-            self._start(self._follower.run(), "dwcp-epochs")
-            self._start(self._probe.run(), "dwcp-history")
+            self._lifecycle.begin()
+            self._lifecycle.start_task(place.until_cancelled(self._stop), "dwcp-loop")
+            self._lifecycle.start_task(self._follower.run(), "dwcp-epochs")
+            self._lifecycle.start_task(self._probe.run(), "dwcp-history")
             self._follow_key()
             self._connections.follow_members()
 
     async def close(self) -> None:
         """Close the session and all connections. See Client.close."""
         try:
-            if self._running and self._documents is not None:
+            if self._lifecycle.is_running:
                 await self._documents.flush()
-            if self._running and self.releases:
+            if self._lifecycle.is_running and self.releases:
                 answers = [release() for release in self.releases]
                 # Refuse new calls. Otherwise a task that waits for a lock would queue up again.
-                self._is_closed = True
+                self._lifecycle.refuse_calls()
                 await asyncio.wait(answers)
         finally:
             self._stop()
-        if self._tasks:
-            await asyncio.wait(self._tasks)  # each connection sends what is left, and closes
+        await self._lifecycle.wait_for_tasks()  # each connection sends what is left, and closes
 
     def close_soon(self) -> None:
         """Close in the background."""
-        self._closing = asyncio.create_task(self.close())
+        self._lifecycle.close_in_background(self.close())
 
     def _stop(self) -> None:
-        self._is_closed = True
+        self._lifecycle.refuse_calls()
         # After a fork, the session and the sockets still belong to the parent process.
         owner_pid, _ = self.place
-        if not self._running or owner_pid != os.getpid():
+        if not self._lifecycle.is_running or owner_pid != os.getpid():
             return
         for ticket in list(self._waiters):
             self._fail(
                 ticket, errors.ClientClosed("the client was closed while this call was in progress")
             )
-        self._watches.fail(
-            errors.ClientClosed("the client was closed while this watch was running")
-        )
+        self.watches.fail(errors.ClientClosed("the client was closed while this watch was running"))
         try:
-            if self._failure is None:
+            if self._lifecycle.failure is None:
                 self._core.close()
                 self._carry_out(self._core.poll(self._now_ms()))
         finally:
-            self._running = False
+            self._lifecycle.stop()
             self._deadlines.close()
             self._steps.cancel_timer()
-            for task in self._tasks:
-                task.cancel()
             self.close_documents()
 
     def doc(self, name: str) -> Doc:
         """Open a document. See Client.doc."""
-        from dwcp.documents._sync.synchronizer import Synchronizer
-        from dwcp.documents.doc import Doc
-
         self.start()
-        if not 1 <= len(name) <= 256 or name.encode(errors="replace").decode() != name:
-            problem = "a document's name must be valid Unicode of 1 to 256 characters"
-            raise errors.Refused(Code.INVALID_ARGUMENT, problem)
-        if self._documents is None:
-            self._documents = Synchronizer(self._hooks(), self._document_file, self._via)
-        self._documents.open(name)
-        return Doc(self._documents, name)
+        return self._documents.open(name)
 
     def close_documents(self) -> None:
         """Drop all documents from memory. `doc` then starts again, as after a restart.
@@ -262,15 +269,12 @@ class Driver:
         A single document cannot be closed. Reopening it needs a new editing session, because its
         edits could otherwise reuse the counters of earlier edits.
         """
-        documents, self._documents = self._documents, None
-        if documents is not None:
-            documents.stop()
+        self._documents.close()
 
     async def delete_document(self, name: str, timeout_ms: int | None) -> bool:
         """See Client.delete_document."""
         _, deleted = await self.ask(DocumentDeleteRequest(name), DocumentNames, timeout_ms)
-        if self._documents is not None:
-            self._documents.discard(name)
+        self._documents.discard(name)
         return bool(deleted.names)
 
     def _hooks(self) -> Hooks:
@@ -283,10 +287,10 @@ class Driver:
             key_problem=self.key.problem,
             verifier=Ed25519Verifier(),
             checker=self._core.checker,
-            start=self._start,
-            trust=self._trust,
-            authority=self._authority,
-            answer=self._sign_hello,
+            start=self._lifecycle.start_task,
+            trust=self._access.trust,
+            authority=self._access.authority,
+            answer=self._access.sign_hello,
             heard_of=self._follower.heard_of,
             ask=self.ask,
             check_running=self.start,
@@ -313,7 +317,7 @@ class Driver:
         pull = Pull(0, *interval, (max(start_revision, 0), 0), tuple(filters), prev_kv)
         checked_value(pull, _decode_pull)
         return Subscription(
-            self._watches,
+            self.watches,
             interval,
             start_revision,
             tuple(filters),
@@ -416,7 +420,7 @@ class Driver:
     def liars(self) -> Mapping[str, str]:
         """The members proven to have lied to this client, and how, by name."""
         peers = self._core.checker.peers
-        lies = {member: f"{lie} (a watch)" for member, lie in self._watches.core.lies.items()}
+        lies = {member: f"{lie} (a watch)" for member, lie in self.watches.core.lies.items()}
         lies |= {member: lie.describe() for member, lie in self._core.lies.items()}
         return {peers[member].name: lie for member, lie in sorted(lies.items())}
 
@@ -491,7 +495,7 @@ class Driver:
     @property
     def refused(self) -> Mapping[str, int]:
         """The number of dropped messages from replicas, by reason."""
-        total = self._core.refused + self._watches.core.refused
+        total = self._core.refused + self.watches.core.refused
         for connection in self._connections:
             total.update(connection.faults)
         return dict(sorted(total.items()))
@@ -518,29 +522,15 @@ class Driver:
                 progress += ". It was sent and may be executed: read before you repeat it"
             self._fail(ticket, errors.NotEnoughReplies(f"{progress}. {self.advice}"))
 
-    def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
-        task = asyncio.create_task(coroutine, name=name)
-        task.add_done_callback(self._on_end)
-        self._tasks.add(task)
-        return task
-
-    def _on_end(self, task: asyncio.Task[None]) -> None:
-        """Background tasks should never end. If one does, fail all waiting callers."""
-        if not task.cancelled():
-            self._fail_client(task.get_name(), task.exception() or RuntimeError("it stopped"))
-        elif self._running:
-            self._tasks.remove(task)  # such as the connection to a former member
-
-    def _fail_client(self, part: str, failure: BaseException) -> None:
-        self._failure = failure
-        _log.critical("the client failed in %s", part, exc_info=failure)
+    def _fail_all(self) -> None:
+        """Fail all waiting calls and watches, because this client cannot continue."""
         for ticket in list(self._waiters):
             self._fail(ticket, self._failed())
-        self._watches.fail(self._failed())
+        self.watches.fail(self._failed())
 
     def _fail_if_history_went_back(self) -> None:
-        if self._core.checker.history.proof and self._failure is None:
-            self._fail_client("dwcp-history", self._failed())
+        if self._core.checker.history.proof and self._lifecycle.failure is None:
+            self._lifecycle.fail("dwcp-history", self._failed())
             for release in list(self.releases):  # somebody else may have our locks already
                 release()
 
@@ -551,15 +541,15 @@ class Driver:
                 self._fail(ticket, refusal)
             else:
                 self._fail(ticket, errors.Indeterminate(f"{refusal}; this was sent"))
-        self._watches.fail(refusal)
+        self.watches.fail(refusal)
 
     def _failed(self) -> errors.DWCPError:
         if proof := self.history_guard.proof:
             return errors.HistoryWentBack(f"{proof}. {_WENT_BACK_ADVICE}")
         error = errors.ClientFailed(
-            f"this client cannot continue: {self._failure!r}; create a new one"
+            f"this client cannot continue: {self._lifecycle.failure!r}; create a new one"
         )
-        error.__cause__ = self._failure
+        error.__cause__ = self._lifecycle.failure
         return error
 
     def _fail(self, ticket: int, error: errors.DWCPError) -> None:
@@ -572,11 +562,11 @@ class Driver:
         return int(self._loop.time() * 1000)
 
     def _step_or_fail(self) -> None:
-        if self._running and self._failure is None:
+        if self._lifecycle.is_running and self._lifecycle.failure is None:
             try:
                 self._step()
             except Exception as error:  # noqa: BLE001 - passed on to all callers
-                self._fail_client("dwcp-session", error)
+                self._lifecycle.fail("dwcp-session", error)
 
     def _step(self) -> None:
         now_ms = self._now_ms()
@@ -662,24 +652,12 @@ class Driver:
             identity=member.identity,
             url=member.client,
             certificate=member.certificate,
-            authority=self._authority,
-            answer=self._sign_hello,
+            authority=self._access.authority,
+            answer=self._access.sign_hello,
             on_change=self._on_change,
             on_message=self._on_message,
             on_refusal=self._follower.check_now,
         )
-
-    def _trust(self, member: Member) -> aiohttp.Fingerprint | ssl.SSLContext:
-        return self._authority or pinned(member)
-
-    async def _records_of(self, member: Member, epoch: int) -> tuple[CertifiedRecord, ...]:
-        from dwcp.net.http import http_session
-        from dwcp.net.member_client import MemberClient, MemberError
-
-        with suppress(MemberError):
-            async with http_session() as http:
-                return await MemberClient.of(http, member, self._trust).records(epoch)
-        return ()
 
     def _learn(self, records: tuple[CertifiedRecord, ...]) -> None:
         """Add the valid records, and connect to the members that they name."""
@@ -689,10 +667,9 @@ class Driver:
             _log.warning("epoch records were refused: %s", fault)
         self._connections.follow_members()
         if self._core.checker.epoch > before:
-            self._watches.epoch_changed()
+            self.watches.epoch_changed()
         self._follow_key()
-        if self._documents is not None:
-            self._documents.update_members()
+        self._documents.update_members()
         self._use_members()
 
     def _follow_key(self) -> None:
@@ -700,28 +677,20 @@ class Driver:
         self.key.check()
         if self.key.refusal is not None:
             self._fail_revoked(self.key.refusal)
-            self._stop_key_task()
-        elif self.key.is_rotated and self._key_task is None:
+            self.key.stop_reading()
+        elif self.key.is_rotated and not self.key.is_reading:
             _log.warning("this client's key was rotated: calls wait until it has the new key")
             self._core.end_key("the client's key was rotated while this call was in flight")
-            self._key_task = self._start(self._change_key(), "dwcp-key")
+            self.key.start_reading(self._lifecycle.start_task, self._use_new_key)
 
-    async def _change_key(self) -> None:
-        await self.key.read_new_key()
+    def _use_new_key(self) -> None:
         _log.warning("this client continues with its new key")
         self._core.use_key(self.key.signer)
         # A member that lags may still be connected under the old key. None of these connections
         # may become usable while the others are closed.
         self._confirmations = Confirmations(self._core.checker)
         self._connections.reconnect("connecting with the new key")
-        if self._documents is not None:
-            self._documents.reconnect()
-        self._stop_key_task()  # a task that simply ends counts as a failure
-
-    def _stop_key_task(self) -> None:
-        if self._key_task is not None:
-            self._key_task.cancel()
-            self._key_task = None
+        self._documents.reconnect()
 
     def _on_change(self, member: int, up: bool) -> None:
         if up:
@@ -749,11 +718,11 @@ class Driver:
         # Without members, calls stay in the queue and watches keep their places, as in an outage.
         self._usable = frozenset() if self.key.is_rotated else self._confirmations.usable
         for member in sorted(before - self._usable):
-            self._watches.changed(member, up=False)
+            self.watches.changed(member, up=False)
             self._core.disconnected(member, self._now_ms())
         # Add the nearest member first. Otherwise watches would ask several members for full events.
         for member in sorted(self._usable - before, key=self._core.sources.round_trip_ms):
-            self._watches.changed(member, up=True)
+            self.watches.changed(member, up=True)
             self._connections.forget_claim()
             self._core.connected(member)
             self.on_members()
@@ -776,9 +745,9 @@ class Driver:
             for reply in message.replies:
                 self._on_message(member, reply)
         elif isinstance(message, Page) or (
-            isinstance(message, _REFUSALS) and self._watches.core.is_mine(member, message.request)
+            isinstance(message, _REFUSALS) and self.watches.core.is_mine(member, message.request)
         ):
-            self._watches.received(member, message)
+            self.watches.received(member, message)
         elif self._core.received(member, message, self._now_ms()):
             self._steps.wake()
         self._follower.fetch_if_behind()

@@ -57,7 +57,7 @@ def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int
     match operation.success:
         case PutRequest(), RangeRequest(key=prefix, sort_target="CREATE", limit=1):
             wait_ms = min(backend.limits.join_wait_ms, timeout_ms // 10)
-            return wait_ms if backend.driver.has_waiter(prefix) else 0
+            return wait_ms if backend.driver.watches.has_waiter(prefix) else 0
     return 0
 
 

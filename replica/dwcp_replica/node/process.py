@@ -306,7 +306,9 @@ class ReplicaProcess:
             async with asyncio.TaskGroup() as tasks:
                 work = running.start_parts(tasks)
                 self.running = running
-                _log.info("running", extra={"final": running.replay_upto, "mute": running.mute})
+                _log.info(
+                    "running", extra={"final": running.readiness.replay_upto, "mute": running.mute}
+                )
                 await self._until_stopped_or_removed(running)
                 await running.hand_over()
                 # Make clients switch to other members now, or their next requests would be lost.
@@ -324,7 +326,7 @@ class ReplicaProcess:
                 if self._watch is not None:
                     self._watch.exit_if_gone()
                 await running.close()
-        if running.removed.is_set():
+        if running.standing.removed.is_set():
             await self._retire(running)
 
     async def _until_stopped_or_removed(self, running: RunningReplica) -> None:
@@ -411,7 +413,7 @@ class ReplicaProcess:
     def service(self) -> Admission | None:
         """The client side of the running member, or None."""
         running = self.running
-        return None if running is None or running.me is None else running.admission
+        return None if running is None or running.standing.me is None else running.admission
 
     def documents(self) -> DocumentThread | None:
         """The running replica's documents, or None."""

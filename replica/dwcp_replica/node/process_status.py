@@ -226,11 +226,11 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
     # While a new epoch is being written to disk, `status.record` is newer than `running.record`.
     status = running.engine.status
     leads = status.active and status.primary == running.me
-    ended = running.ended
+    ended = running.standing.ended
     # The operator stops former members once a quorum reports "settled". So wait for those that are
     # still handing over their documents.
     still_leaving = running.mesh.roster.leaving & running.mesh.present
-    is_settled = running.settled and not still_leaving
+    is_settled = running.standing.settled and not still_leaving
     return {
         "epoch": status.epoch,
         "protocol": status.record.protocol,
@@ -263,7 +263,7 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
         "revision": running.store.revision,
         "store": running.store.key_store.quota.view(),
         "pending_requests": status.pending,
-        "refusing": running.refusals.lasting(),
+        "refusing": running.metrics.refusals.lasting(),
         "commit_age_ms": running.health.commit_age_ms,
         "clock_skew_ms": running.engine.core.clock_skew_ms,
         "clocks_disagree": running.engine.core.clocks_disagree,

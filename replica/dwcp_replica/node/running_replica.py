@@ -18,17 +18,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from dwcp.wire.envelope import Envelope
 from dwcp.wire.epoch_chain import CertifiedRecord, RecordsPage
-from dwcp.wire.query import Read, may_be_old
-from dwcp.wire.quorum import quorum
-from dwcp.wire.records import EpochRecord, scope_of
+from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Signer
 from dwcp.wire.sites import SitesOrder
 from dwcp_replica.api.metrics import ReplicaMetrics
@@ -65,7 +62,9 @@ from dwcp_replica.node.failure_reporter import FailureReporter
 from dwcp_replica.node.health import HealthMonitor
 from dwcp_replica.node.mesh import LEAVING_S_MAX, Mesh
 from dwcp_replica.node.mode_agent import ModeAgent
-from dwcp_replica.node.orders import Refusal, key_refusal, order_fault, sites_order_fault
+from dwcp_replica.node.orders import Refusal, order_fault, sites_order_fault
+from dwcp_replica.node.readiness import Readiness
+from dwcp_replica.node.standing import Standing
 from dwcp_replica.node.startup import Recovered
 from dwcp_replica.node.supervisor import TaskSupervisor, Work
 from dwcp_replica.store import comparison
@@ -77,14 +76,13 @@ from dwcp_runtime.certificates import TlsFiles
 from dwcp_runtime.waiting import monotonic_ms, wait_at_most
 from dwcp_runtime.wire.gossip import GossipMessage
 from dwcp_runtime.wire.peer import Forward, PeerMessage
-from dwcp_runtime.wire.rekey import KeyRequest, NextKey, sign_next_key
+from dwcp_runtime.wire.rekey import KeyRequest, NextKey
 from dwcp_runtime.wire.state_samples import StateSamples
 from dwcp_runtime.wire.switch import AdminOrder
 
 if TYPE_CHECKING:
     from dwcp_replica.node.member_spans import MemberSpans
 
-VERIFY_THREADS: Final = 2
 HAND_OVER_S_MAX: Final = 2.0
 FLUSH_S_MAX: Final = 0.5
 
@@ -104,25 +102,17 @@ class RunningReplica:
     ) -> None:
         status = recovered.core.status()
         self._recovered = recovered
-        signer, _ = recovered.keys.of(status.record)
         store = recovered.store
         store.enter(status.record)
         self.genesis = genesis
-        self.record = status.record
-        self.me = status.me
-        """This replica's position among the record's members; None if it is not a member."""
-        self.settled = self.record.epoch == 0
-        self.removed = asyncio.Event()
-        self.ended: EpochSealed | None = None
-        """The last epoch that this process has sealed, and why."""
+        self.standing = Standing(genesis, directory, recovered)
+        signer = self.standing.signer
         self.store = store
         self._directory = directory
-        self._metrics = metrics
-        self.refusals = metrics.refusals
+        self.metrics = metrics
         self._spans: MemberSpans | None = None
         self.supervisor = TaskSupervisor(metrics.background_failures)
-        self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
-        self._gate = SignatureGate(recovered.verifier, self._threads)
+        self._gate = SignatureGate(recovered.verifier)
         archive = Archive(directory.archive_path)
         self.compactor = LogCompactor(recovered.wal, recovered.state, archive, config)
         self.engine = Engine(
@@ -136,8 +126,7 @@ class RunningReplica:
         )
         self.engine.serve(self.record)
         self.health = HealthMonitor(self.engine)
-        self.replay_upto = self.engine.status.final
-        self._last_index_at_start = self.engine.status.last
+        self.readiness = Readiness(self.standing, self.engine, store)
         self.admission = Admission(
             genesis=genesis,
             record=self.record,
@@ -148,13 +137,13 @@ class RunningReplica:
             engine=self.engine,
             store=store,
             metrics=metrics,
-            may_read=self._may_read,
+            may_read=self.readiness.may_read,
             supervisor=self.supervisor,
         )
         self._set_up_answers()
         self._set_up_documents(recovered, signer)
         self._set_up_network(recovered, signer)
-        sign_as = (genesis.hash(), lambda: self.signer)
+        sign_as = (genesis.hash(), lambda: self.standing.signer)
         self.volume = VolumeKeeper(directory.path, recovered, self.engine, self.compactor, sign_as)
         self.events = EventReporter(
             directory, self.engine, metrics, self.supervisor, lambda: self.record, self._name
@@ -165,7 +154,11 @@ class RunningReplica:
     def _set_up_answers(self) -> None:
         self._answer = self.supervisor.guard("answers", self.admission.executed)
         self._failures = FailureReporter(
-            self.store, self.genesis.hash(), lambda: self.signer, self._submit, self._metrics
+            self.store,
+            self.genesis.hash(),
+            lambda: self.standing.signer,
+            self._submit,
+            self.metrics,
         )
 
     def _set_up_documents(self, recovered: Recovered, signer: Signer) -> None:
@@ -176,19 +169,19 @@ class RunningReplica:
             records=tuple(recovered.core.chain.records),
             me=self.me,
             signer=signer,
-            metrics=self._metrics,
+            metrics=self.metrics,
             limits=self.engine.limits,
             key_of=lambda peer: self.mesh.roster.members[peer].identity,
         )
         member.gossip.exchanges.may_read = lambda link: not self.mesh.roster.is_former(link)
         self.documents = DocumentThread(
-            member, self._key_store, self._submit, self.supervisor, self._metrics
+            member, self._key_store, self._submit, self.supervisor, self.metrics
         )
 
     def _set_up_network(self, recovered: Recovered, signer: Signer) -> None:
         """Create the connections to the peers, and the agent that measures them."""
         genesis = self.genesis
-        metrics = self._metrics
+        metrics = self.metrics
         keys = (signer, self._directory.certificate_fingerprint)
         self.mesh = Mesh(
             genesis.hash(),
@@ -214,7 +207,7 @@ class RunningReplica:
         self.documents.set_waker(self.mesh.dialer)
         self.modes = ModeAgent(
             genesis,
-            lambda: self.signer,
+            lambda: self.standing.signer,
             recovered.verifier,
             self.engine,
             self.store,
@@ -286,7 +279,7 @@ class RunningReplica:
             if states.divergence == reported:
                 continue
             reported = states.divergence
-            self._metrics.state_diverged.set(reported is not None)
+            self.metrics.state_diverged.set(reported is not None)
             if reported is None:
                 self.events.log("state-agrees-again", logging.WARNING)
             else:
@@ -303,45 +296,7 @@ class RunningReplica:
 
     def why_not_voting(self) -> str | None:
         """Why this replica does not vote; None when it does."""
-        if self.me is None:
-            return self._why_not_a_member()
-        if self.mute is not None:
-            return f"mute: {self.mute}"
-        status = self.engine.status
-        if len(self.record.members) == 1 and (status.transfer or not status.has_state):
-            return "its state is lost, and there is no other member: restore a backup"
-        if status.transfer is not None:
-            return f"fetching the state at {status.transfer}: {status.transfer_left} parts known"
-        if not status.has_state:
-            return "its state is lost, and no checkpoint to fetch has been shown yet"
-        if self.store.applied_index < self.replay_upto:
-            return f"executing its log again: {self.store.applied_index} of {self.replay_upto}"
-        if self.engine.is_disk_stalled:
-            return "the disk is stalled"
-        needed = quorum(len(self.record.members), self.record.trust) - 1
-        reached = self.mesh.reached
-        if reached < needed:
-            return f"connected to {reached} other members; a quorum needs {needed} others"
-        return "the disk is full" if self.engine.disk.is_full else None
-
-    def _may_read(self, reads: Sequence[Read]) -> bool:
-        """True if this member may answer these reads without the log."""
-        executed = self.store.applied_index - self.store.in_entry
-        # A read must not miss a write that this member has confirmed. Before a restart, the member
-        # may have confirmed any entry of its log, so it must first execute them all. A mute member
-        # may even have lost such entries (engine.md, Reads beside the log).
-        if (
-            self.mute is not None
-            or self.store.is_fetching_state
-            or executed < self._last_index_at_start
-        ):
-            return False
-        if self.engine.comparison.divergence is not None:
-            return False
-        # An operation has failed unexpectedly here. If it succeeds elsewhere, this state is wrong.
-        if self.store.failed.state.pending:
-            return False
-        return self.engine.status.shows_newest(executed) or may_be_old(reads)
+        return self.readiness.why_not_voting(self.mesh.reached)
 
     @property
     def damage(self) -> Damage | None:
@@ -358,48 +313,24 @@ class RunningReplica:
         """The epoch records after genesis that are kept, with their certificates."""
         return tuple(self.engine.core.chain.certified)
 
-    def _why_not_a_member(self) -> str:
-        """The status message of a replica that is not a member."""
-        epoch = self.record.epoch
-        if self.was_member:
-            return f"removed: it is not a member of epoch {epoch}, which is not ready yet"
-        return f"a learner: it fetches the state, and is not a member of epoch {epoch} yet"
+    @property
+    def record(self) -> EpochRecord:
+        """The record of the epoch that all parts have entered."""
+        return self.standing.record
+
+    @property
+    def me(self) -> int | None:
+        """This replica's position among the record's members; None if it is not a member."""
+        return self.standing.me
 
     @property
     def signer(self) -> Signer:
         """This replica's key in the current record."""
-        signer, _ = self._recovered.keys.of(self.record)
-        return signer
-
-    @property
-    def was_member(self) -> bool:
-        """True if this replica is a member of the current epoch, or was one of an earlier epoch."""
-        for record in self.engine.core.chain.records:
-            # The engine may already know later epochs, whose events are not published yet.
-            if record.epoch <= self.record.epoch:
-                _, position = self._recovered.keys.of(record)
-                if position is not None:
-                    return True
-        return False
+        return self.standing.signer
 
     def next_key(self, request: KeyRequest) -> NextKey | Refusal:
-        """Create or return this member's next key, or return the reason for refusing.
-
-        Raises DiskFailure.
-        """
-        refusal = key_refusal(
-            request,
-            (self.genesis, self.record),
-            self.me,
-            settling=self.signer is not self._directory.signer,
-            mute=self.mute,
-        )
-        if refusal is not None:
-            return refusal
-        following = self._directory.make_next_key()
-        self._recovered.keys.expect(following)
-        scope = scope_of(self.genesis, self.record)
-        return sign_next_key(request, scope, self.signer, following)
+        """Create or return this member's next key. See Standing.next_key."""
+        return self.standing.next_key(request, self.mute)
 
     def order(self, order: AdminOrder | SitesOrder) -> Refusal | None:
         """Pass a signed order to change the cluster to the engine, or return why it is refused."""
@@ -418,12 +349,9 @@ class RunningReplica:
 
     def _entered(self, event: EpochEntered) -> None:
         """Switch all parts to the new epoch record."""
-        self.record = event.certified.record
-        self._directory.note_version(self.record.version)
+        self.standing.enter(event)
         self.intake.enter(self.record)
-        self.me = event.me
         self._check_machine()
-        self.settled = False
         self.engine.serve(self.record)
         # Announce the record first, so that a client knows why its connection is closed next.
         self.admission.replies.announce(self.record.epoch, event.certified)
@@ -459,7 +387,7 @@ class RunningReplica:
 
     async def leave(self) -> None:
         """Return when this member was removed, and has handed its documents over."""
-        await self.removed.wait()
+        await self.standing.removed.wait()
         # Give up before the other members do, to erase the key before the process is stopped.
         if not await wait_at_most(LEAVING_S_MAX - 5, self.documents.hand_over()):
             _log.warning("documents-not-handed-over")
@@ -476,7 +404,7 @@ class RunningReplica:
         """Close connections and the log, once the tasks have ended."""
         self._is_closed = True  # requests about documents may still be under way
         await self.mesh.close()
-        self._threads.shutdown()
+        self._gate.close()
         await self.documents.close()
         self.volume.close()
         self._recovered.close()
@@ -503,7 +431,7 @@ class RunningReplica:
         self.mesh.set_learners(self.engine.core.learners)
 
     def _leads(self, sender: int) -> bool:
-        return sender == self._peer_number(self.record.primary(self.engine.view))
+        return sender == self._peer_number(self.standing.record.primary(self.engine.view))
 
     def _is_present(self, member: int) -> bool:
         return member == self.me or self._peer_number(member) in self.mesh.present
@@ -553,7 +481,7 @@ class RunningReplica:
     def _publish_epoch(self, event: EpochSealed | EpochEntered | Unmuted | Retired) -> None:
         match event:
             case EpochSealed(epoch, reason):
-                self.ended = event
+                self.standing.seal(event)
                 self.events.log("epoch-sealed", number=epoch, reason=reason)
             case EpochEntered():
                 self._entered(event)
@@ -566,28 +494,22 @@ class RunningReplica:
 
     def _settled(self) -> None:
         """A quorum has the start of the epoch, so removed members are no longer needed."""
-        self.settled = True
         self.mesh.settle()
         self.volume.settled(self.record.epoch)
-        # Keys are erased only now. Until a quorum has the start of the epoch, the cluster may still
-        # need the old members (epochs.md, Changing members).
-        if self.me is None and self.was_member:
-            self.removed.set()
-        elif self.me is not None and self.signer is self._directory.next_signer:
-            self._directory.adopt_next_key()
-            self._recovered.keys.adopted()
+        has_new_key = self.standing.settle()
+        if has_new_key:
             self.events.log("key-changed", key=self.signer.public_key.hex())
 
     def _peer_number(self, member: int) -> int | None:
         """The number of a peer's connection, from its number in the record."""
         if member >= OUTSIDERS:
             return member - OUTSIDERS
-        members = self.record.members
+        members = self.standing.record.members
         known = 0 <= member < len(members)
         return self.mesh.roster.number_of(members[member].identity) if known else None
 
     def _name(self, member: int) -> str:
         if member >= OUTSIDERS:
             return self.mesh.roster.name(member - OUTSIDERS)
-        members = self.record.members
+        members = self.standing.record.members
         return members[member].name if 0 <= member < len(members) else f"stranger {member}"

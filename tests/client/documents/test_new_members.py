@@ -34,7 +34,9 @@ async def test_removed_members_hand_their_edits_over_and_get_no_new_ones(tmp_pat
             typed(client.doc("notes"), "confirmed")
             await client.doc("notes").safe()
         await swap(tasks, raw, tasks.places, members)
-        await until(lambda: all(one.running.settled for one in staying), what="a ready quorum")
+        await until(
+            lambda: all(one.running.standing.settled for one in staying), what="a ready quorum"
+        )
 
         records = tuple(raw.records.certified)
         async with Client.connect(here.genesis, here.keys[1], records=records) as client:

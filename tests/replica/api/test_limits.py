@@ -120,7 +120,7 @@ async def test_all_members_list_the_lasting_refusals_of_a_gateway_under_its_clie
 
         await until(is_reported, what="lasting refusals", timeout_s=60)
         assert not await http.metric(cluster.places[0], refusal_metric("gateway-queue", OWNER))
-        members = [one.running.refusals for one in cluster.running.values()]
+        members = [one.running.metrics.refusals for one in cluster.running.values()]
         await until(lambda: not any(one.lasting() for one in members), what="they have ended")
 
 

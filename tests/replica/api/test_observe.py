@@ -305,7 +305,9 @@ async def test_a_restarted_member_is_not_ready_until_the_others_find_it(tmp_path
         running = replica.running
         assert running is not None
         await until(lambda: len(running.mesh.dialer.outbound) == 3, what="it reaches the others")
-        await until(lambda: running.store.applied_index >= running.replay_upto, what="the replay")
+        await until(
+            lambda: running.store.applied_index >= running.readiness.replay_upto, what="the replay"
+        )
         assert running.why_not_voting() == "connected to 0 other members; a quorum needs 2 others"
 
         await links.add(old.name, old.peer_port, moved.peer_port)

@@ -141,7 +141,9 @@ async def test_a_restarted_replica_answers_no_query_until_it_has_executed_its_lo
         await until(lambda: _runs(process), what="running")
         running = process.running
         assert running is not None
-        await until(lambda: running.store.applied_index >= running.replay_upto, what="the replay")
+        await until(
+            lambda: running.store.applied_index >= running.readiness.replay_upto, what="the replay"
+        )
         query = client.query(READ)
         answer = await cluster.http.post(alone, query)
         behind = running.store.applied_index < running.engine.status.last

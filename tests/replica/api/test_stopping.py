@@ -39,7 +39,7 @@ async def test_callers_of_a_removed_member_are_sent_away(tmp_path: Path) -> None
         await socket.send_bytes(b"gets a refusal")
         await socket.receive_bytes(timeout=20)
 
-        member.removed.set()
+        member.standing.removed.set()
         assert (await socket.receive(timeout=20)).data == aiohttp.WSCloseCode.GOING_AWAY
         await until(lambda: process.phase == "Removed", what="its state is closed")
         assert not member.documents.allows(cluster.client.public_key, "n", write=False)

@@ -39,7 +39,7 @@ async def test_a_newcomer_is_not_removed_by_the_epoch_before_its_first(tmp_path:
         following = msgspec.structs.replace(GENESIS, epoch=1, members=members)
         manager_of(recovered.core).past.chain.add(CertifiedRecord(following, 0, ()))
         replica.publish([Retired(0)])
-        assert not replica.removed.is_set(), "it would erase its key"
+        assert not replica.standing.removed.is_set(), "it would erase its key"
     finally:
         await replica.close()
 

@@ -89,7 +89,9 @@ async def test_a_learner_can_still_join_after_an_epoch_that_began_without_it(
         await catch_up(http, place, 1)
         await swap(cluster, client, places, client.records.current.members)
         running = [cluster.running[one.name].running for one in places]
-        await until(lambda: all(one and one.settled for one in running), what="the new epoch")
+        await until(
+            lambda: all(one and one.standing.settled for one in running), what="the new epoch"
+        )
         reply = await http.post(places[0], client.put(b"k"))
         await operator.post(places, operator.order(client.records, members, is_learning=True))
         await catch_up(http, place, reply.index)

@@ -28,7 +28,7 @@ def missing_confirmations(client: Client) -> int:
 
 
 def watches_of(client: Client) -> Subscriptions:
-    return driver_of(client)._watches
+    return driver_of(client).watches
 
 
 def open_watches(client: Client) -> int:
@@ -42,7 +42,7 @@ def open_calls(client: Client) -> int:
 
 
 def task_count(client: Client) -> int:
-    return len(driver_of(client)._tasks)
+    return len(driver_of(client)._lifecycle._tasks)
 
 
 def queue_of(client: Client) -> OperationQueue:

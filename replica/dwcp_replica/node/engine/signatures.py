@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Executor
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, islice
 from typing import Final
@@ -51,6 +51,7 @@ CLIENTS: Final = -1
 INLINE_CHECKS_MAX: Final = 8
 """Up to this many signatures are faster to check inline than on a thread."""
 CHECKS_AT_ONCE_MAX: Final = 2048
+VERIFY_THREADS: Final = 2
 
 
 class SignatureFinder:
@@ -200,9 +201,9 @@ class SignatureGate:
     its sender's queue is empty, because a thread would cost more than it saves.
     """
 
-    def __init__(self, verifier: Ed25519Verifier, threads: Executor) -> None:
+    def __init__(self, verifier: Ed25519Verifier) -> None:
         self._verifier = verifier
-        self._threads = threads
+        self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
         self._queue: FairQueue[int, _WaitingCheck] = FairQueue()
         self._counts: Counter[int] = Counter()
         """The messages of each sender that are in the queue, or being checked."""
@@ -257,6 +258,10 @@ class SignatureGate:
             while self._queue:
                 await self._check(self._take())
 
+    def close(self) -> None:
+        """Stop the threads, after `run` was cancelled."""
+        self._threads.shutdown()
+
     def _take(self) -> list[_WaitingCheck]:
         """Take messages until the threads have enough work. Senders get equally many checks."""
         batch: list[_WaitingCheck] = []
@@ -271,7 +276,7 @@ class SignatureGate:
     async def _check(self, batch: list[_WaitingCheck]) -> None:
         loop = asyncio.get_running_loop()
         unknown = list(dict.fromkeys(check for waiting in batch for check in waiting.checks))
-        # The replica has two threads for this, and each gets half of the work.
+        # There are two threads, and each gets half of the work.
         half = (len(unknown) + 1) // 2
         parts = [part for part in (unknown[:half], unknown[half:]) if part]
         halves = await asyncio.gather(

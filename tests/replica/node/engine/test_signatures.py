@@ -6,8 +6,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 
 import msgspec
 import pytest
@@ -58,8 +57,7 @@ class CountingVerifier(Ed25519Verifier):
 
 @asynccontextmanager
 async def _gate(verifier: Ed25519Verifier) -> AsyncIterator[SignatureGate]:
-    with ThreadPoolExecutor(2) as threads:
-        gate = SignatureGate(verifier, threads)
+    with closing(SignatureGate(verifier)) as gate:
         running = asyncio.create_task(gate.run())
         try:
             yield gate

@@ -1,0 +1,72 @@
+"""Starts a client's support for shared documents when the program opens its first document.
+
+A `Synchronizer` exchanges the edits of all open documents with the cluster's members. Most programs
+never use documents, and should not pay for importing that code. `Driver` therefore talks to
+`LazyDocuments`, whose methods do nothing until `open` has created the synchronizer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dwcp import errors
+from dwcp.wire.codes import Code
+
+if TYPE_CHECKING:
+    from dwcp.documents._sync.hooks import Hooks
+    from dwcp.documents._sync.synchronizer import Synchronizer
+    from dwcp.documents.doc import Doc
+
+
+class LazyDocuments:
+    """Creates and stops the synchronizer of one driver, and passes `file` and `via` to it."""
+
+    def __init__(
+        self, make_hooks: Callable[[], Hooks], file: Path | None, via: Collection[str] | None
+    ) -> None:
+        self._make_hooks = make_hooks
+        self._file = file
+        self._via = None if via is None else frozenset(via)
+        self._synchronizer: Synchronizer | None = None
+
+    def open(self, name: str) -> Doc:
+        """Open a document. Raises errors.Refused if the name is not valid."""
+        from dwcp.documents._sync.synchronizer import Synchronizer
+        from dwcp.documents.doc import Doc
+
+        if not 1 <= len(name) <= 256 or name.encode(errors="replace").decode() != name:
+            problem = "a document's name must be valid Unicode of 1 to 256 characters"
+            raise errors.Refused(Code.INVALID_ARGUMENT, problem)
+        if self._synchronizer is None:
+            self._synchronizer = Synchronizer(self._make_hooks(), self._file, self._via)
+        self._synchronizer.open(name)
+        return Doc(self._synchronizer, name)
+
+    def discard(self, name: str) -> None:
+        """Drop the local copy of a document that was deleted."""
+        if self._synchronizer is not None:
+            self._synchronizer.discard(name)
+
+    def update_members(self) -> None:
+        """Follow a change of the cluster's members."""
+        if self._synchronizer is not None:
+            self._synchronizer.update_members()
+
+    def reconnect(self) -> None:
+        """Connect again, because the client has a new key."""
+        if self._synchronizer is not None:
+            self._synchronizer.reconnect()
+
+    async def flush(self) -> None:
+        """Wait briefly until the edits that are only in memory are safe."""
+        if self._synchronizer is not None:
+            await self._synchronizer.flush()
+
+    def close(self) -> None:
+        """Stop the synchronizer. The next `open` creates a new one."""
+        synchronizer = self._synchronizer
+        self._synchronizer = None
+        if synchronizer is not None:
+            synchronizer.stop()

@@ -1,0 +1,78 @@
+"""Decides whether a running replica is ready to vote, and whether it may answer a read by itself.
+
+The replica's status shows the first answer. The second answer decides whether a client's read is
+served from the local state, without an entry in the replicated log.
+
+Both depend on how far the log reached when the process started, because a restarted replica must
+execute those entries again. A *mute* member may have lost votes from its disk, so it signs nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from dwcp.wire.query import Read, may_be_old
+from dwcp.wire.quorum import quorum
+from dwcp_replica.node.engine.runner import Engine
+from dwcp_replica.node.standing import Standing
+from dwcp_replica.store.store import Store
+
+
+class Readiness:
+    """Create this before the engine runs, so that it sees the log as it was read from disk."""
+
+    def __init__(self, standing: Standing, engine: Engine, store: Store) -> None:
+        self.replay_upto = engine.status.final
+        """The index of the last entry that was final at the start."""
+        self._last_index_at_start = engine.status.last
+        self._standing = standing
+        self._engine = engine
+        self._store = store
+
+    def why_not_voting(self, reached: int) -> str | None:
+        """Why this replica does not vote, or None. It is connected to `reached` other members."""
+        if self._standing.me is None:
+            return self._why_not_a_member()
+        if self._engine.status.mute is not None:
+            return f"mute: {self._engine.status.mute}"
+        status = self._engine.status
+        if len(self._standing.record.members) == 1 and (status.transfer or not status.has_state):
+            return "its state is lost, and there is no other member: restore a backup"
+        if status.transfer is not None:
+            return f"fetching the state at {status.transfer}: {status.transfer_left} parts known"
+        if not status.has_state:
+            return "its state is lost, and no checkpoint to fetch has been shown yet"
+        if self._store.applied_index < self.replay_upto:
+            return f"executing its log again: {self._store.applied_index} of {self.replay_upto}"
+        if self._engine.is_disk_stalled:
+            return "the disk is stalled"
+        needed = quorum(len(self._standing.record.members), self._standing.record.trust) - 1
+        if reached < needed:
+            return f"connected to {reached} other members; a quorum needs {needed} others"
+        return "the disk is full" if self._engine.disk.is_full else None
+
+    def may_read(self, reads: Sequence[Read]) -> bool:
+        """True if this member may answer these reads without the log."""
+        executed = self._store.applied_index - self._store.in_entry
+        # A read must not miss a write that this member has confirmed. Before a restart, the member
+        # may have confirmed any entry of its log, so it must first execute them all. A mute member
+        # may even have lost such entries (engine.md, Reads beside the log).
+        if (
+            self._engine.status.mute is not None
+            or self._store.is_fetching_state
+            or executed < self._last_index_at_start
+        ):
+            return False
+        if self._engine.comparison.divergence is not None:
+            return False
+        # An operation has failed unexpectedly here. If it succeeds elsewhere, this state is wrong.
+        if self._store.failed.state.pending:
+            return False
+        return self._engine.status.shows_newest(executed) or may_be_old(reads)
+
+    def _why_not_a_member(self) -> str:
+        """The status message of a replica that is not a member."""
+        epoch = self._standing.record.epoch
+        if self._standing.was_member:
+            return f"removed: it is not a member of epoch {epoch}, which is not ready yet"
+        return f"a learner: it fetches the state, and is not a member of epoch {epoch} yet"
