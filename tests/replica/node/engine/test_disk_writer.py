@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from dwcp_replica.limits import NodeLimits
-from dwcp_replica.node.engine.pace import DiskPace
+from dwcp_replica.node.engine.disk_writer import DiskPace
 
 REMEMBERED = NodeLimits().syncs_remembered
 
