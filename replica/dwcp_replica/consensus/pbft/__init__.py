@@ -1,12 +1,13 @@
-"""The PBFT driver (Castro and Liskov 1999): three phases, and all members send to all others.
+"""PBFT (Castro and Liskov 1999), one of the two protocols that can order the log.
 
-1. PRE-PREPARE: the primary appends one entry for each batch of requests.
-2. PREPARE: each replica votes for the hash of the entry. A quorum of votes, including the primary's
-   signature, is the first certificate, the prepared certificate.
-3. COMMIT: each replica that has stored the prepared certificate votes again. A quorum of these
-   votes is the second certificate. The entry and everything before it are final: they are executed,
-   answered and never undone.
+PBFT has three phases, and each member sends its votes to all other members:
 
-To replace the primary, a quorum of replicas show their logs. All replicas compute the start of the
-new view from them with `recover`, the same function that is used at the end of an epoch.
+- PRE-PREPARE: the primary signs and sends one log entry for each batch of requests.
+- PREPARE: each backup votes for the hash of the entry. The primary's signature counts as a vote
+  too. A quorum of these votes forms the *prepared certificate*.
+- COMMIT: each replica stores the prepared certificate and votes again. A quorum of these votes
+  makes the entry and all earlier entries *final*. Final entries are executed and never undone.
+
+To replace the primary, a quorum of replicas send signed statements of their logs. From these
+statements, every replica computes the log with which the new view starts (log/recover_rule.py).
 """

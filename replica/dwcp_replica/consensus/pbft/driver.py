@@ -1,4 +1,15 @@
-"""The functions of the PBFT driver, as consensus/driver.py requires them."""
+"""Connects PBFT to the consensus engine.
+
+The engine can run PBFT or Raft. It calls either protocol through a `ProtocolDriver`, a table of
+functions (consensus/driver.py). This module fills in that table for PBFT.
+
+Words used here:
+
+- The *core* holds this replica's consensus state for one *epoch*, which is a period with fixed
+  members and one protocol.
+- An entry is *final* when it is safe to execute and can never be replaced.
+- A member is *convicted* when two contradicting signatures prove that it has lied.
+"""
 
 from __future__ import annotations
 
@@ -48,22 +59,25 @@ def driver() -> ProtocolDriver[PbftCore]:
 
 
 def restored(core: PbftCore) -> None:
-    """Lead the view that others asked for while this replica had no state."""
+    """Resume a view change after this replica has fetched a copy of the store.
+
+    A replica cannot lead without that copy, so other members may be waiting for its NEW-VIEW.
+    """
     view_change.act_on_view_changes(core)
 
 
 def read(core: PbftCore, token: bytes) -> None:
-    """Refuse a ReadIndex, so that the read goes through the log."""
+    """Refuse a Raft-style ReadIndex request. The read must go through the log instead."""
     # A primary may lie, or may have been replaced without knowing it, so its word proves nothing.
     core.out.answer_read(token, None)
 
 
 def hand_over(core: PbftCore, to: int | None = None) -> None:
-    """Ask for the next view, because this primary will stop or another one would be faster.
+    """Give up the lead, because this primary is stopping or another member would be faster.
 
-    Views pass from member to member in a fixed order. To reach `to`, the lead moves on by one
-    member at a time, and only if all members on the way can lead. Otherwise the change would cause
-    further delays.
+    `to` is the preferred successor, if there is one. Members become primary in a fixed order, and
+    each call advances the lead by only one member. If any member on the way to `to` is unable to
+    lead, this primary keeps the lead, because the hand-over would delay clients.
     """
     view = view_change.next_view(core)
     if core.leads and (to is None or _can_pass_lead_to(core, view, to)):
@@ -71,7 +85,7 @@ def hand_over(core: PbftCore, to: int | None = None) -> None:
 
 
 def _can_pass_lead_to(core: PbftCore, view: int, to: int) -> bool:
-    """True if every primary from this view up to `to` answers, signs and has the log."""
+    """True if `to` and each primary before it, starting at `view`, are able to lead."""
     for later in range(view, view + core.n):
         primary = core.record.primary(later)
         if primary == core.me or not _could_lead(core, primary):
@@ -102,9 +116,9 @@ def follow_up(core: PbftCore) -> None:
         replay_early(core)
     if core.mute is None and core.phase.active and core.view.primary in core.evidence.convicted:
         replace_liar(core)
-    # Final entries are about to replace ones for which this replica voted in this view. If it
-    # stayed, it could vote twice at one index and be convicted (engine.md, Proofs that a member
-    # lied).
+    # This replica has voted for entries in this view, but different entries have become final and
+    # will replace them. If the replica stayed in the view, it could vote twice at one index and be
+    # convicted (engine.md, Proofs that a member lied).
     if core.view.is_contradicted:
         core.view.resolve_contradiction()
         if core.phase.active and core.mute is None:
@@ -113,14 +127,17 @@ def follow_up(core: PbftCore) -> None:
 
 
 def replace_liar(core: PbftCore) -> None:
-    """Give up a convicted primary without asking the others. No honest member can be convicted."""
-    # If nearly all members are convicted, changing views at once would never stop.
+    """Leave the view of a convicted primary, without waiting for other members to agree.
+
+    No agreement is needed, because an honest member can never be convicted.
+    """
+    # If nearly all members are convicted, each view change could immediately cause the next one.
     if core.n - len(core.evidence.convicted) > core.f:
         view_change.start(core, view_change.next_view(core), ViewChangeReason.EQUIVOCATION)
 
 
 def replay_early(core: PbftCore) -> None:
-    """Process messages that arrived before their view began here."""
+    """Process the messages that arrived before this replica entered their view."""
     sometimes("messages were kept until their view began")
     # They were stored unverified, so they go through the same checks as new messages.
     for sender, message in core.pbft.backlog.take_messages():

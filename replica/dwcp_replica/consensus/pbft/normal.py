@@ -1,4 +1,19 @@
-"""The normal case of PBFT: propose, prepare, commit. Castro and Liskov 1999, section 4.2."""
+"""The normal case of PBFT: propose, prepare, commit (Castro and Liskov 1999, section 4.2).
+
+This is how members agree on log entries while the primary works. The primary proposes an entry, and
+the backups vote PREPARE. A quorum of PREPAREs forms a *prepared certificate*. Each member that has
+this certificate votes COMMIT. A quorum of COMMITs makes the entry *final*: it is executed and never
+undone.
+
+Words used here:
+
+- An *epoch* is a period with fixed members and one protocol.
+- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
+- A member is *convicted* when two contradicting signatures prove that it has lied.
+- *Catch-up* is how a lagging replica fetches final entries from other members.
+- *Crash trust* is the setting in which members may stop but are assumed never to lie.
+"""
 
 from __future__ import annotations
 
@@ -28,8 +43,9 @@ def propose(core: PbftCore) -> None:
         if batch is None:
             return
         entry = proposals.sign_entry(core, batch)
-        # On disk before it is sent. A primary that forgot the entry in a crash could sign another
-        # one at this index, and the two signatures would convict it (epochs.md, On disk first).
+        # The entry is written to disk before it is sent. If the primary forgot the entry in a
+        # crash, it could sign a different entry at this index and be convicted (epochs.md, On disk
+        # first).
         core.append(entry)
         core.out.broadcast(PrePrepare(entry))
         settle(core)
@@ -39,14 +55,13 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
     """Check a proposal, store it, and vote for it."""
     entry = message.entry
     header = entry.header
-    # Views start at 1 in every epoch, so the view of another epoch says nothing here (epochs.md,
-    # Chain).
+    # Views start at 1 in every epoch, so view numbers of different epochs cannot be compared
+    # (epochs.md, Chain).
     if header.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # A VIEW-CHANGE promises that this replica votes in no lower view. A later vote there could
-    # complete a certificate for an entry that the new view starts without (Castro and Liskov 1999,
-    # §4.4). A proposal of a higher view must wait until its NEW-VIEW has shown where that view
-    # starts.
+    # With a VIEW-CHANGE, this replica promises not to vote in lower views. Such a vote could
+    # certify an entry that is missing from the new view (Castro and Liskov 1999, §4.4). A proposal
+    # for a higher view is kept until the NEW-VIEW shows where that view starts.
     if header.term != core.view.number or not core.phase.active:
         return keep_early(core, sender, message, header.term)
     if sender == core.view.primary:
@@ -55,7 +70,7 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
     # grow forever while no checkpoint becomes stable (Castro and Liskov 1999, §4.2).
     if header.index <= core.certificates.final or header.index > core.high:
         return core.out.refuse(sender, message, "watermark")
-    # Otherwise any member could propose entries, and make the backups split their votes.
+    # Without this check, any member could propose entries and split the votes of the backups.
     if not core.membership.is_valid_header(header):
         return core.out.refuse(sender, message, "signature")
     # The first proposal for an index stays. If a second one could replace it, this replica would
@@ -64,12 +79,14 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
         return None
     if header.index <= core.log.last:
         return None  # a repetition
-    # A vote covers the whole log up to its entry, so this replica cannot vote across a gap
-    # (epochs.md, Chain). The next few proposals are kept in case they have only overtaken one
-    # another. A larger gap is closed by catch-up and by the primary's repetitions.
+    # A vote covers the whole log up to its entry, so this replica cannot vote while an earlier
+    # entry is missing (epochs.md, Chain). The next few proposals are kept, because they may just
+    # have arrived out of order. A larger gap is closed by catch-up, or when the primary repeats its
+    # proposals.
     if header.index > core.log.last + 1:
-        # Only the first copy is kept. Any backup can pass the signed header on with another body,
-        # which would displace the genuine proposal and use up the primary's share of memory.
+        # Only the first copy of a proposal is kept, so its body must be checked now. A lying backup
+        # could forward the signed header with a false body. That copy would block the genuine
+        # proposal, and use up the memory reserved for the primary.
         if batch_digest(entry.body) != header.batch:
             return core.out.refuse(sender, message, "digest")
         if header.index <= core.log.last + 2 * IN_FLIGHT_MAX:
@@ -83,7 +100,7 @@ def on_pre_prepare(core: PbftCore, sender: int, message: PrePrepare) -> None:
 
 
 def process_next_proposal(core: PbftCore, sender: int) -> None:
-    """Process the next proposal if it arrived too early."""
+    """Process the proposal for the next index, if that proposal arrived early and was kept."""
     following = core.pbft.backlog.take_proposal(core.log.last + 1)
     if following is not None:
         sometimes("a proposal came before the one that it extends")
@@ -92,9 +109,9 @@ def process_next_proposal(core: PbftCore, sender: int) -> None:
 
 def accept(core: PbftCore, entry: Entry, logged: LogEntry) -> None:
     """Append a checked proposal to the log and vote for it."""
-    # On disk before the PREPARE is sent. Otherwise this replica could vote for another entry at
-    # this index after a restart, or send a VIEW-CHANGE without an entry that its vote has prepared
-    # (epochs.md, On disk first).
+    # The entry is written to disk before the PREPARE is sent. If this replica forgot the entry in a
+    # crash, it could vote for a different entry at this index. It could also omit a prepared entry
+    # from its VIEW-CHANGE (epochs.md, On disk first).
     core.append(entry, logged)
     if core.mute is None:
         core.out.broadcast(core.vote_prepare(entry.header))
@@ -102,10 +119,14 @@ def accept(core: PbftCore, entry: Entry, logged: LogEntry) -> None:
 
 
 def on_prepare(core: PbftCore, sender: int, message: Prepare) -> None:
-    """Count a PREPARE. The primary sends none, because its signature on the header counts."""
+    """Count a backup's PREPARE.
+
+    The primary sends no PREPARE, because its signature on the header counts as its vote.
+    """
     header = message.header
-    # Otherwise a lying primary would count twice. With four members it could then prepare one entry
-    # with one backup, and a different entry with another (Castro and Liskov 1999, §4.2).
+    # Without this check, a lying primary would have two votes. In a cluster of four, it would need
+    # only one backup for a quorum. It could then prepare two different entries at one index (Castro
+    # and Liskov 1999, §4.2).
     if message.member == core.record.primary(header.term):
         return core.out.refuse(sender, message, "primary-prepares")
     if is_redundant(core, header):
@@ -116,10 +137,7 @@ def on_prepare(core: PbftCore, sender: int, message: Prepare) -> None:
 
 
 def is_redundant(core: PbftCore, header: EntryHeader) -> bool:
-    """True for a vote that a prepared certificate has made unnecessary.
-
-    Its signature need not be checked.
-    """
+    """True if the entry is already prepared, so that further PREPAREs need not be verified."""
     covered = header.epoch == core.record.epoch and header.index <= core.certificates.prepared
     # A vote for a different header is not redundant: the header may prove that the primary lied.
     return covered and core.phase.active and core.log.hash_at(header.index) == header.hash()
@@ -132,11 +150,11 @@ def on_commit(core: PbftCore, sender: int, message: Commit) -> None:
 
 
 def count_vote(core: PbftCore, sender: int, message: Prepare | Commit, votes: VoteSet) -> bool:
-    """Check and count a vote. Returns True if it is new."""
+    """Check and count a vote. Returns True if the vote is valid and new."""
     header = message.header
     is_current = header.term == core.view.number and core.phase.active
-    # Members enter a view at different times, so their votes can overtake the NEW-VIEW. Dropping
-    # these would stall the new view until the votes are repeated.
+    # Members enter a view at different times, so their votes can arrive before the NEW-VIEW.
+    # Dropping those votes would stall the new view until they are repeated.
     if header.epoch == core.record.epoch and not is_current:
         keep_early(core, sender, message, header.term)
         return False
@@ -144,7 +162,7 @@ def count_vote(core: PbftCore, sender: int, message: Prepare | Commit, votes: Vo
 
 
 def settle(core: PbftCore) -> None:
-    """Make certificates from the votes, where there is a quorum."""
+    """Form a certificate from the PREPAREs or COMMITs if they have reached a quorum."""
     check_prepared(core)
     check_final(core)
 
@@ -153,21 +171,23 @@ def check_prepared(core: PbftCore) -> None:
     """Certify the highest entry that has a quorum of PREPAREs, and vote COMMIT."""
     certificate = tally.first_certificate(core)
     if certificate is not None:
-        # Prepared is not final yet. The certificate rules out another entry at this index in this
-        # view, but perhaps only this replica has it, and the next view may never learn of it. The
-        # COMMIT round makes sure that a quorum has it (Castro and Liskov 1999, §4.2 and §4.5.1).
+        # A prepared entry is not final yet. The certificate rules out any other entry at this index
+        # in this view. But this replica may be the only one with the certificate, and the next
+        # primary may never see it. The COMMIT round makes sure that a quorum has the certificate
+        # (Castro and Liskov 1999, §4.2 and §4.5.1).
         core.set_prepared(certificate)
         commit_upto(core, certificate.header.index)
 
 
 def commit_upto(core: PbftCore, index: int) -> None:
-    """Vote COMMIT for all entries of this view that the new prepared certificate covers."""
+    """Vote COMMIT for this view's newly prepared entries, up to `index`."""
     # Entries of earlier views get no COMMIT of their own. They become final with this view's first
     # entry, because votes of different views must not be added up (epochs.md, CERT-ACK).
     first = max(core.certificates.prepared + 1, core.view.start)
     core.certificates.mark_prepared(index)
     if core.certificates.highest_prepared is not None and core.membership.decides("prepare"):
-        # Under Crash trust no leader signs two logs, so the first round decides (epochs.md, Terms).
+        # Under Crash trust, a primary never signs conflicting entries. A prepared entry is
+        # therefore final without a COMMIT round (epochs.md, Terms).
         core.set_final(core.certificates.highest_prepared)
         return
     if core.mute is not None:
@@ -177,20 +197,17 @@ def commit_upto(core: PbftCore, index: int) -> None:
 
 
 def check_final(core: PbftCore) -> None:
-    """Make the highest entry with a quorum of COMMITs final, and all entries before it."""
-    # This replica need not have seen the prepared certificate itself. The COMMITs show that enough
-    # honest members have it for every later quorum of VIEW-CHANGEs or SEALs to include one of them
-    # (Castro and Liskov 1999, §4.5.1).
+    """Find the highest entry with a quorum of COMMITs, and mark the log as final up to there."""
+    # This replica does not need the prepared certificate. The COMMITs prove that a quorum has it.
+    # Any quorum that later starts a view or an epoch therefore includes an honest member with that
+    # certificate (Castro and Liskov 1999, §4.5.1).
     certificate = tally.second_certificate(core)
     if certificate is not None:
         core.set_final(certificate)
 
 
 def keep_early(core: PbftCore, sender: int, message: PeerMessage, term: int) -> None:
-    """Store a message of a later view until that view begins here.
-
-    Drop messages of earlier views.
-    """
+    """Keep a message until this replica enters view `term`. Drop it if that view is over."""
     if term < core.view.number:
         return
     # The message is not verified yet. Without a limit, a liar could fill this replica's memory with

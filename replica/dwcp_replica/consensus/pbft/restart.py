@@ -1,7 +1,8 @@
 """Restores the view of a PBFT replica after a restart.
 
-The replica continues in the view that it had entered, or asks again for the view that it had asked
-for. It never leads a view again in which it has proposed entries (epochs.md, Restart).
+A restarted replica must not contradict the messages that it sent before the restart. If it was
+voting in a view, it continues in that view. If it had sent a VIEW-CHANGE, it goes on waiting for
+the new view. If it had proposed entries as the primary, it gives up the lead (epochs.md, Restart).
 """
 
 from __future__ import annotations
@@ -13,10 +14,11 @@ from dwcp_runtime.wire.peer import ViewCertificate
 
 
 def resume(core: PbftCore, entered: int) -> None:
-    """Restore the view that this replica had entered, or the later one that it had asked for."""
+    """Restore the current view. `entered` is the last view that this replica had entered."""
     core.view.restore(entered)
-    # Others may have counted this VIEW-CHANGE. A vote in the view before it could make an entry
-    # final that the next view starts without (epochs.md, VIEW-CHANGE).
+    # If this replica has asked for a later view, other members may rely on its VIEW-CHANGE. It must
+    # not vote in the old view again. Such a vote could commit an entry that is missing from the new
+    # view (epochs.md, VIEW-CHANGE).
     if core.pbft.changes.mine is not None and core.pbft.changes.mine.view > entered:
         core.view.move_to(core.pbft.changes.mine.view)
         core.leave_view()
@@ -26,26 +28,30 @@ def resume(core: PbftCore, entered: int) -> None:
         if first is not None and first.header.term == entered:
             core.view.restore_start(core.view.election, core.view.start, first.entry)
         elif core.view.first is None and core.log.base.index < core.view.start:
-            # The crash happened after the certificate was stored and before the first entry was. If
-            # the log instead begins at a checkpoint above the view's first entry, this replica has
-            # voted in the view and stays in it: entering it again could make it vote for a
-            # different entry.
+            # The replica crashed while entering the view, before it had stored the view's first
+            # entry. It has not voted in the view yet, so it can safely wait for the NEW-VIEW again.
+            # The check of `log.base` excludes a different case, in which a checkpoint has replaced
+            # the first entry. In that case the replica may already have voted, and entering the
+            # view again could lead to a conflicting vote.
             core.leave_view()
     core.leave_view_behind_log()
 
 
 def begin(core: PbftCore) -> None:
-    """Ask for the next view if this replica was the primary.
+    """At the first timer tick, ask for the next view if this replica was leading the current one.
 
-    This is needed only if the log contains an entry of the view. A proposal is stored before it is
-    sent, so without one this replica has proposed nothing and may lead the view.
+    A primary that had not proposed anything in its view may keep the lead. The log shows whether
+    this is the case, because each proposal is stored before it is sent.
     """
-    # Suspicions are not stored, so a replica that has run in this epoch may have sent one.
+    # Before the restart, this replica may have told other members that it suspects the primary of
+    # having failed. Those members would then expect it to join their view change. Suspicions are
+    # not stored on disk, so assume that one was sent if the replica has been active before.
     if core.view.number > 1 or core.log.last > core.record.start_index:
         core.pbft.doubts.note_suspicion(core.view.number)
     led_before = core.view.primary == core.me and core.log.tip.term == core.view.number
-    # A leader that has forgotten an entry could sign a second one at the same index. In PBFT the
-    # disk already prevents this, but the rule is the same for both protocols (epochs.md, Restart).
-    # The backups join a primary's VIEW-CHANGE at once, so it costs no timeout.
+    # A leader that has forgotten an entry could sign a different entry at the same index. Only a
+    # Raft leader can forget an entry that it has sent, but both protocols use the same rule
+    # (epochs.md, Restart). The view change is quick: when the primary itself sends a VIEW-CHANGE,
+    # the backups join without waiting for a timeout.
     if led_before and core.phase.active and core.mute is None:
         view_change.start(core, core.view.number + 1, ViewChangeReason.RESTARTED)

@@ -1,4 +1,18 @@
-"""The state that only PBFT has: its view change, and messages that came too early."""
+"""The part of a replica's consensus state that is specific to PBFT.
+
+`Core` holds the state that PBFT and Raft have in common. `PbftCore` adds the progress of a view
+change, the messages that arrived too early, and the reasons to replace the primary. The other
+modules of this package apply the protocol's rules to this state.
+
+Words used here:
+
+- An *epoch* is a period with fixed members and one protocol.
+- An entry is *final* when it is safe to execute and can never be replaced.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
+- A view's *election certificate* is a quorum of VIEW-CHANGEs for that view.
+- A replica *suspects* the primary when it believes that the primary has failed. It tells the other
+  members, but goes on voting until a quorum agrees.
+"""
 
 from __future__ import annotations
 
@@ -13,15 +27,16 @@ from dwcp_runtime.wire.peer import AnyElection, NewView, PeerMessage, ViewCertif
 
 
 class ViewChanges:
-    """Who asks for which view, and how far the next view has come (Castro and Liskov 1999, §4.4).
+    """The VIEW-CHANGEs and NEW-VIEWs collected so far (Castro and Liskov 1999, §4.4).
 
     Invariants:
 
-    - `mine` is signed once for each view, and is on disk before it is sent. After a restart the
-      replica repeats the same bytes, and still signs nothing below that view.
-    - `by_member` has one verified VIEW-CHANGE of each member, so a liar counts once however many
-      views it asks for.
-    - `election` and `excluded` belong to the view that this replica asks for.
+    - `mine` is this replica's own VIEW-CHANGE. It is signed once per view, and written to disk
+      before it is sent. After a restart, the replica repeats the same message and still signs
+      nothing in lower views.
+    - `by_member` holds at most one verified VIEW-CHANGE per member. A liar is therefore counted
+      only once, even if it asks for many views.
+    - `election` and `excluded` are reset whenever this replica asks for a view or enters one.
     """
 
     def __init__(self, budget: Budget) -> None:
@@ -30,14 +45,17 @@ class ViewChanges:
         self.postponed: dict[int, ViewChange] = {}
         """The VIEW-CHANGEs whose election certificates are still being fetched."""
         self.timer_ms: int | None = None
-        """Since when a quorum has reached this view or a later one, or None."""
+        """When this replica began to wait for the NEW-VIEW, or None if the timer is off."""
         self.election: ViewCertificate | None = None
-        """As the next primary: the chosen VIEW-CHANGEs, while their entries are being fetched."""
+        """The VIEW-CHANGEs that this replica has chosen as the next primary.
+
+        They are kept here while the replica fetches the entries listed in them.
+        """
         self.elected_ms = 0
         self.excluded: set[int] = set()
-        """The members whose VIEW-CHANGE shows an invalid entry, or one whose body nobody sends."""
+        """The members whose VIEW-CHANGE lists an invalid or unavailable entry."""
         self.new_views: BudgetedDict[int, tuple[NewView, int]] = BudgetedDict(budget)
-        """Each sender's latest NEW-VIEW that cannot be checked yet, with that sender."""
+        """NEW-VIEWs that cannot be checked yet. Only the latest one from each sender is kept."""
 
     def ask_for_view(self, change: ViewChange) -> None:
         """Begin a view change with this replica's own VIEW-CHANGE."""
@@ -49,16 +67,16 @@ class ViewChanges:
         self.mine = change
 
     def add(self, change: ViewChange) -> None:
-        """Count a verified VIEW-CHANGE. It replaces the member's last one."""
+        """Store a verified VIEW-CHANGE in place of the same member's previous one."""
         self.postponed.pop(change.member, None)
         self.by_member[change.member] = change
 
     def postpone(self, change: ViewChange) -> None:
-        """Keep a VIEW-CHANGE until the election certificates that it names have arrived."""
+        """Keep a VIEW-CHANGE until the election certificates needed to verify it arrive."""
         self.postponed[change.member] = change
 
     def start_timer(self, now_ms: int) -> None:
-        """Start to wait for the NEW-VIEW, unless this replica already does."""
+        """Start the timer for the NEW-VIEW, unless the timer is already running."""
         # If each VIEW-CHANGE restarted the timer, a liar could prevent the timeout by asking for
         # higher and higher views.
         if self.timer_ms is None:
@@ -83,8 +101,8 @@ class ViewChanges:
 
     def enter_view(self, view: int) -> None:
         """End the view change. Only VIEW-CHANGEs for later views are kept."""
-        # A member that asks for a later view cannot vote in this one. Its VIEW-CHANGE still counts
-        # towards the f+1 that make this replica join.
+        # A member that has asked for a later view cannot vote in this one, so its request stays
+        # open. If f+1 members ask for later views, this replica joins them.
         self.by_member = {m: change for m, change in self.by_member.items() if change.view > view}
         self._reset()
 
@@ -94,27 +112,28 @@ class ViewChanges:
 
 
 class Backlog:
-    """Messages that have overtaken the proposal or the NEW-VIEW that they follow.
+    """Messages that arrived out of order, and wait for an earlier proposal or for a NEW-VIEW.
 
     Invariants:
 
-    - Nothing here has been counted. Each message is checked again when its turn comes.
-    - A message of a later view counts towards the share of its sender, so a liar can only fill its
-      own. A proposal of the current view counts towards the primary's, and is kept only with the
-      body that the primary has signed.
+    - No message here has had any effect yet. Each is checked again when it is taken out.
+    - Each member has its own memory limit, so a liar cannot crowd out the messages of others. A
+      message for a later view counts towards the limit of its sender.
+    - A proposal for the current view counts towards the limit of the primary. The proposal is kept
+      only if its body matches the header that the primary signed.
     """
 
     def __init__(self, budget: Budget) -> None:
         self._proposals: BudgetedDict[int, Entry] = BudgetedDict(budget)
         self._messages = FutureMessages(budget)
         self.lowest_view: int | None = None
-        """The lowest view among the messages of later views, or None if there are none."""
+        """The lowest view for which a message is waiting, or None if no message is waiting."""
 
     def __len__(self) -> int:
         return len(self._proposals) + len(self._messages)
 
     def keep_proposal(self, primary: int, entry: Entry) -> None:
-        """Keep a proposal of the current view until the entry before it has arrived."""
+        """Keep a proposal of the current view until the preceding entry arrives."""
         index = entry.header.index
         if index not in self._proposals:
             self._proposals.put(index, entry, primary, len(entry.body) + OBJECT_BYTES)
@@ -142,7 +161,7 @@ class Backlog:
 
 
 class StallDetector:
-    """Notices that no entry has become final between two heartbeats. Votes are then repeated."""
+    """Detects when no entry becomes final between two heartbeats, so that votes can be resent."""
 
     def __init__(self, final: int) -> None:
         self._final = final
@@ -154,22 +173,22 @@ class StallDetector:
 
 
 class Doubts:
-    """What this replica holds against the primary (engine.md, Giving up a view)."""
+    """This replica's reasons to suspect the primary (engine.md, Giving up a view)."""
 
     def __init__(self) -> None:
         self.reason: ViewChangeReason | None = None
-        """What is overdue in the current view, or None."""
+        """Why the current primary should be replaced, or None if nothing is overdue."""
         self.late_view = 0
-        """The last view in which something has timed out here, even if it came afterwards."""
+        """The last view in which this replica suspected the primary because of a timeout."""
         self.suspected_view = 0
-        """The last view in which others may have counted this replica's suspicion."""
+        """The last view in which this replica may have announced a suspicion."""
 
     def set_reason(self, reason: ViewChangeReason | None) -> None:
-        """Note what is overdue."""
+        """Set or clear the reason to replace the primary."""
         self.reason = reason
 
     def note_suspicion(self, view: int) -> None:
-        """Note that others may count on this replica to leave this view."""
+        """Note a suspicion. Other members may now expect this replica to join their view change."""
         self.suspected_view = view
         if self.reason is ViewChangeReason.TIMEOUT:
             self.late_view = view
@@ -177,7 +196,7 @@ class Doubts:
 
 @dataclass(frozen=True, slots=True)
 class PbftState:
-    """PBFT's parts."""
+    """All state that is specific to PBFT."""
 
     changes: ViewChanges
     backlog: Backlog
@@ -186,7 +205,7 @@ class PbftState:
 
 
 class PbftCore(Core):
-    """The core of an epoch in which PBFT runs."""
+    """A replica's consensus state for an epoch in which PBFT runs."""
 
     def __init__(self, setup: Setup) -> None:
         super().__init__(setup)
@@ -205,7 +224,7 @@ class PbftCore(Core):
         return NewView(election, first) if isinstance(election, ViewCertificate) and first else None
 
     def view_of(self, member: int) -> int:
-        """The latest view that a member has asked for or says that it is in, or 0."""
+        """The highest view that a member has requested or reported. Returns 0 if none is known."""
         if member == self.me:
             return self.view.number
         change = self.pbft.changes.by_member.get(member)
@@ -213,18 +232,19 @@ class PbftCore(Core):
         return max(change.view if change else 0, status.view if status else 0)
 
     def opposes(self, member: int, leader: int, *, with_echo: bool) -> bool:
-        """Count suspicions of the current view, and the members that have left it."""
+        """True if a member suspects the current primary, or has already given up this view."""
         view = self.view_of(member)
         status = self.peers.statuses.get(member)
         if status is None or status.view != view:
             return view > self.view.number
         if view > self.view.number:
-            # If that view works, its NEW-VIEW is about to arrive, and no VIEW-CHANGE is needed.
+            # If the member is in a later view that works, this replica will soon receive that
+            # view's NEW-VIEW. It then has no need to send a VIEW-CHANGE.
             return not status.active or status.suspect is not None
         return view == self.view.number and super().opposes(member, leader, with_echo=with_echo)
 
     def enter_view(self, election: AnyElection, start: int, first: Entry | None = None) -> None:
-        """Also end the suspicion, which concerned the time before."""
+        """Enter a view, and clear any suspicion that arose before the view began."""
         super().enter_view(election, start, first)
         self._end_suspicion()
 
@@ -233,23 +253,26 @@ class PbftCore(Core):
         self.pbft.doubts.set_reason(None)
 
     def leave_view(self) -> None:
-        """Also end the timer and the suspicion. They belonged to the view that is left."""
+        """Leave the current view, stop the NEW-VIEW timer, and clear any suspicion."""
         super().leave_view()
         self.pbft.changes.stop_timer()
         self._end_suspicion()
 
     def forget_votes(self) -> None:
-        """Also drop the proposals that waited for their turn."""
+        """Drop the collected votes, and the proposals in the backlog."""
         super().forget_votes()
         self.pbft.backlog.forget_proposals()
 
     def set_stable(self, certificate: Certificate) -> None:
-        """Also drop the waiting proposals for indexes that are now final."""
+        """Move to a stable checkpoint, and drop the waiting proposals for final indexes."""
         super().set_stable(certificate)
         self.pbft.backlog.forget_proposals(self.certificates.final)
 
     def protocol_records(self) -> list[Record]:
-        """This replica's last VIEW-CHANGE. Without it, a restart could vote in an earlier view."""
+        """Return the records that a new log file must repeat: this replica's last VIEW-CHANGE.
+
+        Without that record, the replica could vote in an earlier view after a restart.
+        """
         mine = self.pbft.changes.mine
         return [] if mine is None else [ViewChangeRecord(mine)]
 
@@ -259,6 +282,9 @@ class PbftCore(Core):
             self.pbft.changes.restore(record.change)
 
     def end_replay(self) -> None:
-        """Also note how far the log is final, so that the first heartbeat repeats open votes."""
+        """Finish reading the log from disk, and give the stall detector its starting point.
+
+        The first heartbeat can then already detect a stall and resend votes.
+        """
         super().end_replay()
         self.pbft.stalls.observe(self.certificates.final)

@@ -1,12 +1,22 @@
-"""The timers of the PBFT driver: heartbeats, repetitions, and the replacement of a primary.
+"""PBFT's timers: they send heartbeats, resend lost messages, and detect a failed primary.
 
-A timeout makes this replica suspect the primary. It goes on voting until a quorum agrees
-(engine.md, Giving up a view).
+After a timeout, this replica *suspects* the primary. It tells the other members, but goes on voting
+until a quorum shares the suspicion (engine.md, Giving up a view).
 
-Timeouts double with every view change that brought no progress (Castro and Liskov 1999, §4.5.2).
-Two rules of epochs.md keep the members from getting stuck. The timer of a view starts only at its
-NEW-VIEW, or when a quorum has reached this view or a later one. And the last VIEW-CHANGE is
-repeated for as long as the replica waits.
+Timeouts double with every view change that brings no progress (Castro and Liskov 1999, §4.5.2). Two
+rules from epochs.md keep the members from getting stuck:
+
+- A view's timer starts when the NEW-VIEW arrives, or when a quorum has reached at least that view.
+- A replica repeats its last VIEW-CHANGE for as long as it waits for the new view.
+
+Words used here:
+
+- An *epoch* is a period with fixed members and one protocol.
+- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
+- An entry is *final* when it is safe to execute and can never be replaced.
+- A *mute* replica must not vote, for example because it has lost the end of its log.
+- A *status* is an unsigned progress report that each replica sends regularly.
+- A peer's *allowance* is a rate limit on the bytes that the peer can request from this replica.
 """
 
 from __future__ import annotations
@@ -26,24 +36,29 @@ NEW_VIEW_COST_BYTES = 512 * 1024
 
 
 def on_tick(core: PbftCore) -> None:
-    """Do what is due."""
+    """Send a heartbeat if one is due, and check whether the primary has timed out."""
     if core.timers.take_heartbeat(core.now_ms):
         heartbeat(core)
     # A mute replica cannot sign a VIEW-CHANGE (epochs.md, Damaged tail).
     if core.mute is not None:
         return
     doubts = core.pbft.doubts
-    # An outage only delays the start of a suspicion. If it ended one, members with flapping links
-    # might never suspect a dead primary at the same time.
+    # During an outage, this replica cannot hear a quorum, so it starts no new suspicion. But it
+    # keeps an existing suspicion. Otherwise members with flapping links might never suspect a dead
+    # primary at the same time.
     if doubts.reason is not None or not core.outage.is_on:
         doubts.set_reason(overdue(core) if core.phase.active else new_view_overdue(core))
-    # Ticks are frequent. The suspicions of others are counted when they arrive.
+    # Ticks are frequent, so skip this work while this replica suspects nobody. The suspicions of
+    # other members are handled when they arrive.
     if doubts.reason is not None or core.suspicion.suspect_at(core.now_ms) is not None:
         view_change.act_on_suspicions(core)
 
 
 def new_view_overdue(core: PbftCore) -> ViewChangeReason | None:
-    """Why the next primary should be replaced too (Castro and Liskov 1999, §4.5.2), or None."""
+    """Return a reason to replace the next primary if its NEW-VIEW is late, or else None.
+
+    See Castro and Liskov 1999, §4.5.2.
+    """
     timer_ms = core.pbft.changes.timer_ms
     if timer_ms is None or core.now_ms - timer_ms <= patience_ms(core):
         return None
@@ -51,9 +66,12 @@ def new_view_overdue(core: PbftCore) -> ViewChangeReason | None:
 
 
 def skips_primary(core: PbftCore) -> bool:
-    """True if the view has not begun, and its primary is probably down too, as in a lost zone."""
-    # Once all members have had their turn in vain, the network may only be slow. Then each view
-    # gets its whole timeout, which doubles.
+    """True if this replica is waiting for a new primary that seems to be down as well.
+
+    This happens when a whole zone fails, for example. Such a primary gets a shorter timeout.
+    """
+    # If every member has already failed once as primary, the real cause may be a slow network. From
+    # then on each view gets the full timeout, which keeps doubling.
     is_first_turn = core.view.number - core.log.tip.term <= core.n
     return not core.phase.active and is_first_turn and core.is_silent(core.view.primary)
 
@@ -61,15 +79,16 @@ def skips_primary(core: PbftCore) -> bool:
 def patience_ms(core: PbftCore) -> int:
     """How long this replica waits for the primary."""
     wait_ms = core.timers.silent_wait_ms if skips_primary(core) else core.timers.timeout_ms()
-    # The suspicion then reaches the others as the timeout ends, so agreeing on it costs no time.
+    # Suspect the primary one network delay early. The suspicion then reaches the other members just
+    # when the full timeout ends, so agreeing on it takes no extra time.
     return wait_ms - min(core.timers.one_way_ms, wait_ms // 2)
 
 
 def overdue(core: PbftCore) -> ViewChangeReason | None:
     """Why the current primary should be replaced, or None if it is working."""
     primary = core.view.primary
-    # A first primary that did not even seal the last epoch is probably down. Waiting a full timeout
-    # for it would lengthen the pause that clients see in a switch.
+    # If the epoch's first primary took no part in ending the previous epoch, it is probably down.
+    # Waiting a full timeout for it would make clients wait longer for the new epoch.
     if (
         core.peers.is_leader_missing
         and core.view.number == 1
@@ -78,23 +97,25 @@ def overdue(core: PbftCore) -> ViewChangeReason | None:
         sometimes("the first primary of an epoch was replaced because it had not sealed the last")
         return ViewChangeReason.SILENT
     too_old_ms = core.now_ms - patience_ms(core)
-    # Requests that waited under the old primary must not count against the new one, or each new
-    # view would be given up at once.
+    # The new primary must not be blamed for the time that requests waited under the old primary.
+    # Otherwise each new view would be given up at once.
     if core.timers.view_since_ms >= too_old_ms:
         return None  # this primary has not had enough time since its view began
     is_stalled = core.log.last > core.certificates.final and core.timers.progress_ms < too_old_ms
     if primary == core.me:
-        # If most backups refuse its entry, too few of them have a reason of their own.
+        # A primary suspects itself if its entries do not become final. Backups that have refused an
+        # entry are not waiting for it, so too few of them might time out.
         return ViewChangeReason.TIMEOUT if is_stalled else None
     if core.peers.heard_ms.get(primary, 0) > core.now_ms:
         return None  # this replica has just started, and the primary has not connected to it yet
-    # A primary can send heartbeats and serve other clients while it ignores one (Castro and Liskov
-    # 1999, §4.4).
+    # Requests are timed because a primary can send heartbeats and serve most clients while it
+    # ignores one client (Castro and Liskov 1999, §4.4).
     oldest = core.pool.oldest_ms()
     if oldest is not None and oldest < too_old_ms:
         return ViewChangeReason.TIMEOUT
-    # A lying primary can send an entry to too few members, so that it never becomes final. No
-    # request need be waiting here: the entry may be empty, or its client may know only the primary.
+    # A lying primary can send an entry to so few members that the entry never becomes final. The
+    # request timer above may miss this: the entry may be empty, or the client may have sent its
+    # request only to the primary.
     if is_stalled:
         return ViewChangeReason.TIMEOUT
     # No client waits for a SWITCH or a compaction, so the request timer does not cover them.
@@ -134,15 +155,16 @@ def heartbeat(core: PbftCore) -> None:
     if core.mute is not None:
         return
     if not core.phase.active:
-        # The timer of the next view starts only with a quorum of VIEW-CHANGEs. If one of them was
-        # lost and never repeated, all members could wait forever (epochs.md, Liveness).
+        # The timer of the next view starts only after a quorum of VIEW-CHANGEs has arrived. If a
+        # lost VIEW-CHANGE were never repeated, all members could wait forever (epochs.md,
+        # Liveness).
         if core.pbft.changes.mine is not None:
             core.out.broadcast(core.pbft.changes.mine)
         view_change.lead(core)
         view_change.take_new_view(core)
         return
-    # With f members silent, a quorum needs every other vote. One lost message would then cost a
-    # view change.
+    # If f members are silent, a quorum may need the votes of all remaining members. Without
+    # resending, one lost vote would then cause a view change.
     is_stalled = core.pbft.stalls.observe(core.certificates.final)
     if is_stalled and core.log.last > core.certificates.final:
         resend_votes(core)
@@ -154,18 +176,15 @@ def heartbeat(core: PbftCore) -> None:
 
 
 def resend_votes(core: PbftCore) -> None:
-    """Repeat this replica's proposals and votes for entries that are not final.
-
-    The bytes are the same.
-    """
+    """Resend this replica's proposals and votes, unchanged, for entries that are not final yet."""
     for logged in core.log.after(max(core.certificates.final, core.view.start - 1)):
         header = logged.header
-        # A vote for an inherited entry would be a vote in a view that this replica has left.
+        # Skip entries of earlier views. This replica must not vote in a view that it has left.
         if header.term != core.view.number:
             continue
         if core.view.primary == core.me:
-            # A backup that lacks the first entry has not entered the view, and needs its
-            # certificate too.
+            # A backup that lacks the view's first entry has not entered the view. It needs the
+            # whole NEW-VIEW, which contains that entry.
             if header.index == core.view.start and core.new_view is not None:
                 core.out.broadcast(core.new_view)
             else:
@@ -179,7 +198,10 @@ def resend_votes(core: PbftCore) -> None:
 
 
 def resend_proposal(core: PbftCore, proposal: PrePrepare) -> None:
-    """Repeat a proposal to the backups that lack it although nothing is on its way to them."""
+    """Resend a proposal to the backups that lack it.
+
+    A backup is skipped while a large message to it is in transit, since that may be the proposal.
+    """
     index = proposal.entry.header.index
     voters = core.certificates.prepares.votes.get(index, {})
     for member in sorted(set(range(core.n)) - {core.me, *voters}):
@@ -196,14 +218,15 @@ def prepared_covers(core: PbftCore, header: EntryHeader) -> bool:
 
 
 def on_status(core: PbftCore, sender: int, message: Status) -> None:
-    """Remember the status of another replica, and send it the NEW-VIEW if it has missed it."""
+    """Store another replica's status. If that replica has missed the NEW-VIEW, resend it."""
     core.peers.note_status(sender, message)
     if not core.phase.active:
         view_change.await_new_view(core)
     if message.suspect is not None or message.view > core.view.number:
         view_change.act_on_suspicions(core)
     if message.mute and sender == core.view.primary:
-        # A mute primary sends heartbeats but cannot propose. They must not keep it in the lead.
+        # A mute primary sends heartbeats but cannot propose entries. Treat it as silent, so that it
+        # is replaced.
         core.peers.hear(sender, core.timers.view_since_ms)
     view = core.view.number
     behind = message.view < view or (message.view == view and not message.active)

@@ -1,14 +1,31 @@
 """Replaces the primary: VIEW-CHANGE and NEW-VIEW (Castro and Liskov 1999, section 4.4).
 
-A replica that gives up a view signs a statement of its log, a VIEW-CHANGE, and stores it before
-sending it. Afterwards it signs nothing below the view that it asks for. The VIEW-CHANGEs of a
-quorum for the same view are its election certificate. Everybody computes the start of the view from
-them (epochs.md, Recover), so a lying primary cannot choose the start. The view's first entry is
-empty. When it is final, so are all entries before it.
+To give up a view, a replica signs a VIEW-CHANGE, which lists the entries in its log. It stores the
+message before sending it. From then on, it signs nothing in views below the requested one.
 
-    in view v --q suspect, proof of a lie, primary resigns, f+1 ask--> asks for v' > v
-    asks for v' --q VIEW-CHANGEs for v' (its primary: NEW-VIEW)--> in view v'
-    asks for v' --q suspect, because no NEW-VIEW has come--> asks for v'+1
+A quorum of VIEW-CHANGEs for the same view forms that view's *election certificate*. From this
+certificate, the function `recover` computes the view's *start*: the log that the view continues
+(epochs.md, Recover). Every replica does this computation, so a lying primary cannot choose the
+start. The new primary then appends an empty entry. When that entry becomes final, all earlier
+entries become final too.
+
+After a timeout, a replica only tells the others that it *suspects* the primary. It gives up the
+view in these cases:
+
+- A quorum suspects the primary. This includes a new primary whose NEW-VIEW does not arrive.
+- The primary is convicted, or sends a VIEW-CHANGE itself.
+- f+1 members ask for later views.
+
+Words used here:
+
+- An entry is *final* when it is safe to execute and can never be replaced.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
+- A member is *convicted* when two contradicting signatures prove that it has lied.
+- A *mute* replica must not vote, for example because it has lost the end of its log.
+- *Catch-up* is how a lagging replica fetches final entries from other members.
+- An *epoch* is a period with fixed members and one protocol.
+- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
+  statement is its *SEAL*.
 """
 
 from __future__ import annotations
@@ -52,7 +69,7 @@ from dwcp_runtime.wire.peer import Bodies, Elections, NewView, ViewCertificate, 
 
 
 class NoStart(Enum):
-    """Why an election certificate gives no start of a view."""
+    """The reasons why a view's start cannot be computed from an election certificate."""
 
     WAITING = "a certificate that it names is being fetched"
     INVALID = "it does not hold"
@@ -60,25 +77,27 @@ class NoStart(Enum):
 
 def start(core: PbftCore, view: int, reason: ViewChangeReason) -> None:
     """Give up the current view and ask for `view`."""
-    # A mute replica may have lost a prepared certificate, so its VIEW-CHANGE could hide a final
-    # entry (epochs.md, Damaged tail). After the SEAL, only the slot decides how the log continues.
+    # A mute replica may have lost a prepared certificate, so its VIEW-CHANGE could omit a final
+    # entry (epochs.md, Damaged tail). A sealed epoch has no further views: its members are agreeing
+    # on the next epoch instead.
     if core.mute is not None or core.phase.halted is not None or core.phase.sealed:
         return
     if not core.phase.active:
         sometimes("a view was given up before it had begun")
-    # Only a timeout suggests that the network may be slower than expected (Castro and Liskov 1999,
-    # §4.5.2). A hand-over, a proven lie or a skipped view gives the next primary no more time.
+    # Only a timeout suggests that the network is slower than expected, so only then does the next
+    # primary get more time (Castro and Liskov 1999, §4.5.2). The timeout stays the same after a
+    # hand-over, a proven lie or a skipped view.
     has_fallen_silent = reason is ViewChangeReason.SILENT and core.phase.active
     if reason is ViewChangeReason.TIMEOUT or has_fallen_silent:
         core.timers.count_attempt()
-    # Stop voting first. The VIEW-CHANGE must show everything that this replica ever votes for in
-    # lower views, or an entry could become final there that the new view lacks (Castro and Liskov
-    # 1999, §4.4).
+    # Stop voting before the VIEW-CHANGE is built. The message must reflect all of this replica's
+    # votes in lower views. A later vote could finalize an entry that is missing from the new view
+    # (Castro and Liskov 1999, §4.4).
     core.move_to_view(view)
     change = my_change(core)
     core.pbft.changes.ask_for_view(change)
-    # Otherwise this replica could vote in the old view again after a restart, while others count
-    # its VIEW-CHANGE (epochs.md, On disk first).
+    # Store the VIEW-CHANGE before sending it. Otherwise this replica could vote in the old view
+    # again after a restart, while others rely on its promise not to (epochs.md, On disk first).
     core.out.persist(ViewChangeRecord(change))
     core.out.broadcast(change)
     core.out.emit(ViewChangeStarted(view, reason))
@@ -99,11 +118,11 @@ def next_view(core: PbftCore) -> int:
 def my_change(core: PbftCore) -> ViewChange:
     """Create and sign this replica's VIEW-CHANGE. There is only one for each view."""
     low = core.checkpoints.low
-    # Only headers are shown, and only above the stable checkpoint, which proves everything before
-    # it. This keeps the message small (Castro and Liskov 1999, §4.4).
+    # To keep the message small, it contains only the headers after the stable checkpoint. The
+    # checkpoint itself proves all earlier entries (Castro and Liskov 1999, §4.4).
     log = tuple(logged.header for logged in core.log.after(low))
-    # A lying primary can sign a second chain of the same length. Without the certificate, `recover`
-    # could choose that one instead of the chain with the final entry (epochs.md, Recover).
+    # A lying primary can sign two different logs of the same length. The prepared certificate tells
+    # `recover` which of the two may contain final entries (epochs.md, Recover).
     prepared, branch = shown_certificate(core, low)
     base_term = core.checkpoints.stable_point.term if core.checkpoints.stable_point else 0
     refs = {
@@ -126,7 +145,7 @@ def my_change(core: PbftCore) -> ViewChange:
 
 
 def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
-    """Check a VIEW-CHANGE, keep each member's latest one, and act on it."""
+    """Check a VIEW-CHANGE and act on it. Only the latest one from each member is kept."""
     if message.view < core.view.number or (message.view == core.view.number and core.phase.active):
         return  # the sender gets the NEW-VIEW after its next status message
     # Anybody can replay a member's old VIEW-CHANGE. If that replaced the newer one, a liar could
@@ -134,23 +153,26 @@ def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
     previous = core.pbft.changes.by_member.get(message.member)
     if previous is not None and previous.view >= message.view:
         return
-    # Verify before counting. Otherwise one liar could ask in the names of f+1 members and depose
-    # any primary, or show an invented log that wins in `recover` (Castro and Liskov 1999, §4.4).
+    # Verify the message before counting it. Otherwise one liar could forge the VIEW-CHANGEs of f+1
+    # members and depose any primary. It could also make `recover` choose an invented log (Castro
+    # and Liskov 1999, §4.4).
     try:
         statement(core.membership, message, core.elections.verified)
     except InvalidError as invalid:
         core.out.refuse(sender, message, str(invalid))
         return
     except MissingElectionsError as missing:
-        # It does not count yet: its log may contain a view that never had a quorum (epochs.md, EC).
+        # The message cannot be counted until the missing certificates arrive. Its log may contain
+        # entries of a view that never had a quorum (epochs.md, EC).
         core.pbft.changes.postpone(message)
         election_store.ask(core, sender, missing)
         return
     core.pbft.changes.add(message)
     if core.phase.active and message.member == core.view.primary:
-        # The primary will propose nothing more, so waiting for a timeout would gain nothing
-        # (epochs.md, Restart). Move on by one view only, even if it asks for more. A lying primary
-        # could name a different view to each member, and none of these views would get a quorum.
+        # The primary has resigned, so there is no point in waiting for a timeout (epochs.md,
+        # Restart). Advance only to the next view, even if the primary asks for a higher one. A
+        # lying primary could name a different view to each member, and none of those views would
+        # get a quorum.
         sometimes("a primary gave up its own view")
         start(core, next_view(core), ViewChangeReason.RESIGNED)
         return
@@ -159,7 +181,7 @@ def on_view_change(core: PbftCore, sender: int, message: ViewChange) -> None:
 
 
 def act_on_suspicions(core: PbftCore) -> None:
-    """Suspect the primary if there is a reason, and give up the view if a quorum does."""
+    """Update this replica's suspicion, and give up the view if a quorum suspects the primary."""
     if core.mute is not None:
         return
     has_reason = core.pbft.doubts.reason is not None or owes_support(core)
@@ -169,16 +191,17 @@ def act_on_suspicions(core: PbftCore) -> None:
         return
     core.pbft.doubts.note_suspicion(core.view.number)
     if suspicion.is_given_up(core, core.view.primary):
-        # An honest member has reached the view that f+1 members name.
+        # f+1 members report `views[core.f]` or a higher view, and at least one of them is honest.
         views = sorted(map(core.view_of, range(core.n)), reverse=True)
         start(core, max(next_view(core), views[core.f]), own_reason(core))
 
 
 def owes_support(core: PbftCore) -> bool:
-    """True if a member has left the view, and may have counted on this replica's suspicion.
+    """True if another member may have left this view because of this replica's earlier suspicion.
 
-    That member cannot come back. f+1 honest members of its quorum owe it their support, so all
-    others follow it.
+    That member cannot return to the view, and must not be left alone. It had seen a quorum of
+    suspicions, of which at least f+1 came from honest members. Those members now renew their
+    suspicions, which is enough to make all other members leave the view too.
     """
     if core.pbft.doubts.suspected_view != core.view.number:
         return False
@@ -186,14 +209,15 @@ def owes_support(core: PbftCore) -> bool:
 
 
 def own_reason(core: PbftCore) -> ViewChangeReason:
-    """Why this replica gives up the view together with others, by its own observation."""
+    """Return this replica's own reason to give up the view, or `JOINED` if it has none."""
     if core.suspicion.is_judged_at(core.now_ms):
         return ViewChangeReason.SLOW
     doubts = core.pbft.doubts
     if doubts.reason is not None:
         return doubts.reason
-    # What was overdue may arrive while the suspicions are on their way. The timeout was still too
-    # short, and must double. Otherwise every further view could end in the same way.
+    # An overdue message may arrive after this replica has announced its suspicion. The timeout was
+    # too short nonetheless, and returning `TIMEOUT` doubles it. Otherwise every further view could
+    # fail in the same way.
     has_worked = core.phase.active and core.certificates.final >= core.view.start
     if doubts.late_view == core.view.number and not has_worked:
         return ViewChangeReason.TIMEOUT
@@ -202,16 +226,17 @@ def own_reason(core: PbftCore) -> ViewChangeReason:
 
 def await_new_view(core: PbftCore) -> None:
     """Start the timer for the NEW-VIEW once a quorum has reached this view or a later one."""
-    # Before that, the primary cannot start its view (Castro and Liskov 1999, §4.5.2). Members that
-    # have entered it or gone on count too. They will never ask for it again, and the rest would
-    # wait for them forever (epochs.md, Liveness).
+    # The primary cannot start its view without a quorum, so an earlier timer would be unfair
+    # (Castro and Liskov 1999, §4.5.2). The count includes members that have already entered or
+    # passed the view. Those members will never ask for the view again, so waiting for their
+    # VIEW-CHANGEs could take forever (epochs.md, Liveness).
     reached = sum(core.view_of(member) >= core.view.number for member in range(core.n))
     if reached >= core.q:
         core.pbft.changes.start_timer(core.now_ms)
 
 
 def act_on_view_changes(core: PbftCore) -> None:
-    """Join others in a later view, start the timer, or lead, if the VIEW-CHANGEs allow it."""
+    """Act on the collected VIEW-CHANGEs: join a later view, start the timer, or begin to lead."""
     wanted = sorted(
         (
             c.view
@@ -220,10 +245,10 @@ def act_on_view_changes(core: PbftCore) -> None:
         ),
         reverse=True,
     )
-    # Of f+1 members one is honest, so liars alone cannot force a view change. Joining without
-    # waiting for a timeout keeps this replica from falling behind (Castro and Liskov 1999, §4.5.2).
-    # It joins the highest view that f+1 members have reached: a higher one may be a liar's
-    # invention.
+    # Any f+1 members include an honest member, so liars alone cannot force a view change. This
+    # replica joins them without waiting for a timeout, so that it does not fall behind (Castro and
+    # Liskov 1999, §4.5.2). It chooses the highest view that f+1 members have reached, because any
+    # higher view may be a liar's invention.
     if len(wanted) > core.f:
         start(core, wanted[core.f], own_reason(core))
         return
@@ -241,9 +266,9 @@ def act_on_view_changes(core: PbftCore) -> None:
 
 def elect(core: PbftCore, changes: list[ViewChange]) -> None:
     """As the new primary, form the election certificate and start to lead."""
-    # Any quorum is safe: for each final entry, it includes an honest member that has a certificate
-    # covering it (Castro and Liskov 1999, §4.5.1). The primary always includes its own VIEW-CHANGE,
-    # whose entries it already has.
+    # Any quorum is safe. For each final entry, at least one honest member of the quorum holds a
+    # certificate (Castro and Liskov 1999, §4.5.1). The primary always includes its own VIEW-CHANGE,
+    # because it does not have to fetch those entries.
     usable = sorted(
         (c for c in changes if c.member not in core.pbft.changes.excluded),
         key=lambda c: c.member != core.me,
@@ -251,7 +276,8 @@ def elect(core: PbftCore, changes: list[ViewChange]) -> None:
     if len(usable) < core.q or usable[0].member != core.me or core.mute is not None:
         return
     if not core.execution.has_state:
-        # Without the state it cannot recognize repeated requests. The timer will pass the lead on.
+        # This replica is still fetching a copy of the store, so it cannot recognize repeated
+        # requests. If that takes too long, the view times out and the next member leads.
         return
     chosen = sorted(usable[: core.q], key=lambda c: c.member)
     core.pbft.changes.elect(
@@ -261,10 +287,10 @@ def elect(core: PbftCore, changes: list[ViewChange]) -> None:
 
 
 def lead(core: PbftCore) -> None:
-    """Start this replica's view once all entries that it starts from are here."""
+    """As the new primary, begin the view as soon as all entries of its start are available."""
     election = core.pbft.changes.election
-    # If catch-up has brought entries of this view or a later one, it is too late to start the view:
-    # terms never go down along the log.
+    # If catch-up has brought entries of this view or a later one, it is too late to start the view.
+    # An entry's `term` is its view number, and these numbers never decrease along the log.
     overtaken = core.log.tip.term >= core.view.number
     if election is None or election.view != core.view.number or core.phase.active or overtaken:
         core.pbft.changes.drop_election()
@@ -281,19 +307,20 @@ def lead(core: PbftCore) -> None:
             adoption.ask_bodies(core, core.me, headers)
             waited_ms = core.now_ms - core.pbft.changes.elected_ms
             if headers and waited_ms > (core.timers.timeout_ms() + core.timers.transfer_ms) // 2:
-                # A liar can show a header and withhold its body, which would block every view. An
-                # honest member would have sent it by now. The other half of the timeout is left
-                # for starting the view from other VIEW-CHANGEs.
+                # A liar can list a header and withhold the body, which would block every view. An
+                # honest member would have sent the body within half the timeout. Use the remaining
+                # half to start the view from other VIEW-CHANGEs.
                 exclude_changes_with(core, headers[0])
         case adoption.Adopted() as adopted:
             core.pbft.changes.drop_election()
-            # The first entry is signed on top of the new log, so the log changes before `enter`.
-            # This replica's VIEW-CHANGE is on disk, and shows that it has left the old view.
+            # The first entry must extend the new log, so the log is replaced here instead of in
+            # `enter`. This is safe in a crash: the VIEW-CHANGE on disk already shows that this
+            # replica has left the old view.
             save_election(core, election, branch.tip)
             adopted.apply(core)
             # Only entries of the current view get certificates. Without this empty entry, the
-            # inherited ones could not become final until a client writes (epochs.md, Prepared
-            # certificate).
+            # entries of earlier views could not become final until a client writes (epochs.md,
+            # Prepared certificate).
             first = proposals.sign_entry(core, proposals.batch_of(core))
             enter(
                 core, NewView(election, first), LogEntry.of(first), branch.tip, adoption.Adopted()
@@ -333,7 +360,7 @@ def verified_start(core: PbftCore, sender: int, election: ViewCertificate) -> Lo
 
 
 def on_new_view(core: PbftCore, sender: int, message: NewView) -> None:
-    """Check a NEW-VIEW, fetch what it needs, and enter the view."""
+    """Check a NEW-VIEW, fetch any missing certificates and entries, and enter the view."""
     view = message.election.view
     header = message.first.header
     # An old NEW-VIEW stays valid forever, and anybody can replay it. Going back to its view would
@@ -342,19 +369,20 @@ def on_new_view(core: PbftCore, sender: int, message: NewView) -> None:
         return
     if core.record.primary(view) == core.me:
         return  # a primary starts its own view itself
-    # Any member may pass a NEW-VIEW on, and anybody can collect a quorum of VIEW-CHANGEs. Only the
-    # signature on the first entry shows that the view's primary has started it.
+    # Any member can collect a quorum of VIEW-CHANGEs or forward a NEW-VIEW. Only the signature on
+    # the first entry proves that the primary has really started the view.
     if header.term != view or not core.membership.is_valid_header(header):
         core.out.refuse(sender, message, "header-signature")
         return
-    # A view is entered once. A lying primary can start it twice, from two different quorums, and
-    # this replica would then vote on two chains in one view. The second start is only useful as
-    # evidence (epochs.md, Equivocation proof).
+    # Never enter a view twice. A lying primary can build two NEW-VIEWs from different quorums, and
+    # this replica would then vote on two different logs in one view. The second NEW-VIEW is only
+    # useful as evidence of the lie (epochs.md, Equivocation proof).
     if view == core.view.number and core.phase.active:
         evidence.check_header(core, header)
         return
-    # The primary's signature covers only the first entry, so a backup can attach a false
-    # certificate to it. Kept under the primary's name, that would push out the genuine NEW-VIEW.
+    # The primary's signature covers only the first entry, so a lying backup can forward that entry
+    # with a false certificate. NEW-VIEWs are therefore stored per sender. If they were stored per
+    # primary, the false message would replace the genuine one.
     if core.pbft.changes.new_views.put(sender, (message, sender), sender, size_of(message)):
         take_new_view(core)
     else:
@@ -362,20 +390,22 @@ def on_new_view(core: PbftCore, sender: int, message: NewView) -> None:
 
 
 def take_new_view(core: PbftCore) -> None:
-    """Enter a waiting view if everything that it needs is here. The lowest view comes first.
+    """Try to enter the views of the stored NEW-VIEWs, starting with the lowest view.
 
-    One NEW-VIEW is kept for each sender, so a liar can only push out its own.
+    One NEW-VIEW is stored per sender, so a liar cannot displace another member's message.
     """
     newest_first = reversed(core.pbft.changes.new_views.values())
     incomplete: list[NewView] = []
     for message, sender in sorted(newest_first, key=lambda pending: pending[0].election.view):
         view = message.election.view
-        # Checked again, because this replica may have asked for a later view while the NEW-VIEW
-        # waited.
+        # Check the view again. This replica may have asked for a later view since it stored the
+        # NEW-VIEW.
         if overtaken(core, view):
             core.pbft.changes.new_views.pop(sender)
         elif message in incomplete:
-            continue  # only its latest sender is asked, because all would send the same megabytes
+            # Several members have sent this NEW-VIEW. Ask only the latest sender for the missing
+            # data, which can be several megabytes.
+            continue
         elif try_new_view(core, message, sender):
             incomplete.append(message)
         else:
@@ -383,7 +413,7 @@ def take_new_view(core: PbftCore) -> None:
 
 
 def overtaken(core: PbftCore, view: int) -> bool:
-    """True if a view is over: this replica or its log is already in a later one."""
+    """True if this replica has already entered `view`, has moved beyond it, or has halted."""
     entered = view == core.view.number and core.phase.active
     return (
         entered or view < max(core.view.number, core.log.tip.term) or core.phase.halted is not None
@@ -392,15 +422,15 @@ def overtaken(core: PbftCore, view: int) -> bool:
 
 def try_new_view(core: PbftCore, message: NewView, sender: int) -> bool:
     """Enter a view, or ask for what is missing. Returns False if the NEW-VIEW is invalid."""
-    # Each backup computes the start itself. If it took the primary's word, a lying primary could
-    # start the view without a final entry (Castro and Liskov 1999, §4.4).
+    # Each backup computes the start itself. Otherwise a lying primary could drop a final entry from
+    # the new view (Castro and Liskov 1999, §4.4).
     branch = verified_start(core, sender, message.election)
     if isinstance(branch, NoStart):
         return branch is NoStart.WAITING
     if evidence.check_header(core, message.first.header):
         return False
-    # A valid certificate is not enough: the primary must also continue from the start that it
-    # yields.
+    # A valid certificate is not enough. The primary's first entry must also come directly after the
+    # computed start.
     entry_or_reason = first_entry(branch, message.first)
     if isinstance(entry_or_reason, str):
         core.out.refuse(sender, message, entry_or_reason)
@@ -422,14 +452,18 @@ def try_new_view(core: PbftCore, message: NewView, sender: int) -> bool:
 
 
 def first_entry(branch: LogBranch, first: Entry) -> LogEntry | str:
-    """Check the new view's first entry. Returns it, or a word that says what is wrong."""
+    """Check the new view's first entry. Returns the decoded entry, or the reason to refuse it."""
     return proposals.first_entry(branch.tip, first)
 
 
 def save_election(core: PbftCore, election: ViewCertificate, start: Point) -> None:
-    """Store a view's certificate and those of the views that it inherits, before their entries."""
-    # Later VIEW-CHANGEs and SEALs of this replica show these entries, and are invalid unless it can
-    # send the certificates, also after a restart (epochs.md, EC).
+    """Store the election certificates of this view and of the earlier views in its log.
+
+    Call this before storing the entries of those views.
+    """
+    # This replica will list those entries in its later VIEW-CHANGEs and SEALs. Receivers need the
+    # certificates to verify such messages, so the certificates must survive a restart (epochs.md,
+    # EC).
     election_store.remember(core, election, start)
     election_store.save(core, election.digest())
 
@@ -437,9 +471,9 @@ def save_election(core: PbftCore, election: ViewCertificate, start: Point) -> No
 def enter(
     core: PbftCore, message: NewView, first: LogEntry, start: Point, adopted: adoption.Adopted
 ) -> None:
-    """Take part in a view: make the log end at the view's start, and append its first entry.
+    """Enter a view: adopt the view's start as this replica's log, and append the first entry.
 
-    If the log begins at a checkpoint of this view, the first entry is older and is not appended.
+    The first entry is not appended if the log begins at a checkpoint that already covers it.
     """
     view = message.election.view
     core.enter_view(message.election, first.header.index, message.first)
@@ -449,9 +483,10 @@ def enter(
     save_election(core, message.election, start)
     lies_below = first.header.index <= core.log.base.index
     shown = message.first if lies_below else None
-    # On disk before any entry is replaced, because a crash can cut a write after any record. This
-    # replica may have sent no VIEW-CHANGE. It would then restart in the old view with other entries
-    # than it has voted for, vote for them too, and be convicted (epochs.md, On disk first).
+    # Store the new view number before replacing any entry, because a crash can interrupt the write
+    # halfway. If this replica has sent no VIEW-CHANGE, nothing else on disk shows that it has left
+    # the old view. It would restart in the old view with the new entries, vote a second time at the
+    # same indexes, and be convicted (epochs.md, On disk first).
     core.out.persist(EnteredRecord(view, message.election.digest(), shown))
     adopted.apply(core)
     if not lies_below and core.log.hash_at(core.view.start) != first.hash:
@@ -464,7 +499,8 @@ def enter(
     else:
         if core.mute is None and not lies_below:
             core.out.broadcast(core.vote_prepare(first.header))
-        # This replica goes on timing its waiting requests, so the new primary must get them.
+        # This replica will blame the new primary if waiting requests time out, so make sure that
+        # the primary has those requests.
         peers.forward_waiting(core)
     normal.settle(core)
 
@@ -473,7 +509,7 @@ def enter(
 
 
 def on_elections(core: PbftCore, sender: int, message: Elections) -> None:
-    """Process requested election certificates, and continue with whatever needs them."""
+    """Store fetched election certificates, and retry the messages that were waiting for them."""
     if not election_store.on_elections(core, sender, message):
         return  # nothing new, so the next heartbeat asks again
     for member in sorted(core.pbft.changes.postponed):
@@ -482,7 +518,7 @@ def on_elections(core: PbftCore, sender: int, message: Elections) -> None:
 
 
 def on_bodies(core: PbftCore, sender: int, message: Bodies) -> None:
-    """Process requested bodies, and continue with the view that needs them."""
+    """Store fetched entry bodies, and resume the view change that was waiting for them."""
     if adoption.take_bodies(core, sender, message):
         lead(core)
         take_new_view(core)
