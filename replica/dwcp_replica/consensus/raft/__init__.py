@@ -1,26 +1,32 @@
-"""The Raft driver (Ongaro 2014). Votes are signed, so it is also safe if some members lie.
+"""Raft (Ongaro 2014), extended with signed votes so that it stays safe if some members lie.
 
-Each term belongs to one member, `EpochRecord.primary(term)`, like a view in PBFT. A member is a
-candidate only in its own terms. The term of a header therefore tells who must have signed it, and
-votes are never split between candidates.
+Raft is one of the two protocols that can order the log. The other is PBFT.
 
-    follower --no leader for a random time--> asks (pre-vote) --a quorum would vote--> candidate
-    candidate --a quorum of identical VOTEs: the election certificate, EC--> leader
-    leader, candidate --a higher term, no answers from a quorum, or a restart--> follower
+Each term belongs to one member, `EpochRecord.primary(term)`, like a view in PBFT. A member can be a
+candidate only in its own terms. An entry's term therefore shows who must have signed the entry, and
+votes are never split between candidates. Roles change as follows:
 
-A vote names the candidate's last entry. The new leader appends one empty entry exactly there, and
-sends it with the EC. Followers replace their log up to this entry in one step, so a log never ends
-in the middle of such a change.
+- A follower that hears no leader for a random time asks whether it would be elected (pre-vote). If
+  a quorum agrees, the follower becomes a candidate.
+- A candidate becomes the leader when it has a quorum of matching votes. These votes form the
+  *election certificate*.
+- A member becomes a follower again when it moves to a higher term or restarts. A leader also steps
+  down if no quorum answers it.
 
-Followers acknowledge each entry to the leader only. A quorum of acks is the first certificate, the
-prepared certificate. Under Crash trust the entry is then committed, and there is no second round.
-Under Byzantine trust the leader sends the prepared certificate to the followers. A quorum of
-cert-acks is the second certificate and makes the entry final.
+Each vote identifies the candidate's last entry. The new leader appends an empty entry directly
+after that entry, and sends it with the election certificate. A follower collects all entries up to
+the empty one, and then replaces the end of its log in one step.
 
-An ack is a `Prepare` and a cert-ack is a `Commit`, as in PBFT. Both protocols thus share the
-counting of votes, the certificates and the evidence. `Append` and `Appended` carry entries and flow
-control for each follower (progress.py).
+Followers send their signed acks only to the leader. A quorum of acks forms a *prepared
+certificate*. If the cluster is configured to tolerate only crashes, the entry can now be executed.
+If members may lie, a second round is needed. The leader sends the prepared certificate to the
+followers, and they confirm it with a *cert-ack*. A quorum of cert-acks makes the entry *final*,
+which means safe to execute.
 
-The examples in comments have four members, of which one may lie, so a quorum is three. "Ongaro
-2014" is the dissertation. epochs.md and engine.md are in docs/design.
+An ack is sent as PBFT's `Prepare` message, and a cert-ack as PBFT's `Commit`. Both protocols can
+thus use the same code to count votes and detect lies. `Append` carries entries to a follower, and
+the answer, `Appended`, is used for flow control (progress.py).
+
+Examples in comments assume four members, at most one liar, and a quorum of three. "Ongaro 2014" is
+the Raft dissertation. epochs.md and engine.md are in docs/design.
 """

@@ -1,4 +1,16 @@
-"""The functions of the Raft driver, as consensus/driver.py requires them."""
+"""Connects Raft to the consensus engine.
+
+The engine can run Raft or PBFT. It calls either protocol through a `ProtocolDriver`, a table of
+functions (consensus/driver.py). This module fills in that table for Raft.
+
+Words used here:
+
+- An *epoch* is a period with fixed members and one protocol.
+- Raft shares code with PBFT, so the code often says `view` for term and `primary` for leader.
+- A member is *convicted* when two contradicting signatures prove that it has lied.
+- Terms start at 1 in each epoch. The leader of term 1 is appointed without an election.
+- *Catch-up* is how a lagging replica fetches committed entries from other members.
+"""
 
 from __future__ import annotations
 
@@ -50,36 +62,38 @@ def driver() -> ProtocolDriver[RaftCore]:
 
 
 def resume(core: RaftCore, entered: int) -> None:
-    """Restore the current term after a restart, and whether this member takes part in it.
+    """Restore the current term after a restart, and decide whether this member may ack in it.
 
-    If the member was the leader or a candidate of the term, it never continues there, because it no
-    longer knows what it was about to do (epochs.md, Restart).
+    `entered` is the last term that the member had joined. A former leader or candidate never
+    resumes that role in the same term, because it may have forgotten what it sent (epochs.md,
+    Restart).
     """
     record = core.raft.terms.record
-    # The term never goes back. A member that voted in term 5 and came back in term 4 would help the
-    # old leader to commit entries that the new leader's log lacks (Ongaro 2014, section 3.8).
+    # The term must never decrease. Suppose that a member voted in term 5 and restarted in term 4.
+    # It could help the old leader commit entries that are missing from the new leader's log (Ongaro
+    # 2014, section 3.8).
     core.view.restore(max(entered, record.term if record is not None else 1))
     core.leave_view_behind_log()
     began = core.log.tip.term == core.view.number
     led_first = record is not None and record.term == core.view.number == 1
     led = core.view.primary == core.me and (began or led_first)
-    # A restarted leader may have sent entries that never reached its disk. If it went on, it would
-    # sign other entries for the same indexes and be convicted (epochs.md, Restart). A follower
-    # takes part again only if it had entered this very term and its log shows the term's first
-    # entry. Term 1 has no such entry.
+    # A restarted leader may have sent entries that never reached its disk. If it went on leading,
+    # it would sign different entries for the same indexes and be convicted (epochs.md, Restart).
+    # A follower continues only if it had joined this term and has stored the empty entry that opens
+    # the term. Term 1 has no opening entry, so joining is enough there.
     if core.view.number != entered or led or not (began or entered == 1):
         core.leave_view()
 
 
 def begin(core: RaftCore) -> None:
-    """Wait for a leader, or lead the epoch's first term if it is ours and has not begun."""
+    """Start the election timer. If this member is the epoch's first leader, start to lead."""
     core.raft.timer.begin(core.now_ms)
     role.rearm(core)
     first_is_mine = core.view.number == 1 and core.view.primary == core.me and core.phase.active
     if first_is_mine and core.mute is None:
-        # There is no vote or entry for this term on disk yet. Store it, because after a restart
-        # this member must not lead the term again: answers to its earlier heartbeats may still
-        # arrive.
+        # Nothing on disk shows yet that this member leads term 1, so store the term now. The member
+        # must not lead the term again after a restart, because it could mistake answers to old
+        # heartbeats for new answers.
         core.out.persist(core.raft.terms.promise(1, None))
         leader_role.begin(core)
         # It takes a while to connect to new processes, so don't count them as silent yet.
@@ -88,18 +102,18 @@ def begin(core: RaftCore) -> None:
 
 
 def restored(core: RaftCore) -> None:
-    """Nothing to do. A follower that has its state again can become a candidate later."""
+    """Do nothing when a copy of the store has been fetched. Raft needs no action at that point."""
 
 
 def read(core: RaftCore, token: bytes) -> None:
-    """Start to prove that this member leads, or answer that the read must go through the log."""
+    """Start a ReadIndex check, or answer that the read must go through the log."""
     if reads.ask(core, token):
         leader_role.beat(core)
         reads.check(core)
 
 
 def follow_up(core: RaftCore) -> None:
-    """After each event: leave a contradicted term, propose, and send what is new."""
+    """After each event: leave the term if necessary. As the leader, propose and send entries."""
     # Catch-up or a checkpoint is about to replace entries that this member has acked. Acking their
     # replacements in the same term would be a double vote, so it leaves the term first (engine.md,
     # Proofs that a member lied).

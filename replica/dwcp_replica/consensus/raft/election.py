@@ -1,8 +1,24 @@
-"""Elections: whom a member may vote for (epochs.md, VOTE; Ongaro 2014, section 3.4).
+"""Raft elections, for both candidates and voters (epochs.md, VOTE; Ongaro 2014, section 3.4).
+
+Unlike in plain Raft, up to f members may lie. Votes are therefore signed, and each vote is for one
+particular log, which the voter has verified. Each term belongs to one member, and only that member
+can be a candidate in the term.
 
 Before a member starts a new term, it asks whether the others would vote for it (pre-vote, section
-9.6). They refuse while a leader is working. A leader can allow an election with a signed Transfer,
-either to hand over (section 3.10) or to bring back a member that is in a higher term.
+9.6). They refuse while their leader is working. The leader can override this refusal by signing a
+`Transfer`. It does so to hand over the lead (section 3.10). It also does so to get itself
+re-elected in a higher term, if a failed candidate is stuck in such a term.
+
+Words used here:
+
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
+- A *prepared certificate* consists of a quorum's signed acks for an entry.
+- An entry is *final* when it is safe to execute and can never be replaced.
+- *Catch-up* is how a lagging replica fetches final entries from other members.
+- A *mute* replica must not vote, for example because it has lost the end of its log.
+- An *epoch* is a period with fixed members and one protocol.
+- A member has *sealed* its epoch when it has promised to cast no more votes in that epoch.
 """
 
 from __future__ import annotations
@@ -41,14 +57,15 @@ def start_election(
     role.rearm(core)
     term = next_term(core, above)
     # A candidate votes for itself, which a mute or sealed member must not do (epochs.md, Damaged
-    # tail; VOTE). Without the state it could win, but could not propose anything.
+    # tail; VOTE). A member that is still fetching a copy of the store could win, but could not
+    # propose anything.
     if term is None or core.mute is not None or core.phase.sealed or not core.execution.has_state:
         return
     campaign = core.raft.campaign
     tip = core.log.tip
-    # A repeated attempt for the same term and log keeps its pre-votes, so that answers that take
-    # longer than the election timeout still add up. A hand-over needs a new campaign: voters refuse
-    # a request without the Transfer while their leader works.
+    # A repeated attempt with the same term and log keeps the pre-votes received so far. Slow
+    # answers can thus still add up to a quorum. A hand-over always starts a new campaign, because
+    # the request for votes must include the `Transfer`.
     is_repeated = campaign and campaign.pre and (campaign.term, campaign.last) == (term, tip)
     if campaign is None or not is_repeated or transfer is not None:
         campaign = Campaign(term, tip, reason, transfer)
@@ -64,12 +81,13 @@ def start_election(
 
 
 def next_term(core: RaftCore, above: int) -> int | None:
-    """This member's lowest term above its current one, `above`, and the terms of f+1 members.
+    """Choose the term for this member's next campaign. Returns None if the member may not lead.
 
-    Returns None if the record gives it no term.
+    The term is higher than the current term. As far as `TERM_JUMP_MAX` allows, it also exceeds the
+    argument `above` and the highest term that f+1 members have reached.
     """
-    # Reported terms are unsigned. Of the f+1 highest, at least one is honest, so liars cannot send
-    # this member to a term that is too far away for anybody to vote in.
+    # A liar could report a huge term, in which nobody would vote. So ignore the f highest reports.
+    # An honest member has reached at least the highest remaining term.
     others = sorted((*core.raft.terms.reported.values(), core.view.number), reverse=True)
     seen = max(above, others[min(core.f, len(others) - 1)])
     return own_term(
@@ -78,7 +96,7 @@ def next_term(core: RaftCore, above: int) -> int | None:
 
 
 def own_term(core: RaftCore, above: int) -> int | None:
-    """The lowest term above `above` that belongs to this member."""
+    """The first of this member's own terms that is greater than `above`."""
     for term in range(above + 1, above + 1 + 2 * core.n):
         if core.record.primary(term) == core.me:
             return term
@@ -101,7 +119,7 @@ def request(core: RaftCore, campaign: Campaign) -> VoteRequest:
 
 
 def on_pre_vote(core: RaftCore, sender: int, message: PreVote) -> None:
-    """Count a pre-vote. It is only a hint and decides nothing else."""
+    """Count a pre-vote. Pre-votes only decide whether this member starts a real election."""
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
     core.raft.terms.note_reported(sender, message.view)
@@ -116,13 +134,12 @@ def on_pre_vote(core: RaftCore, sender: int, message: PreVote) -> None:
 
 
 def check_pre_votes(core: RaftCore) -> None:
-    """Start the new term if a quorum would vote for the log that this member still has."""
+    """Become a candidate if a quorum has granted its pre-vote and the campaign is still current."""
     campaign = core.raft.campaign
     if campaign is None or not campaign.pre or len(campaign.grants) < core.q:
         return
-    # While the answers were under way, this member may have joined a later term, or received
-    # entries. The first would make it vote in an old term, the second for a log that it no longer
-    # has.
+    # While the answers were in transit, this member may have joined a later term or received
+    # entries. It must not vote for itself in an old term, or with an outdated log.
     if campaign.term > core.view.number and campaign.last == core.log.tip:
         become_candidate(core, campaign)
 
@@ -143,13 +160,13 @@ def on_vote(core: RaftCore, sender: int, message: Vote) -> None:
     campaign = core.raft.campaign
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # Votes of different terms must not add up: each voter has only promised to sign nothing below
-    # the term that it named (Ongaro 2014, section 3.4).
+    # Votes of different terms must not be added up. A voter in an earlier term has made no promise
+    # about this term (Ongaro 2014, section 3.4).
     if campaign is None or campaign.pre or message.term != campaign.term:
         return None  # too late
     last = campaign.last
-    # A voter has checked one particular log. If votes for other logs counted, the leader could
-    # start from a log that a quorum never compared with its own (epochs.md, VOTE).
+    # Each voter has compared one particular log with its own. If votes for different logs were
+    # added up, the leader could start from a log that no quorum has checked (epochs.md, VOTE).
     if (message.last_term, message.last_index, message.last_hash) != (
         last.term,
         last.index,
@@ -168,12 +185,14 @@ def on_vote(core: RaftCore, sender: int, message: Vote) -> None:
 def check_votes(core: RaftCore) -> None:
     """Become the leader if a quorum has voted for this member."""
     campaign = core.raft.campaign
-    # This quorum shares an honest member with every quorum that has acked an entry. That member
-    # votes only for a log with the entry, so the new leader has it (Ongaro 2014, section 3.6.1).
+    # Each committed entry was acked by a quorum, and any two quorums share an honest member. That
+    # member votes only for a log that contains the entry. The new leader therefore has all
+    # committed entries (Ongaro 2014, section 3.6.1).
     if campaign is None or campaign.pre or len(campaign.grants) < core.q:
         return
     if campaign.term != core.view.number or campaign.last != core.log.tip:
-        core.raft.end_campaign()  # catch-up has changed the log that the votes name
+        # Catch-up has changed the log, so the votes no longer match it.
+        core.raft.end_campaign()
         return
     last = campaign.last
     voters = sorted(campaign.grants, key=lambda member: (member != core.me, member))[: core.q]
@@ -203,8 +222,8 @@ def on_vote_request(core: RaftCore, sender: int, message: VoteRequest) -> None:
     # members' terms, and their owners would never be elected (engine.md, Raft).
     if core.record.primary(message.term) != sender:
         return core.out.refuse(sender, message, "not-its-term")
-    # A mute member may have voted in this term already, and forgotten it (epochs.md, Damaged tail).
-    # A SEAL is a member's last word in the epoch (epochs.md, VOTE, rule 1).
+    # A mute member may have voted in this term already, and forgotten the vote (epochs.md, Damaged
+    # tail). A sealed member has promised not to vote (epochs.md, VOTE, rule 1).
     if core.mute is not None or core.phase.sealed:
         return None
     if not message.pre and vote_again(core, sender, message):
@@ -227,7 +246,7 @@ def on_vote_request(core: RaftCore, sender: int, message: VoteRequest) -> None:
 
 
 def reason_to_vote(core: RaftCore, sender: int, message: VoteRequest) -> ViewChangeReason:
-    """Why this member gives up its leader, by its own observation."""
+    """The reason that this member reports for replacing its leader."""
     if transfer_allows(core, sender, message.transfer):
         is_same = sender == core.view.primary
         return ViewChangeReason.READMIT if is_same else ViewChangeReason.HANDOVER
@@ -237,28 +256,28 @@ def reason_to_vote(core: RaftCore, sender: int, message: VoteRequest) -> ViewCha
 
 
 def objection(core: RaftCore, sender: int, message: VoteRequest) -> str | None:
-    """Check a candidate. Returns None if it may get the vote, otherwise the reason against it."""
-    # A vote moves this member into its term, so this allows one vote for each term. With two, a
-    # lying candidate could get certificates for two logs, and start the term twice (Ongaro 2014,
-    # section 3.4; epochs.md, VOTE, rule 1).
+    """Check a candidate. Returns the reason to refuse the vote, or None if the vote is allowed."""
+    # Voting moves this member into the candidate's term, so this check allows only one vote per
+    # term. If members voted twice, a lying candidate could be elected with two different logs
+    # (Ongaro 2014, section 3.4; epochs.md, VOTE, rule 1).
     if message.term <= core.view.number:
         return "term"
     if message.term > core.view.number + TERM_JUMP_MAX:
         return "far-term"
-    # A member that has lied, or that a quorum finds too slow, must not get the lead back by running
-    # in its next term (engine.md, Useless leaders and lying backups).
+    # Refuse a candidate that is proven to have lied, or that a quorum finds too slow. A deposed
+    # leader could otherwise simply run again (engine.md, Useless leaders and lying backups).
     if sender in core.evidence.convicted:
         return "convicted"
     if suspicion.is_given_up(core, sender):
         return "suspected"
-    # Otherwise one member with a bad link, or one liar, could depose a working leader again and
-    # again (Ongaro 2014, section 4.2.3). A hand-over is the exception: the leader itself asks for
-    # it.
+    # Refuse while the leader is working. Otherwise a liar or a member with a bad link could depose
+    # the leader again and again (Ongaro 2014, section 4.2.3). The exception is an election that the
+    # leader itself has allowed.
     if has_leader(core) and not transfer_allows(core, sender, message.transfer):
         return "leader-lives"
-    # Raft believes the last term and index that a candidate claims. A liar would claim a high term,
-    # win, and overwrite final entries. So the candidate shows its signed headers, and the election
-    # certificate of each term in them (epochs.md, VOTE).
+    # Plain Raft trusts a candidate to report its last term and index. A liar would claim a high
+    # term, win, and overwrite final entries. Here the candidate must show the signed headers of its
+    # entries, and an election certificate for each term in its log (epochs.md, VOTE).
     try:
         shown = candidate_log(core.membership, message, core.elections.verified)
     except InvalidError as invalid:
@@ -278,18 +297,19 @@ def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
     """
     tip = shown.tip
     mine = core.log.tip
-    # A candidate with an older log may lack committed entries, and would overwrite them. The term
-    # decides before the length: a deposed leader can have a long log that nobody acked (Ongaro
-    # 2014, section 3.6.1).
+    # A candidate with an older log may lack committed entries, and would overwrite them. Terms are
+    # compared before lengths, because a deposed leader can have a long log that nobody acked
+    # (Ongaro 2014, section 3.6.1).
     if (tip.term, tip.index) < (mine.term, mine.index):
         return "log-behind"
     certified = highest_certified(core)
     if certified is None:
         return None
-    # The rule above is not enough if leaders lie. A leader can sign two logs in one term: A becomes
-    # final, and B is longer, so B would win. But every quorum contains an honest member that holds
-    # A's prepared certificate, and that member refuses here (epochs.md, VOTE, rules 3 and 4). A log
-    # that ends in a later term passes, because that term's election has made this check.
+    # The rule above is not enough if leaders lie. Suppose that a leader signs two logs in one term.
+    # Log A becomes final, but log B is longer and would win the election. Every quorum contains an
+    # honest member with the prepared certificate for A, and that member refuses B here (epochs.md,
+    # VOTE, rules 3 and 4). If the candidate's log ends in a later term than the certificate, the
+    # voters of that later term have already made this check.
     if certified.term > tip.term:
         return "certificate-above"
     if certified.term == tip.term and not shown.contains(certified):
@@ -301,8 +321,9 @@ def log_objection(core: RaftCore, shown: LogBranch) -> str | None:
 def highest_certified(core: RaftCore) -> Point | None:
     """The entry of the highest prepared certificate.
 
-    A stable checkpoint counts as a prepared certificate of its entry. The certificates below it are
-    deleted, so nothing else would protect those entries (epochs.md, Checkpoints).
+    A stable checkpoint, which a quorum has signed, counts as a prepared certificate too. Older
+    certificates are deleted, so only the checkpoint still protects their entries (epochs.md,
+    Checkpoints).
     """
     highest = core.checkpoints.stable_point
     if core.certificates.highest_prepared is not None:
@@ -329,15 +350,15 @@ def has_leader(core: RaftCore) -> bool:
     heard_ms = core.raft.timer.heard_ms
     if heard_ms is None or core.now_ms - heard_ms >= role.election_ms(core) + role.grace_ms(core):
         return False
-    # Heartbeats alone prove nothing. A leader that sends them and orders no requests would
-    # otherwise keep its followers from ever voting for another one.
+    # Heartbeats alone are not enough. A leader could send heartbeats but ignore all requests, and
+    # its followers must then be able to elect someone else.
     return not core.phase.active or leader_failure.reason(core) is None
 
 
 def transfer_allows(core: RaftCore, sender: int, transfer: Transfer | None) -> bool:
     """True if the leader of the current term has allowed `sender` to take over."""
-    # A Transfer switches off the protection of a working leader. It is therefore valid for one term
-    # and one successor, or a liar could replay it to depose later leaders (Ongaro 2014,
+    # A `Transfer` lets a candidate depose a working leader. It is therefore valid for only one term
+    # and one successor. Otherwise a liar could replay it against later leaders (Ongaro 2014,
     # section 3.10).
     if transfer is None or (transfer.epoch, transfer.term) != (core.record.epoch, core.view.number):
         return False
@@ -346,15 +367,15 @@ def transfer_allows(core: RaftCore, sender: int, transfer: Transfer | None) -> b
 
 
 def give_vote(core: RaftCore, term: int, last: Point) -> Vote:
-    """Vote in a higher term. The vote is on disk before it is sent, and there is one per term."""
-    # From here on this member acks nothing in lower terms. The old leader could otherwise still
-    # commit an entry that the log named in this vote lacks (Ongaro 2014, section 3.3).
+    """Move to a higher term, and sign this member's only vote in that term."""
+    # From now on, this member acks nothing in lower terms. Otherwise the old leader could still
+    # commit an entry that is missing from the candidate's log (Ongaro 2014, section 3.3).
     role.step_into(core, term)
     bound = (last.term, last.index, last.hash)
     signed = elect_signing_bytes(core.membership.scope, core.record.epoch, term, bound)
     vote = Vote(core.record.epoch, term, *bound, core.me, core.sign(signed))
-    # A member that forgot its vote in a crash could vote for a second log in this term, or return
-    # to the old term (Ongaro 2014, section 3.8).
+    # The vote is stored before it is sent. If this member forgot the vote in a crash, it could vote
+    # for a second log in this term, or return to the old term (Ongaro 2014, section 3.8).
     core.out.persist(core.raft.terms.promise(term, vote))
     return vote
 
@@ -374,8 +395,8 @@ def vote_again(core: RaftCore, sender: int, message: VoteRequest) -> bool:
 
 def on_transfer(core: RaftCore, sender: int, message: Transfer) -> None:
     """The leader wants this member to take over. Start the election at once."""
-    # A delayed or forged Transfer would make this member skip the pre-vote and leave a working term
-    # for one in which nobody votes for it.
+    # Refuse a delayed or forged `Transfer`. This member would skip the pre-vote, leave a working
+    # term, and then get no votes.
     if (
         message.epoch != core.record.epoch
         or message.term != core.view.number
@@ -390,7 +411,7 @@ def on_transfer(core: RaftCore, sender: int, message: Transfer) -> None:
 
 
 def on_elections(core: RaftCore, sender: int, message: Elections) -> None:
-    """Process requested election certificates, and continue with candidates that need them."""
+    """Store fetched election certificates, and retry the vote requests that were waiting."""
     if not election_store.on_elections(core, sender, message):
         return
     # The requests are checked again from the start: this member may have voted in the meantime.

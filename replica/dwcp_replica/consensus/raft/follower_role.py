@@ -1,9 +1,25 @@
-"""The follower: checks and stores what the leader sends, and acknowledges it (epochs.md, ACK).
+"""The Raft follower: checks, stores and acknowledges the leader's entries (epochs.md, ACK).
 
-Within a term, the log only grows. Two different entries that the leader signed for the same index
-prove that it lied. At the start of a new term, the leader's log may differ. The follower then
-collects the new entries beside its own log (`StagedEntries`). Once the term's first entry has
-arrived, they replace the end of the log in one step.
+Unlike in plain Raft, the leader may lie, so the follower verifies everything that it receives.
+
+Within a term, the log only grows. At the start of a new term, the leader's log may differ from the
+follower's. The follower then *stages* the leader's entries: it collects them in memory, apart from
+its log (`StagedEntries`). When the new term's first entry arrives, the staged entries replace the
+end of the log in one step.
+
+Words used here:
+
+- A quorum of signed acks for an entry forms a *prepared certificate*. A member confirms that
+  certificate with a second vote, the *cert-ack*. A quorum of cert-acks forms a *final certificate*.
+  The entry is then *final*, which means safe to execute.
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
+- *Catch-up* is how a lagging replica fetches final entries from other members.
+- A *mute* replica must not vote, for example because it has lost the end of its log.
+- *Crash trust* is the setting in which members may stop but are assumed never to lie.
+- An *epoch* is a period with fixed members and one protocol.
+- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
+  statement is its *SEAL*.
 """
 
 from __future__ import annotations
@@ -23,7 +39,7 @@ from dwcp_runtime.wire.peer import Append, Appended, Entries, TermStart
 
 STAGED_MAX: Final = 2 * leader_role.BEHIND_MAX
 STAGED_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Staged entries are kept in memory, and a lying leader may never send its term's first entry."""
+"""Limits the memory for staged entries. A lying leader may never send its term's first entry."""
 
 
 def on_append(core: RaftCore, sender: int, message: Append) -> None:
@@ -32,8 +48,8 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
     # (epochs.md, Chain).
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # An Append itself is not signed. If any member could send one, a liar could keep up the
-    # heartbeats of a dead leader, and nobody would start an election.
+    # An `Append` is not signed, so it must come directly from the leader. Otherwise a liar could
+    # send heartbeats on behalf of a dead leader, and nobody would start an election.
     if core.record.primary(message.term) != sender:
         return core.out.refuse(sender, message, "not-its-term")
     # This member may have voted in a later term, for a log without these entries. An ack could
@@ -50,9 +66,9 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
         core.raft.hear_leader(core.now_ms)
     if message.entries:
         core.catch_up.note_proposal(message.entries[-1].header.index)
-    # Entries must continue a prefix that both logs share (Ongaro 2014, section 3.5). Raft compares
-    # index and term, but a lying leader can sign two entries with the same index and term, so the
-    # hash is compared.
+    # The new entries must continue a prefix that both logs share (Ongaro 2014, section 3.5). Plain
+    # Raft compares index and term. Here the hash is compared, because a lying leader can sign two
+    # entries with the same index and term.
     if hash_at(core, message.prev_index) != message.prev_hash:
         return answer_with_hint(core, sender, message)
     upto = take_entries(core, sender, message)
@@ -69,16 +85,16 @@ def on_append(core: RaftCore, sender: int, message: Append) -> None:
 
 
 def follow(core: RaftCore, sender: int, message: Append) -> bool:
-    """True if the sender has a valid certificate for the term. This member then joins the term."""
+    """Move to the sender's term. Returns False if the term has no valid election certificate."""
     term = message.term
     for election in message.elections:
         election_store.keep(core, sender, election)
-    # Raft follows anybody who names a higher term. A liar could then lead without an election and
-    # overwrite committed entries, so the term counts only with a quorum's votes (epochs.md, ACK,
-    # rule 2).
+    # Plain Raft accepts any leader with a higher term. A liar could then lead without an election
+    # and overwrite committed entries. Here the leader must show the votes of a quorum (epochs.md,
+    # ACK, rule 2).
     if role.start_of_term(core, term) is None:
         core.out.refuse(sender, message, "no-election")
-        # then the leader sends the certificate again
+        # The rejection makes the leader send its election certificate again.
         answer(core, sender, message, core.log.last, rejected=True)
         return False
     if term > core.view.number:
@@ -88,33 +104,36 @@ def follow(core: RaftCore, sender: int, message: Append) -> bool:
 
 
 def on_entries(core: RaftCore, sender: int, message: Entries) -> None:
-    """Process an answer of catch-up. It can overtake the staged entries, which `staged` notices."""
+    """Process entries fetched by catch-up.
+
+    They can make the staged entries obsolete. The function `staged` detects that case.
+    """
     before = core.certificates.final
     catchup.on_entries(core, sender, message)
     if core.raft.staged is not None and core.certificates.final > before:
         sometimes("catch-up made entries final while the start of a term was gathered")
 
 
-# --- the chain as it will be ------------------------------------------------------------------
+# --- the log combined with the staged entries -------------------------------------------------
 
 
 def staged(core: RaftCore) -> StagedEntries | None:
-    """The collected entries of the current term, if they still fit the log."""
+    """The staged entries of the current term, or None if they no longer fit the log."""
     collected = core.raft.staged
     if collected is None or collected.term != core.view.number or core.phase.active:
         return None
     if core.log.hash_at(collected.above) != collected.entries[0].header.prev:
         sometimes("catch-up changed the log below the start of a term")
         return None  # catch-up has changed the log in the meantime
-    # Compare hashes, not positions. If catch-up has made these entries final, installing them again
-    # would cut the log below a final entry.
+    # Catch-up may have put the staged entries into the log and made them final. Installing them
+    # again would then truncate final entries.
     top = collected.entries[-1]
-    # None if catch-up has also fetched the collected entries
+    # Compare hashes, because the log may hold a different entry at the same index.
     return None if core.log.hash_at(top.header.index) == top.hash else collected
 
 
 def entry_at(core: RaftCore, index: int) -> LogEntry | None:
-    """The entry at `index`, from the collected entries or from the log."""
+    """The entry at `index`, from the staged entries or from the log."""
     collected = staged(core)
     if collected is None or index <= collected.above:
         return core.log.at(index)
@@ -123,7 +142,7 @@ def entry_at(core: RaftCore, index: int) -> LogEntry | None:
 
 
 def hash_at(core: RaftCore, index: int) -> bytes | None:
-    """The hash of the entry at `index`, from the collected entries or from the log."""
+    """The hash of the entry at `index`, from the staged entries or from the log."""
     if core.raft.staged is None:
         return core.log.hash_at(index)
     logged = entry_at(core, index)
@@ -134,7 +153,7 @@ def hash_at(core: RaftCore, index: int) -> bytes | None:
 
 
 def point_at(core: RaftCore, index: int) -> Point:
-    """The position of the entry at `index`, from the collected entries or from the log."""
+    """The position of the entry at `index`, from the staged entries or from the log."""
     logged = entry_at(core, index)
     return (
         core.log.point(index) if logged is None else Point(index, logged.hash, logged.header.term)
@@ -169,13 +188,13 @@ def take_entries(core: RaftCore, sender: int, message: Append) -> int:
 
 
 def take_one(core: RaftCore, sender: int, term: int, entry: Entry) -> str | None:
-    """Process the next entry. Returns None, or the reason why it was refused."""
+    """Process one entry. Returns the reason to refuse the entry, or None if it was accepted."""
     header = entry.header
-    # The owner of the entry's term must have signed it. A lying leader could otherwise invent
-    # entries of earlier terms, and its own lies would leave no proof (epochs.md, APPEND).
+    # Each entry must be signed by the leader of the entry's term. Otherwise a lying leader could
+    # invent entries of earlier terms, and nobody could prove its lies (epochs.md, APPEND).
     if not core.membership.is_valid_header(header):
         return "signature"
-    # this can also prove that the leader of an earlier term lied
+    # Look for a conflicting entry, which would prove that this leader or an earlier one lied.
     evidence.check_header(core, header)
     if sender in core.evidence.convicted:
         return "equivocation"
@@ -192,12 +211,12 @@ def extend(core: RaftCore, entry: Entry) -> str | None:
     # ACK).
     if header.term != core.view.number or header.index != core.log.last + 1:
         return "not-an-extension"
-    # Without the high water mark, a lying leader could grow the log without limit while no
-    # checkpoint becomes stable (Castro and Liskov 1999, section 4.2).
+    # `core.high` limits how far the log may grow beyond the last agreed checkpoint. Without that
+    # limit, a lying leader could fill the disk (Castro and Liskov 1999, section 4.2).
     if header.index > core.high:
         return "watermark"
-    # The leader is not trusted with the content either: it could forge clients' requests or a
-    # SWITCH.
+    # Check the entry's content too. A lying leader could forge client requests, or a change of the
+    # cluster's configuration.
     entry_or_reason = proposals.acceptable(core, entry)
     if isinstance(entry_or_reason, str):
         return entry_or_reason
@@ -206,19 +225,20 @@ def extend(core: RaftCore, entry: Entry) -> str | None:
 
 
 def stage(core: RaftCore, sender: int, term: int, entry: Entry) -> str | None:
-    """Collect an entry from before the term's start.
+    """Check and stage an entry that arrives before this member has entered `term`.
 
-    The term's first entry completes the change.
+    If it is the first entry of `term`, install all staged entries in the log.
     """
     header = entry.header
     below = point_at(core, header.index - 1)
-    # Elections and `recover` rank logs by their last term. That works only if terms never go down
-    # along a chain, and no entry claims a term that has not begun (Ongaro 2014, section 3.6.1).
+    # When a new leader or epoch is chosen, logs are ranked by their last term. That works only if
+    # terms never decrease along a log, and no entry claims a future term (Ongaro 2014, section
+    # 3.6.1).
     if not below.term <= header.term <= term:
         return "term"
-    # Each term must begin exactly where its votes say. Otherwise a liar could put an entry of a
-    # high term on top of an old log, which would then outrank the logs with final entries
-    # (epochs.md, ACK, rule 3).
+    # Each term must begin at the position given in its election certificate. Otherwise a liar could
+    # append an entry with a high term to an old log. That log would then outrank the logs that
+    # contain the final entries (epochs.md, ACK, rule 3).
     if header.term > below.term and not starts_at(core, sender, header, below):
         return "elections-missing" if header.term < term else "start"
     below_entry = entry_at(core, below.index)
@@ -240,9 +260,9 @@ def stage(core: RaftCore, sender: int, term: int, entry: Entry) -> str | None:
 
 
 def starts_at(core: RaftCore, sender: int, header: EntryHeader, below: Point) -> bool:
-    """True if the header's term is known to begin after `below`.
+    """True if the header's term is known to begin directly after the entry `below`.
 
-    Otherwise asks for its certificate.
+    If the term's election certificate is missing, this function requests it from `sender`.
     """
     if header.term == 1:
         start = role.start_of_term(core, 1)
@@ -260,7 +280,7 @@ def starts_at(core: RaftCore, sender: int, header: EntryHeader, below: Point) ->
 
 
 def gather(core: RaftCore, term: int, below: int, logged: LogEntry) -> str | None:
-    """Add an entry to the collected ones, within limits."""
+    """Add an entry to the staged entries. If they exceed the limits, drop them all."""
     collected = staged(core)
     if collected is None or below < collected.above:
         collected = StagedEntries(term, below)
@@ -273,29 +293,29 @@ def gather(core: RaftCore, term: int, below: int, logged: LogEntry) -> str | Non
 
 
 def install(core: RaftCore, term: int, below: Point, first: LogEntry) -> str | None:
-    """Replace the end of the log by the collected entries, and take part in the term.
+    """Replace the end of the log with the staged entries, and enter the term.
 
     Catch-up may have made some of these entries final in the meantime.
     """
     election, start = role.start_of_term(core, term) or (None, None)
-    # The voters have checked the log that ends at `start`, and no other. A leader that could
-    # continue elsewhere would show a good log to be elected, and then drop final entries
-    # (epochs.md, VOTE).
+    # The voters have checked only the log that ends at `start`, so the leader must continue from
+    # there. Otherwise it could win with a good log and then drop final entries (epochs.md, VOTE).
     if election is None or start is None or (start.index, start.hash) != (below.index, below.hash):
         return "start"
     collected = staged(core)
     keep, entries = (below.index, []) if collected is None else (collected.above, collected.entries)
     keep, entries = core.log.skip_known(keep, [*entries[: below.index - keep], first])
-    # Final entries may be executed already, and that cannot be undone. A valid election without
-    # them means that more than f members lied, so this member stops and keeps the evidence
-    # (epochs.md, Execution).
+    # Final entries may already be executed, and that cannot be undone. If the elected log lacks
+    # them, more members have lied than the cluster tolerates. This member then stops and keeps the
+    # evidence (epochs.md, Execution).
     if entries and keep < core.certificates.final:
         core.halt(
             f"the start of term {term} lacks entry {core.certificates.final}, which is final here"
         )
         return "halted"
-    # Certificates go to disk before the entries of their terms. After a crash in between, others
-    # could not verify this member's SEAL or its requests for votes (epochs.md, EC).
+    # Store the election certificates before the entries. In the opposite order, a crash could leave
+    # entries without certificates. Other members could then not verify this member's SEAL or its
+    # requests for votes (epochs.md, EC).
     inherited = {(logged.header.term, logged.header.prev) for logged in entries[:-1]}
     for digest, (earlier, its_start) in core.elections.verified.items():
         if (earlier.view, its_start.hash) in inherited:
@@ -309,12 +329,12 @@ def install(core: RaftCore, term: int, below: Point, first: LogEntry) -> str | N
 
 
 def join(core: RaftCore, term: int) -> None:
-    """Take part in a term if catch-up has already fetched its first entry."""
+    """Enter a term whose first entry has arrived through catch-up."""
     if core.phase.active:
         return
     election, start = role.start_of_term(core, term) or (None, None)
-    # A member never joins its own term this way. It may have led the term before a restart, and
-    # must not continue it (epochs.md, Restart).
+    # The term's own leader never enters it this way. That member may have led the term before a
+    # restart, and must not lead it again (epochs.md, Restart).
     if election is None or start is None or core.view.primary == core.me:
         return
     base = core.log.base
@@ -344,17 +364,17 @@ def may_vote_for(core: RaftCore, leader: int) -> bool:
 
 
 def ack(core: RaftCore, leader: int, message: Append, upto: int) -> bool:
-    """Acknowledge the entries of a message that are of this term and not prepared yet.
+    """Ack the message's entries of the current term, unless they have a prepared certificate.
 
-    Returns True if there were any.
+    Returns True if any ack was sent.
     """
     return ack_between(core, leader, message.prev_index, upto)
 
 
 def ack_again(core: RaftCore, leader: int) -> bool:
-    """After a heartbeat, repeat all acks without a prepared certificate, and the cert-ack.
+    """After a heartbeat, resend the votes that may have been lost.
 
-    They may have been lost.
+    These are the latest cert-ack, and the acks for entries that have no prepared certificate yet.
     """
     if may_vote_for(core, leader):
         cert_ack(core, leader)
@@ -362,16 +382,16 @@ def ack_again(core: RaftCore, leader: int) -> bool:
 
 
 def ack_between(core: RaftCore, leader: int, above: int, upto: int) -> bool:
-    """Acknowledge this term's entries with above < index <= upto.
+    """Acknowledge this term's entries with `above < index <= upto`.
 
-    Returns True if there were any.
+    Returns True if any ack was sent.
     """
     if not may_vote_for(core, leader):
         return False
-    # Only entries of this term are acked. A quorum can hold an entry of an earlier term, and a
-    # candidate with a later last term can still win and overwrite it (Ongaro 2014, section 3.6.2,
-    # figure 3.7). Each entry is on disk before its ack leaves, or a crash could undo a commit
-    # (Ongaro 2014, section 3.8).
+    # Only entries of this term are acked. An entry of an earlier term can still be overwritten by a
+    # later leader, even if a quorum holds it (Ongaro 2014, section 3.6.2, figure 3.7). Each entry
+    # is on disk before its ack is sent, so that a crash cannot undo a commit (Ongaro 2014, section
+    # 3.8).
     entries = core.log.after(max(above, core.certificates.prepared, core.view.start - 1), upto)
     for logged in entries:
         core.out.send(leader, core.vote_prepare(logged.header))
@@ -382,15 +402,17 @@ def take_certificates(core: RaftCore, sender: int, shown: tuple[Certificate, ...
     """Process the leader's certificates, if this log contains their entries."""
     for certificate in shown:
         header = certificate.header
-        # A cert-ack promises to show the certificate with its log in every later election and SEAL.
-        # This member can do that only for entries that it holds (epochs.md, CERT-ACK).
+        # With a cert-ack, this member promises to use the certificate and its entries in every
+        # later election and SEAL. It can keep that promise only if it holds the entries (epochs.md,
+        # CERT-ACK).
         if core.log.hash_at(header.index) != header.hash():
             continue  # the entry hasn't arrived yet, and the leader will repeat the certificate
         if certificate.kind == "prepare" and header.index > core.certificates.prepared:
             take_prepared(core, sender, certificate)
         elif certificate.kind == "commit" and header.index > core.certificates.final:
-            # Raft takes the leader's word for the commit index. A lying leader could then make two
-            # members execute different entries, so it has to show the signatures of a quorum.
+            # Plain Raft trusts the leader's commit index. A lying leader could then make two
+            # members execute different entries. Here the leader must show the signatures of a
+            # quorum.
             if core.membership.is_valid_certificate(certificate):
                 core.set_final(certificate)
             else:
@@ -400,24 +422,26 @@ def take_certificates(core: RaftCore, sender: int, shown: tuple[Certificate, ...
 def take_prepared(core: RaftCore, sender: int, certificate: Certificate) -> None:
     """Store a prepared certificate of the current term, and then confirm it with a cert-ack."""
     header = certificate.header
-    # After voting in a later term, this member must not help to make an entry of the old term
-    # final. Its vote did not take this certificate into account, so the new leader may lack the
-    # entry (epochs.md, CERT-ACK).
+    # After voting in a later term, this member must not help finalize an entry of the old term. It
+    # did not know this certificate when it voted, so the new leader may lack the entry (epochs.md,
+    # CERT-ACK).
     if not core.phase.active or header.term != core.view.number:
         return None
     # With a forged certificate, a lying leader would get cert-acks for an entry that no quorum
     # holds.
     if not core.membership.is_valid_certificate(certificate):
         return core.out.refuse(sender, certificate, "certificate")
-    # The certificate goes to disk before the cert-ack is sent. A member that forgot it could vote
-    # for a log without the entry, after the entry has become final (epochs.md, On disk first).
+    # The certificate is stored before the cert-ack is sent. If this member forgot the certificate
+    # in a crash, it could elect a leader that lacks a final entry (epochs.md, On disk first).
     if core.certificates.is_higher(certificate):
-        # otherwise it is known from before the log was restarted at a checkpoint
+        # The check is needed because the certificate may already be stored, from before this member
+        # replaced its log with a checkpoint.
         core.set_prepared(certificate)
     core.certificates.mark_prepared(header.index)
-    # One round is enough only under Crash trust. A lying leader can show its certificate to one
-    # member and another log to the rest, and the next term or epoch may start from that log. The
-    # second round proves that a quorum knows the certificate (epochs.md, Execution).
+    # Under Crash trust, the prepared certificate makes the entry final. If members may lie,
+    # cert-acks are needed. A lying leader could show the certificate to one member, and send a
+    # different log to all others. The next term or epoch might start from that different log.
+    # Cert-acks prevent this by proving that a quorum knows the certificate (epochs.md, Execution).
     if core.membership.decides("prepare"):
         if header.index > core.certificates.final:
             core.set_final(certificate)
@@ -440,10 +464,10 @@ def cert_ack(core: RaftCore, leader: int) -> None:
 
 
 def answer(core: RaftCore, sender: int, message: Append, index: int, *, rejected: bool) -> None:
-    """Tell the leader how far this log is, for its flow control.
+    """Report this member's log position to the leader, which uses it for flow control.
 
-    `beat` is only repeated for a heartbeat of the same term. Heartbeats of other terms, or from
-    before the leader's restart, have their own numbers.
+    The answer echoes the heartbeat's number, `beat`, only if the heartbeat is of the current term.
+    Numbers from another term or from before a leader's restart belong to a different sequence.
     """
     core.out.send(
         sender,
@@ -455,16 +479,18 @@ def answer(core: RaftCore, sender: int, message: Append, index: int, *, rejected
             hint_term=core.log.nearest(index, core.view.number).term,
             prepared=core.certificates.prepared,
             final=core.certificates.final,
-            # Otherwise the answer to an old heartbeat could pass for the answer to a new one, and
-            # confirm a read of a leader that has since been replaced (Ongaro 2014, section 6.4).
+            # An old number could be mistaken for the answer to a new heartbeat. A replaced leader
+            # could then believe that it still leads, and serve a stale read (Ongaro 2014, section
+            # 6.4).
             beat=message.beat if message.term == core.view.number else 0,
         ),
     )
 
 
 def answer_with_hint(core: RaftCore, sender: int, message: Append) -> None:
-    """The previous entry is missing here: tell the leader where the logs may still be equal."""
-    # A heartbeat may have overtaken entries. Its certificates can be for earlier ones.
+    """Reject a message that does not connect to this log, and suggest where to retry."""
+    # The message may be a heartbeat that arrived ahead of some entries. Its certificates are still
+    # useful if they cover entries that this member already has.
     take_certificates(core, sender, message.certificates)
     near = core.log.nearest(message.prev_index - 1, message.prev_term)
     answer(core, sender, message, near.index, rejected=True)

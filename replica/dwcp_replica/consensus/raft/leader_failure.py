@@ -1,4 +1,15 @@
-"""Decides when to replace a leader that is up but not working, and when to ask for PBFT."""
+"""Decides when to replace a Raft leader that makes no progress, and when to fall back to PBFT.
+
+A faulty leader can keep sending heartbeats while it ignores requests. Followers therefore also time
+requests and entries. If those wait too long, the followers elect another leader. If elections do
+not help, they send a PANIC.
+
+Words used here:
+
+- An *epoch* is a period with fixed members and one protocol.
+- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
+- An entry is *final* when it is safe to execute and can never be replaced.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +20,18 @@ from dwcp_replica.consensus.raft.state import RaftCore
 from dwcp_replica.consensus.rules import empty_entries, suspicion
 
 PANIC_TIMEOUTS: Final = 2
-"""After this many request timeouts, another leader has not helped either."""
+"""A replica asks for PBFT when a request or an entry has waited for this many timeouts."""
 PANIC_ELECTIONS: Final = 4
-"""After this many failed elections in a row, a replica asks for PBFT."""
+"""A replica asks for PBFT when more than this many elections in a row have failed."""
 
 
 def panic_reason(core: RaftCore) -> PanicReason | None:
     """Why Raft should be replaced by PBFT (epochs.md, Liveness), or None."""
     if core.timers.attempts > PANIC_ELECTIONS:
         return PanicReason.ELECTIONS_FAILED
-    # A PANIC counts until the epoch ends, so the outages of different followers would add up.
+    # During an outage, this replica cannot hear a quorum, so delays may be due to its own link. It
+    # must not send a PANIC for them. PANICs stay valid for the whole epoch, so unrelated outages of
+    # several followers would eventually end the epoch.
     return PanicReason.STARVED if is_starved(core) and not core.outage.is_on else None
 
 
@@ -27,9 +40,9 @@ def is_starved(core: RaftCore) -> bool:
 
     The timeout doubles with each failed election.
     """
-    # This is longer than the timeout for replacing a leader, so an election gets its chance before
-    # the epoch ends. Time before this process joined the epoch does not count, or a restarted
-    # member would PANIC at once (epochs.md, Liveness).
+    # Wait longer than it takes to replace a leader, so that an election is tried first. Count only
+    # the time since this process joined the epoch. Otherwise a restarted member would send a PANIC
+    # at once (epochs.md, Liveness).
     patience_ms = PANIC_TIMEOUTS * core.timers.timeout_ms()
     waiting = [] if (oldest := core.pool.oldest_ms()) is None else [oldest]
     if core.log.last > core.certificates.final:
@@ -40,7 +53,7 @@ def is_starved(core: RaftCore) -> bool:
 
 
 def ignores_request(core: RaftCore) -> bool:
-    """True if the leader is heard and its entries become final, but a request waits too long."""
+    """True if a request has waited too long, although the leader appears healthy."""
     oldest_ms = core.pool.oldest_ms()
     too_old_ms = core.now_ms - core.timers.timeout_ms()
     if (
@@ -64,17 +77,16 @@ def silence(core: RaftCore) -> ViewChangeReason:
 def reason(core: RaftCore) -> ViewChangeReason | None:
     """Why the current leader should be replaced, or None if it is working.
 
-    Plain Raft would follow a leader forever that sends heartbeats and orders nothing. A lying
-    leader could do that. As in PBFT, members therefore replace a leader that does not order
-    clients' requests in time, and the timeout doubles.
+    Plain Raft keeps a leader for as long as it sends heartbeats, even if it proposes nothing. Here,
+    as in PBFT, members also replace a leader that does not handle client requests in time.
     """
     if core.view.primary in core.evidence.convicted:
         return ViewChangeReason.EQUIVOCATION
     if suspicion.is_given_up(core, core.view.primary):
         return ViewChangeReason.SLOW
     too_old_ms = core.now_ms - core.timers.timeout_ms()
-    # A new leader gets a whole timeout. Requests that waited under the previous leader would
-    # otherwise depose it before it could order anything (Castro and Liskov 1999, section 4.5.2).
+    # A new leader gets a full timeout. Otherwise it would be deposed at once because of requests
+    # that had already waited under the previous leader (Castro and Liskov 1999, section 4.5.2).
     if core.view.primary == core.me or core.timers.view_since_ms >= too_old_ms:
         return None
     oldest = core.pool.oldest_ms()

@@ -1,21 +1,32 @@
-"""The leader: proposes entries, sends each follower what it lacks, and counts the answers.
+"""The Raft leader: proposes entries, sends them to the followers, and counts their votes.
+
+Votes are signed, and take two rounds if members may lie. A quorum of acks for an entry forms a
+*prepared certificate*. Followers confirm that certificate with a *cert-ack*. A quorum of cert-acks
+forms a *final certificate*. The entry is then *final*, which means safe to execute.
 
 After each event, a follower gets at most one message, with all new entries and certificates. A busy
 leader therefore sends certificates together with the next entries, and an idle one sends them at
 once (epochs.md, Clients).
 
-The cost of a write grows with the number of messages and signatures. The leader saves both
-(docs/reference/latency.md has the numbers):
+The cost of a write grows with the number of messages and signatures. The leader keeps both numbers
+low (see docs/reference/latency.md for measurements):
 
-- Requests that arrive while an entry waits for its acks share the next entry.
+- While an entry waits for its acks, new requests are collected for the next entry.
 - Acks that are no longer needed are not verified.
-- A prepared certificate goes only to the followers whose acks it contains. Together with the leader
-  they are a quorum, so their cert-acks are enough to make the entry final. The others get the final
-  certificate, which includes the prepared certificate.
-- Followers that have exchanged messages with the leader since the last heartbeat don't get one.
-- An idle leader sends heartbeats only together with its status (`rests`).
+- A prepared certificate goes only to the followers whose acks it contains. They form a quorum with
+  the leader, so their cert-acks are enough. The other followers need only the final certificate.
+- A follower gets no heartbeat if it has recently exchanged other messages with the leader.
+- An idle leader sends fewer heartbeats (see `rests`).
 
 The leader and its followers write an entry to their disks at the same time (`may_send_early`).
+
+Words used here:
+
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
+- *Catch-up* is how a lagging replica fetches final entries from other members.
+- A *status* is an unsigned progress report that each replica sends regularly.
+- An *epoch* is a period with fixed members and one protocol.
 """
 
 from __future__ import annotations
@@ -38,12 +49,12 @@ from dwcp_runtime.wire.peer import AnyElection, Append, Appended, Commit, Prepar
 
 ENTRIES_MAX: Final = 64
 ENTRIES_BYTES_MAX: Final = 1024 * 1024
-"""A follower acknowledges nothing until the whole message is there, however slow its link is."""
+"""Limits the size of a message, because a follower cannot ack until all of it has arrived."""
 BEHIND_MAX: Final = 64
 BEHIND_BYTES_MAX: Final = 256 * 1024
-"""If a follower lacks more final entries than this, it fetches them itself (catch-up).
+"""If a follower lacks more final entries than these limits, it must fetch them by catch-up.
 
-It may do so anyway, so this much can travel twice.
+The limits are low because a follower may start catch-up anyway, and then gets the entries twice.
 """
 QUORUM_ELECTIONS: Final = 2
 """A leader steps down if no quorum has answered for this many election timeouts (check-quorum)."""
@@ -51,7 +62,10 @@ TRANSFER_ELECTIONS: Final = 2
 UNCERTIFIED_MAX: Final = 1
 """The number of entries that may wait for a quorum of acks at the same time."""
 PIPELINED_BYTES_MIN: Final = 256 * 1024
-"""Behind this many bytes, more may follow. The links would otherwise idle until the acks arrive."""
+"""If this many bytes are waiting for acks, the leader may exceed `UNCERTIFIED_MAX`.
+
+Otherwise the network would be idle between large entries.
+"""
 _NEXT: Final = attrgetter("next")
 
 
@@ -64,12 +78,15 @@ def begin(core: RaftCore) -> None:
 
 
 def propose(core: RaftCore) -> None:
-    """Append entries while there are requests, or time must advance, within the limits."""
-    # Why the leader waits: requests that arrive during a round share the next entry (Ongaro 2014,
-    # section 10.2.2). During a hand-over, the successor could never catch up with a growing log
-    # (Ongaro 2014, section 3.10). An entry after the SEAL would be missing from it (epochs.md,
-    # Switching, step 2). And followers refuse entries above the high water mark (Castro and Liskov
-    # 1999, section 4.2).
+    """Append entries for waiting requests, or to advance the cluster's clock."""
+    # The leader holds back in these cases:
+    # - An entry is waiting for acks. New requests are then batched (Ongaro 2014, section 10.2.2).
+    # - It is handing over the lead. The successor could never catch up with a growing log (Ongaro
+    #   2014, section 3.10).
+    # - It has *sealed* the epoch by signing a last statement of its log. A new entry would be
+    #   missing from that statement (epochs.md, Switching, step 2).
+    # - The log has reached the high water mark. Followers would refuse further entries (Castro and
+    #   Liskov 1999, section 4.2).
     while (
         (
             core.log.last - core.certificates.prepared < UNCERTIFIED_MAX
@@ -93,10 +110,10 @@ def propose(core: RaftCore) -> None:
 
 
 def settle(core: RaftCore) -> None:
-    """Make certificates from acks and cert-acks, where there is a quorum."""
-    # Only acks for an entry of this term make a certificate, which then covers the inherited
-    # entries too. An inherited entry that a quorum holds can still be overwritten (Ongaro 2014,
-    # section 3.6.2).
+    """Form a certificate from the acks or cert-acks if they have reached a quorum."""
+    # Certificates are formed only for entries of this term, and also cover all earlier entries.
+    # Counting acks for an entry of an earlier term would be unsafe: such an entry can be
+    # overwritten even if a quorum holds it (Ongaro 2014, section 3.6.2).
     first = tally.first_certificate(core)
     if first is not None:
         if core.certificates.prepared <= core.certificates.final:
@@ -104,9 +121,9 @@ def settle(core: RaftCore) -> None:
         core.set_prepared(first)
         core.certificates.mark_prepared(first.header.index)
         core.raft.leader.announce(first)
-        # If members may lie, a commit is not yet safe to execute: the next term or epoch must learn
-        # of the certificate from an honest member. That takes a quorum of cert-acks (epochs.md,
-        # CERT-ACK).
+        # If members may lie, the entry is not yet safe to execute. First a quorum must confirm the
+        # certificate with cert-acks. That guarantees that an honest member carries the certificate
+        # into the next term or epoch (epochs.md, CERT-ACK).
         if core.membership.decides("prepare"):
             core.set_final(first)
         else:
@@ -119,7 +136,7 @@ def settle(core: RaftCore) -> None:
 
 
 def on_ack(core: RaftCore, sender: int, message: Prepare) -> None:
-    """Count an ack. The leader itself sends none, because its signature on the header counts."""
+    """Count a follower's ack."""
     # The leader's signature on the header already counts as its ack. A second vote from it would
     # let two members pass for a quorum of three.
     if message.header.term == core.view.number and message.member == core.view.primary:
@@ -144,12 +161,12 @@ def on_cert_ack(core: RaftCore, sender: int, message: Commit) -> None:
 
 
 def leads_term_of(core: RaftCore, sender: int, message: Prepare | Commit) -> bool:
-    """True if this member leads the term of a vote. Otherwise it refuses the vote."""
+    """True if the vote is for the term that this member leads. Any other vote is refused."""
     if message.header.epoch != core.record.epoch:
         core.out.refuse(sender, message, "epoch")
         return False
-    # A vote is a promise about one term. Cert-acks of different terms, added up, would make an
-    # entry final that an election in between was free to drop (epochs.md, What breaks without each
+    # Cert-acks of different terms must not be added up. An election between those terms may have
+    # dropped the entry, which must then not become final (epochs.md, What breaks without each
     # rule).
     if not role.leads(core) or message.header.term != core.view.number:
         core.out.refuse(sender, message, "term")
@@ -158,13 +175,13 @@ def leads_term_of(core: RaftCore, sender: int, message: Prepare | Commit) -> boo
 
 
 def note_follower_progress(core: RaftCore, sender: int, message: Prepare | Commit) -> None:
-    """Use a vote as a report of how far the follower's log is."""
+    """Update a follower's known log position from its vote."""
     header = message.header
     progress = core.raft.leader.progress.get(sender)
     if not role.leads(core) or progress is None or header.term != core.view.number:
         return
-    # The vote is not verified yet. That is safe because progress only steers what is sent to this
-    # follower and whether it counts as reachable. Entries are committed by signatures alone.
+    # The vote is not verified yet. That is safe, because it is used here only for flow control and
+    # as a sign of life. Committing an entry always takes verified signatures.
     if core.log.hash_at(header.index) == header.hash():
         core.raft.leader.note_answer(sender, core.now_ms)
         progress.accepted(header.index)
@@ -174,7 +191,7 @@ def note_follower_progress(core: RaftCore, sender: int, message: Prepare | Commi
 
 
 def flush(core: RaftCore) -> None:
-    """Send each follower what is new for it."""
+    """Send each follower the entries and certificates that it has not been sent yet."""
     raft = core.raft
     is_sent = min(map(_NEXT, raft.leader.progress.values()), default=math.inf) > core.log.last
     if (is_sent and not raft.leader.unsent) or not role.leads(core):
@@ -194,7 +211,8 @@ def flush(core: RaftCore) -> None:
             size_bytes = sum([len(entry.body) for entry in message.entries])
             if size_bytes > SMALL_BYTES:
                 core.peers.note_leaving(member, core.now_ms + core.timers.heartbeat_every_ms)
-            # A rejection costs a liar a few bytes, and makes the leader send megabytes again.
+            # Resending is rate-limited. Otherwise a liar could use tiny rejections to make the
+            # leader resend megabytes.
             if is_repeated and not core.afford(member, size_bytes):
                 progress.pause()
 
@@ -202,11 +220,14 @@ def flush(core: RaftCore) -> None:
 def may_send_early(core: RaftCore) -> bool:
     """True if the leader may send entries before its own disk holds them (Ongaro 2014, 10.2.1).
 
-    A crash can then lose an entry that the leader has signed. This is safe because a restarted
-    leader never leads its term again. It knows the term from the term's first entry, which a quorum
-    has acked by now, so it is on disk. A certificate that counts the leader's signature as an ack
-    also contains followers' acks, and followers send them to the leader only. It therefore leaves
-    after the leader's own write. With a quorum of one this would not hold.
+    A crash can then lose an entry that the leader has signed. This is safe for two reasons:
+
+    - A restarted leader never leads the same term again, so it cannot sign a conflicting entry. It
+      remembers the term from the term's first entry. That entry is on disk, because early sending
+      starts only after a quorum has acked it.
+    - The leader's signature counts as an ack, but no certificate relies on it before the write.
+      Only the leader receives the followers' acks, and it sends the certificate after its own
+      write. This argument fails if the leader alone is a quorum, so that case is excluded.
     """
     return core.certificates.prepared >= core.view.start and core.q > 1
 
@@ -214,8 +235,8 @@ def may_send_early(core: RaftCore) -> bool:
 def needs_certificate(core: RaftCore, member: int, certificate: Certificate) -> bool:
     """True if a follower needs a new certificate now.
 
-    For a prepared certificate, these are the members whose votes it contains, or everybody if
-    cert-acks were late.
+    A prepared certificate normally goes only to the followers whose acks it contains. If cert-acks
+    have recently been late, it goes to all followers.
     """
     if certificate.kind != "prepare" or core.membership.decides("prepare"):
         return True
@@ -229,7 +250,7 @@ def append_for(
     unsent: tuple[Certificate, ...],
     shared: dict[tuple[int, int], Append],
 ) -> Append | None:
-    """Build the next message for a follower, or None.
+    """Build the next message for a follower. Returns None if there is nothing to send.
 
     Followers in the same state share a message.
     """
@@ -269,7 +290,7 @@ def append(
 
 
 def keep_above_base(core: RaftCore, progress: Progress) -> None:
-    """If a follower lacks entries that are deleted here, let it fetch the state itself."""
+    """Mark a follower as behind if it needs deleted entries. It must copy the store instead."""
     lowest = core.log.base.index + 1
     if progress.next < lowest:
         sometimes("a follower lacked entries that its leader had cut")
@@ -285,8 +306,8 @@ def entries_for(core: RaftCore, progress: Progress) -> list[Entry]:
     upto = min(progress.upto, progress.next - 1 + ENTRIES_MAX, core.log.last)
     for logged in core.log.after(progress.next - 1, upto):
         size += len(logged.entry.body)
-        # The first entry is sent whatever its size, or a large one would block the follower for
-        # good.
+        # The first entry is sent even if it exceeds the limit. Otherwise a large entry would block
+        # the follower forever.
         if entries and size > ENTRIES_BYTES_MAX:
             sometimes("a leader sent entries in several messages")
             break
@@ -306,7 +327,11 @@ def certificates(core: RaftCore) -> tuple[Certificate, ...]:
 def elections_for(
     core: RaftCore, progress: Progress, entries: list[Entry]
 ) -> tuple[AnyElection, ...]:
-    """Certificates of the terms that begin in these entries, and of this term until it is known."""
+    """The election certificates that a follower needs to verify `entries`.
+
+    There is one for each term that begins in `entries`. The current term's certificate is also
+    included until the follower has confirmed the term's first entry.
+    """
     # A follower refuses entries of a term whose start it cannot verify (epochs.md, ACK, rule 2).
     terms = {core.view.number} if progress.probing or progress.match < core.view.start else set()
     below = core.log.point(progress.next - 1).term
@@ -326,9 +351,10 @@ def elections_for(
 
 
 def rests(core: RaftCore) -> bool:
-    """True if one heartbeat with each status is enough, because there is nothing to repeat.
+    """True if the leader is idle and all followers are connected and up to date.
 
-    A follower with an open connection waits for a whole request timeout (`role.grace_ms`).
+    The leader then sends a heartbeat only when it sends its status. This causes no election,
+    because a connected follower waits for a whole request timeout (`role.grace_ms`).
     """
     leader = core.raft.leader
     fresh_ms = core.now_ms - 3 * core.timers.heartbeat_every_ms // 2
@@ -343,7 +369,7 @@ def rests(core: RaftCore) -> bool:
 def beat(core: RaftCore) -> None:
     """Send heartbeats to the followers that need one, with the certificates that they may lack.
 
-    Heartbeats contain no entries. The answer tells which ones the follower needs.
+    Heartbeats contain no entries. A follower's answer shows which entries it needs.
     """
     raft = core.raft
     every_ms = role.beat_every_ms(core)
@@ -355,8 +381,9 @@ def beat(core: RaftCore) -> None:
     latest = certificates(core)
     for member, progress in raft.leader.progress.items():
         is_in_contact = min(progress.sent_ms, raft.leader.answered_ms.get(member, 0)) > since_ms
-        # A waiting read needs answers to this very heartbeat, and a paused follower is resumed only
-        # here.
+        # A follower with recent contact is skipped, with two exceptions. A waiting read needs fresh
+        # answers to confirm that this member still leads. And a paused follower needs a heartbeat
+        # to end its pause.
         if is_in_contact and not raft.reads.waiting and not progress.paused:
             continue
         progress.resume()
@@ -367,7 +394,7 @@ def beat(core: RaftCore) -> None:
 
 
 def wants_answer(core: RaftCore, member: int, progress: Progress) -> bool:
-    """True if a follower should answer a heartbeat. One that has everything need not."""
+    """True if a follower should answer this heartbeat. Up-to-date followers answer less often."""
     raft = core.raft
     fresh_ms = core.now_ms - role.election_ms(core) // 2
     has_all = progress.match == core.log.last and not progress.probing
@@ -388,22 +415,24 @@ def on_appended(core: RaftCore, sender: int, message: Appended) -> None:
     """Process a follower's report of its log. It is used only for flow control."""
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
-    # Raft's leader steps down when it sees a higher term (Ongaro 2014, section 3.3). This one only
-    # takes note: the number is unsigned, so one liar could depose every leader. See `readmit` in
-    # timers.py.
+    # In plain Raft, a leader steps down when it sees a higher term (Ongaro 2014, section 3.3). Here
+    # the leader only records the term. The report comes without proof, so one liar could otherwise
+    # depose every leader. See `readmit` in timers.py.
     if 0 <= sender < core.n:
         core.raft.terms.note_reported(sender, message.term)
     progress = core.raft.leader.progress.get(sender)
     # An answer from another term describes another log, and does not confirm this leadership.
     if not role.leads(core) or progress is None or message.term != core.view.number:
         return None
-    # A number from the future would confirm reads that have not even arrived yet (Ongaro 2014,
-    # section 6.4).
+    # Heartbeats are numbered, and their answers confirm the leadership for waiting reads. An answer
+    # with a future number would confirm reads that have not even arrived yet (Ongaro 2014, section
+    # 6.4).
     if message.beat > core.raft.leader.beat:
         return core.out.refuse(sender, message, "beat")  # this member never sent such a heartbeat
     core.raft.leader.note_answer(sender, core.now_ms)
     progress.reported(message.prepared, message.final, message.beat)
-    # A heartbeat overtakes large entries, so its answer does not show that they were lost.
+    # A heartbeat can arrive ahead of large entries. The follower then reports those entries as
+    # missing, although they are still in transit.
     is_early = message.beat and progress.is_awaited and core.peers.is_leaving(sender, core.now_ms)
     if message.rejected and not is_early:
         back_up(core, progress, message)
@@ -419,13 +448,13 @@ def on_appended(core: RaftCore, sender: int, message: Appended) -> None:
 
 
 def back_up(core: RaftCore, progress: Progress, message: Appended) -> None:
-    """Continue from where the follower's log may still equal ours.
+    """After a rejection, go back to the last position at which the two logs may still match.
 
-    If that is far behind the final entries, the follower fetches them itself.
+    If that position is far behind, the follower must fetch the missing entries by catch-up.
     """
     near = core.log.nearest(message.index, message.hint_term)
-    # The hint is not trusted. A liar could name index 0 to have the whole log sent again. Older
-    # entries go through catch-up, where each peer has an allowance.
+    # The follower's hint is not trusted. A liar could name index 0 to have the whole log sent
+    # again. Old entries are therefore available only through catch-up, which is rate-limited.
     final = core.certificates.final
     lowest = max(core.log.reach_back(final, BEHIND_BYTES_MAX), final - BEHIND_MAX)
     progress.rejected(max(lowest, near.index) + 1, behind=message.index < lowest)
@@ -437,7 +466,8 @@ def back_up(core: RaftCore, progress: Progress, message: Appended) -> None:
 def quorum_answers(core: RaftCore) -> bool:
     """True if a quorum, including this member, has answered recently in this term."""
     closed_ms = QUORUM_ELECTIONS * role.next_election_ms(core)
-    # A follower whose connection is open may only be busy, like a leader (`role.grace_ms`).
+    # A follower with an open connection may just be busy, so it gets more time. Followers treat the
+    # leader in the same way (`role.grace_ms`).
     open_ms = max(closed_ms, core.timers.timeout_ms())
     answering = 0
     for member, at_ms in core.raft.leader.answered_ms.items():
@@ -448,7 +478,7 @@ def quorum_answers(core: RaftCore) -> bool:
 
 
 def stalls(core: RaftCore) -> bool:
-    """True if proposed entries are not becoming final in time, or a quorum finds them too slow."""
+    """True if entries are not becoming final in time, or a quorum finds this leader too slow."""
     if suspicion.is_given_up(core, core.me):
         return True
     too_old_ms = core.now_ms - core.timers.timeout_ms()
@@ -459,12 +489,9 @@ def stalls(core: RaftCore) -> bool:
 
 
 def check_quorum(core: RaftCore) -> None:
-    """Step down if no quorum answers, or if nothing becomes final.
-
-    The others may need a new leader.
-    """
-    # A leader whose messages arrive, but which hears no answers, commits nothing. Its heartbeats
-    # would still keep the followers from electing another one (Ongaro 2014, section 6.2).
+    """Step down if no quorum answers, or if this leader makes too little progress."""
+    # A leader may be able to send but not to receive. It would then commit nothing, while its
+    # heartbeats kept the followers from electing a new leader (Ongaro 2014, section 6.2).
     if suspicion.is_given_up(core, core.me):
         reason = ViewChangeReason.SLOW
     elif not quorum_answers(core):
@@ -483,9 +510,10 @@ def check_quorum(core: RaftCore) -> None:
 
 
 def hand_over(core: RaftCore, to: int | None = None) -> None:
-    """Choose the next leader. Until it has taken over, or a timeout, no entries are proposed.
+    """Start to hand over the lead to member `to`, or by default to the most up-to-date follower.
 
-    `to` is accepted only if it can lead at once, so that the change causes no further delay.
+    No entries are proposed until the hand-over completes or times out. To keep that pause short,
+    the call does nothing if `to` is not ready to lead.
     """
     if not role.leads(core):
         return
@@ -503,15 +531,15 @@ def hand_over(core: RaftCore, to: int | None = None) -> None:
 
 
 def _may_lead(core: RaftCore, member: int) -> bool:
-    """False for a member that cannot be elected, so that a hand-over to it could only time out."""
-    # A barred member owns no term, a convicted one gets no votes, and a mute one cannot vote for
-    # itself.
+    """True if the member can be elected. A hand-over to any other member would time out."""
+    # A proven liar cannot win: it has no terms to run in (`barred`), or gets no votes
+    # (`convicted`). A mute member cannot vote for itself.
     has_lied = member in core.record.barred or member in core.evidence.convicted
     return not has_lied and not is_mute(core, member)
 
 
 def _can_take_over(core: RaftCore, member: int) -> bool:
-    """True for a follower that answers, signs, and has almost all entries."""
+    """True if a follower is reachable, can be elected, and has almost all entries."""
     raft = core.raft
     behind = core.checkpoints.window // 2
     # A distant follower's answers can be more than an election timeout apart.
@@ -523,7 +551,7 @@ def _can_take_over(core: RaftCore, member: int) -> bool:
 
 
 def is_mute(core: RaftCore, member: int) -> bool:
-    """True if the member reports that it signs nothing."""
+    """True if the member reports that it must not vote, for example after damage to its log."""
     status = core.peers.statuses.get(member)
     return status is not None and status.mute
 
@@ -534,9 +562,9 @@ def check_transfer(core: RaftCore) -> None:
     target = raft.transfer.to
     if target is None or not role.leads(core):
         return
-    # No entries are proposed during a hand-over, so a dead successor must not be awaited forever.
-    # And the successor needs the whole log first, or voters would refuse it as behind (Ongaro 2014,
-    # section 3.10).
+    # No entries are proposed during a hand-over, so the leader must not wait forever for a dead
+    # successor. The successor needs the whole log first, because voters refuse a candidate with an
+    # older log (Ongaro 2014, section 3.10).
     if core.now_ms > raft.transfer.until_ms:
         raft.transfer.end()
     elif raft.leader.progress[target].match == core.log.last and not raft.transfer.is_sent:

@@ -1,8 +1,9 @@
-"""Flow control for one follower (Ongaro 2014, section 10.2.2, with the states of etcd's tracker).
+"""Flow control: tracks which entries a Raft leader may send to one follower.
 
-At first, the leader doesn't know where the follower's log differs. It is *probing*, and sends one
-message for each answer or heartbeat. Afterwards it sends entries without waiting for answers, up to
-a limit.
+At first, the leader does not know how much of the follower's log matches its own. It is *probing*:
+it sends one message, and waits for an answer before it sends more. After it has found a match, it
+sends entries without waiting, up to a limit. The states are those of etcd's progress tracker. See
+also Ongaro 2014, section 10.2.2.
 """
 
 from __future__ import annotations
@@ -17,20 +18,20 @@ UNANSWERED_MAX: Final = 64
 
 @dataclass(slots=True)
 class Progress:
-    """The state of one follower. Everything is based on its own reports, which may be wrong.
+    """The leader's view of one follower. It rests on the follower's reports, which may be false.
 
-    - `match`: up to here, the follower has the same log.
     - `next`: the index of the next entry to send.
-    - `due`: while probing, whether entries may be sent now.
-    - `behind`: the follower lacks so much that it must fetch entries itself. It only gets
-      heartbeats.
-    - `paused`: the follower refused entries, or reported less than before. It gets no entries until
-      the next heartbeat.
-    - `prepared` and `final`: the follower's own indexes.
-    - `beat`: the last heartbeat that it answered.
-    - `sent_ms`: when it was last sent entries or certificates.
-    - `sent_upto`: the highest index that it was ever sent.
-    - `is_awaited`: it has neither confirmed nor rejected the entries that were sent last.
+    - `match`: the index up to which the follower's log equals the leader's.
+    - `due`: True if the leader may send the next probe.
+    - `behind`: True if the follower is so far behind that it must fetch entries itself.
+    - `paused`: True if the follower gets no entries until the next heartbeat, for example because
+      it has refused some.
+    - `prepared`: the index up to which the follower knows that a quorum holds the entries.
+    - `final`: the index up to which the follower knows that the entries are safe to execute.
+    - `beat`: the number of the last heartbeat that the follower answered.
+    - `sent_ms`: when the leader last sent entries or quorum certificates to the follower.
+    - `sent_upto`: the highest index that the leader has ever sent to the follower.
+    - `is_awaited`: True until the follower confirms or rejects the most recently sent entries.
     """
 
     next: int
@@ -69,7 +70,10 @@ class Progress:
         self.sent_ms = now_ms
 
     def pause(self) -> None:
-        """Send no entries until the next heartbeat. A liar could refuse them again and again."""
+        """Send no entries until the next heartbeat.
+
+        Without a pause, a lying follower could make the leader resend entries in a busy loop.
+        """
         self.paused = True
 
     def resume(self) -> None:
@@ -77,7 +81,7 @@ class Progress:
         self.paused = False
 
     def reported(self, prepared: int, final: int, beat: int) -> None:
-        """Note the follower's own indexes, and the heartbeat that it answers."""
+        """Store the indexes and the heartbeat number from the follower's answer."""
         self.prepared = prepared
         self.final = final
         self.beat = max(self.beat, beat)
@@ -92,12 +96,12 @@ class Progress:
         self.is_awaited &= index < self.sent_upto
 
     def rejected(self, next_index: int, *, behind: bool) -> None:
-        """The follower lacks the entry before the ones that were sent.
+        """Note that the sent entries did not connect to the follower's log.
 
-        Try once from `next_index` on.
+        The leader goes back to probing, starting at `next_index`.
         """
-        # The follower denies entries that it has confirmed before. It may be lying to have them
-        # sent again and again, so it waits for the next heartbeat.
+        # Pause if the follower now claims to lack entries that it has already confirmed. It may be
+        # lying to have them sent again and again.
         self.paused = self.paused or next_index <= self.match
         # A second rejection for the same position brings no news. Answering each one with entries
         # would keep both sides in a busy loop.

@@ -1,4 +1,9 @@
-"""The wait before a leader starts a new term for a candidate that was not elected."""
+"""Limits how often a Raft leader starts a new term to bring back a failed candidate.
+
+A candidate that loses an election can end up alone in a higher term. It must not vote in the
+leader's lower term. To bring that member back, the leader gets itself re-elected in an even higher
+term. A lying member could provoke such elections again and again, so the leader waits before each.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +16,9 @@ FORGIVEN_AFTER_MS: Final = 24 * 3600 * 1000
 
 
 class Readmission:
-    """How long a leader lets a member wait that has moved to a later term alone.
+    """The leader's wait before it brings back a member that is in a higher term.
 
-    That member cannot vote until the others follow it, which costs an election.
-
-    Invariant: the wait doubles each time within a day, because a liar could ask again and again.
+    The wait doubles with each readmission. It is reset after a day without readmissions.
     """
 
     def __init__(self) -> None:
@@ -37,6 +40,6 @@ class Readmission:
         self._since_ms = None
 
     def count(self, now_ms: int) -> None:
-        """Note that the term changes for a waiting member. The next one waits twice as long."""
+        """Count a readmission, which doubles the next wait."""
         self._count += 1
         self._last_ms = now_ms

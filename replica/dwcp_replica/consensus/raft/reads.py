@@ -1,11 +1,14 @@
-"""Reads that do not go through the log, under Crash trust (Ongaro 2014, section 6.4: ReadIndex).
+"""Lets a Raft leader serve reads without a log entry (ReadIndex; Ongaro 2014, section 6.4).
 
-A leader may answer from its state if two conditions hold. An entry of its own term is committed, so
-it knows all committed entries. And a quorum has answered a heartbeat that was sent after the read
-arrived, so it is still the leader. A new term has no such entry at first. Reads then go through the
-log, and this commits one.
+The leader may answer from its own store if two conditions hold:
 
-Under Byzantine trust this is not possible, because a lying leader could answer with old data.
+- It has committed an entry in its own term, which shows that it knows all committed entries. Until
+  then, reads go through the log like writes.
+- It has sent a heartbeat after the read arrived, and a quorum has answered. This shows that it was
+  still the leader when the read arrived.
+
+A lying leader could answer with old data. This shortcut is therefore used only under *Crash trust*,
+the setting in which members are assumed never to lie.
 """
 
 from __future__ import annotations
@@ -23,33 +26,34 @@ READS_MAX: Final = 4096
 def ask(core: RaftCore, token: bytes) -> bool:
     """Add a read. Returns True if a heartbeat has to be sent for it."""
     raft = core.raft
-    # Until its own first entry is committed, a new leader does not know which inherited entries
-    # are. It could miss a write that the previous leader has already confirmed (Ongaro 2014,
-    # section 6.4).
+    # A new leader does not know the commit index until it has committed an entry of its own. Before
+    # that, a read could miss a write that the previous leader has confirmed (Ongaro 2014, section
+    # 6.4).
     of_my_term = core.certificates.final >= core.view.start
-    # A leader that hands over has allowed an election at once, so it is about to be replaced.
+    # During a hand-over, reads go through the log, because this leader is about to be replaced.
     allowed = core.record.trust == "Crash" and role.leads(core) and raft.transfer.to is None
     if not allowed or not of_my_term or len(raft.reads.waiting) >= READS_MAX:
         sometimes("a member could not prove that it leads for a read")
         core.out.answer_read(token, None)
         return False
-    # Only the next heartbeat counts. Answers to one that is under way may have been sent before
-    # another leader was elected and confirmed a write that this read must see (Ongaro 2014,
+    # The read must wait for the next heartbeat. Answers to an earlier heartbeat may be outdated:
+    # since they were sent, another leader may have been elected and committed a write (Ongaro 2014,
     # section 6.4).
     raft.reads.add(PendingRead(token, core.certificates.final, raft.leader.beat + 1))
     return len(raft.reads.waiting) == 1  # later reads wait until the current heartbeat is answered
 
 
 def check(core: RaftCore) -> bool:
-    """Complete the reads whose heartbeat a quorum has answered.
+    """Complete each waiting read if a quorum has answered its heartbeat.
 
     Returns True if the remaining reads need another heartbeat.
     """
     raft = core.raft
     if not raft.reads.waiting:
         return False
-    # A leader that is cut off does not know that it was replaced. A quorum of answers includes a
-    # voter of any later leader, so there was none when the read arrived.
+    # A leader that is cut off does not notice when it is replaced. But every quorum would then
+    # include a member that has voted for the new leader and rejects this leader's heartbeats. A
+    # quorum of answers thus proves that no newer leader existed when the read arrived.
     beats = [raft.leader.beat] + [p.beat for p in raft.leader.progress.values()]
     proven = sorted(beats, reverse=True)[core.q - 1]
     confirmed = raft.reads.take_confirmed(proven)

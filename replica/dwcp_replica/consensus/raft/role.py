@@ -1,4 +1,16 @@
-"""The role of a replica in a term: entering, leading and leaving it."""
+"""Helpers for all Raft roles: election timeouts, and entering or leaving a term.
+
+The modules for leaders, followers and elections share these functions, so that a change of term
+always resets the same state.
+
+Words used here:
+
+- Raft shares code with PBFT, so the code often says `view` for term and `primary` for leader.
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
+- An *epoch* is a period with fixed members and one protocol.
+- Terms start at 1 in each epoch. The leader of term 1 is appointed without an election.
+"""
 
 from __future__ import annotations
 
@@ -25,46 +37,49 @@ ELECTION_FACTOR_MAX: Final = 64
 
 
 def election_ms(core: RaftCore) -> int:
-    """The minimum time without a leader before members vote for another one."""
+    """The election timeout: how long a leader must be silent before it can be replaced."""
     return max(ELECTION_MS_MIN, core.record.settings.request_timeout_ms // ELECTIONS_PER_TIMEOUT)
 
 
 def next_election_ms(core: RaftCore) -> int:
-    """The same, doubled for each election that has failed."""
+    """The election timeout, doubled for each election that has failed."""
     first_ms = election_ms(core)
     return Backoff(first_ms, ELECTION_FACTOR_MAX * first_ms).wait_ms(core.timers.attempts)
 
 
 def grace_ms(core: RaftCore) -> int:
-    """How much longer than the election timeout the leader may be silent.
+    """The extra time that a silent leader gets on top of the election timeout.
 
-    The election timeout is short, so that a dead leader is replaced quickly. But a leader whose
-    connection is open may only be busy, and a new one would have the same work. It gets a request
-    timeout in all, as a PBFT primary does.
+    The election timeout is short, so that a dead leader is replaced quickly. But a leader with an
+    open connection may just be busy, and a new leader would be equally busy. A connected leader
+    therefore gets a whole request timeout in total, like a PBFT primary.
     """
     timer = core.raft.timer
     if timer.has_resigned:
         return 0
     if not core.is_leader_connected:
         return rested_ms(core, core.view.primary, timer.heard_ms or core.now_ms)
-    # A candidate, or a first leader that is probably frozen, has not shown that it can lead.
+    # The long wait is only for a leader that is likely to work. It does not apply to a candidate,
+    # or to an appointed leader that has been silent since the previous epoch.
     if not core.phase.active or (core.peers.is_leader_missing and timer.heard_ms is None):
         return core.timers.delay_ms
     return max(0, core.timers.timeout_ms() - election_ms(core))
 
 
 def rested_ms(core: RaftCore, member: int, heard_ms: int) -> int:
-    """The part of a disconnected member's silence since `heard_ms` that idleness explains.
+    """The extra time that a disconnected member gets because the cluster was idle.
 
-    An idle leader leaves out heartbeats (`leader_role.rests`). The short timeouts therefore start
-    one heartbeat before the connections closed. Otherwise they would be over before a reconnect.
+    An idle leader skips heartbeats (`leader_role.rests`), so even a healthy member may have been
+    silent since `heard_ms`. When its connection closes, the short election timeout could expire
+    before the member can reconnect. With the extra time, the timeout effectively starts one
+    heartbeat interval before the connection closed.
     """
     skipped_ms = core.peers.closed_ms.get(member, 0) - beat_every_ms(core) - heard_ms
     return max(0, min(skipped_ms, core.timers.heartbeat_every_ms))
 
 
 def beat_every_ms(core: RaftCore) -> int:
-    """The maximum time between two messages of a leader, unless it rests."""
+    """The interval between the heartbeats of a leader that is not idle."""
     return election_ms(core) // HEARTBEATS_PER_ELECTION
 
 
@@ -78,8 +93,8 @@ def rearm(core: RaftCore) -> None:
 
 def leads(core: RaftCore) -> bool:
     """True if this replica leads the current term and may propose entries."""
-    # Owning the term is not enough. This process must have begun to lead it, which a restarted
-    # leader has not (epochs.md, Restart).
+    # Having won the term is not enough, because a leader must not resume its term after a restart.
+    # `leader.term` is kept only in memory, so a restart clears it (epochs.md, Restart).
     return core.raft.leader.term == core.view.number and core.leads
 
 
@@ -102,8 +117,9 @@ def stop_leading(core: RaftCore) -> None:
 def abstain(core: RaftCore) -> None:
     """Sign nothing more in the current term.
 
-    This member has voted for entries that others replaced. If it voted for their replacements too,
-    its two votes would convict it. The decision is stored on disk, so a restart cannot undo it.
+    This member has acked entries that are about to be replaced. If it also acked the replacements,
+    it would have signed two entries for one index, which counts as proof of lying. It therefore
+    moves to the next term, and stores that term so that a restart cannot undo the move.
     """
     sometimes("a member abstained from a term whose chain it had not voted for")
     step_into(core, core.view.number + 1)
@@ -111,8 +127,12 @@ def abstain(core: RaftCore) -> None:
 
 
 def start_of_term(core: RaftCore, term: int) -> tuple[AnyElection | None, Point] | None:
-    """The verified certificate of a term and where the term starts, or None."""
-    if term == 1:  # the first term has no certificate except the epoch record
+    """Return a term's election certificate and the entry after which the term starts.
+
+    Returns None if this replica has no verified certificate for the term.
+    """
+    # Term 1 needs no certificate, and starts where the epoch starts.
+    if term == 1:
         record = core.record
         return None, Point(record.start_index, record.start_hash, 0)
     for election, start in core.elections.verified.values():
@@ -122,9 +142,10 @@ def start_of_term(core: RaftCore, term: int) -> tuple[AnyElection | None, Point]
 
 
 def enter(core: RaftCore, election: AnyElection, start: Point, first: LogEntry | None) -> None:
-    """Take part in a term. The log already contains the start of the term.
+    """Enter a term as its leader or as a follower.
 
-    `first` is the term's first entry. It is None if the log begins at a later checkpoint.
+    `start` is the last entry before the term, and must already be in the log. `first` is the term's
+    first entry. If a checkpoint has replaced both entries, `first` is None.
     """
     term = election.view
     if first is None:
@@ -136,9 +157,9 @@ def enter(core: RaftCore, election: AnyElection, start: Point, first: LogEntry |
     core.raft.end_campaign()
     core.raft.drop_staged()
     election_store.remember(core, election, start)
-    # The certificate is on disk before the term's first entry. After a restart, this member must
-    # still prove each term in its log, or others would refuse its SEAL and its requests for votes
-    # (epochs.md, EC).
+    # Store the election certificate before the term's first entry. Even after a restart, this
+    # member must be able to show a certificate for each term in its log. Otherwise the other
+    # members would reject its log in elections and at the end of the epoch (epochs.md, EC).
     election_store.save(core, election.digest())
     core.out.persist(EnteredRecord(term, election.digest()))
     if first is not None and core.log.hash_at(core.view.start) != first.hash:
@@ -150,7 +171,10 @@ def enter(core: RaftCore, election: AnyElection, start: Point, first: LogEntry |
 
 
 def panic(core: RaftCore, reason: PanicReason) -> None:
-    """Ask for the epoch to end in PBFT. This is reported once per term."""
+    """Ask the other members to end the epoch and continue with PBFT.
+
+    The `Panicked` event is emitted only once per term and reason.
+    """
     if core.raft.terms.note_panic(core.view.number, reason):
         core.out.emit(Panicked(core.view.number, reason))
     epoch_switch.panic(core)

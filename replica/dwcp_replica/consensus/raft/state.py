@@ -1,4 +1,19 @@
-"""The state that only Raft has: its vote, its election timer, its campaign and its followers."""
+"""The part of a replica's consensus state that is specific to Raft.
+
+`Core` holds the state that Raft and PBFT have in common. `RaftCore` adds the vote, the election
+timer, the current campaign, and the leader's view of its followers. The other modules of this
+package apply the protocol's rules to this state. Unlike in plain Raft, members may lie.
+
+Words used here:
+
+- An *epoch* is a period with fixed members and one protocol.
+- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
+- A *prepared certificate* consists of a quorum's signed acks for an entry.
+- A *cert-ack* is a follower's confirmation of a prepared certificate. To save messages, the leader
+  normally sends the certificate to just enough followers for a quorum.
+"""
 
 from __future__ import annotations
 
@@ -16,18 +31,18 @@ from dwcp_replica.consensus.raft.readmission import Readmission
 from dwcp_runtime.wire.peer import Transfer, Vote, VoteRequest
 
 CAUTIOUS_MS: Final = 10_000
-"""After a quorum of cert-acks was late, every follower gets every certificate for this time."""
+"""How long the leader sends prepared certificates to all followers after cert-acks were late."""
 
 
 class Terms:
-    """What this replica has promised for its term, and what it knows about the terms of others.
+    """This replica's term and vote, and the terms that other members report.
 
     Invariants:
 
-    - `record` is on disk before its vote is sent, and there is one vote for each term. Otherwise a
-      restarted member could help to elect two logs in one term (Ongaro 2014, section 3.8).
-    - `reported` terms are unsigned. They never change this replica's own term, or one liar could
-      depose every leader.
+    - `record` holds the term and the vote, and is on disk before the vote is sent. Otherwise a
+      restarted member could vote twice in one term (Ongaro 2014, section 3.8).
+    - The terms in `reported` come without proof, so this replica never simply adopts them.
+      Otherwise one liar could depose every leader.
     """
 
     def __init__(self) -> None:
@@ -51,7 +66,7 @@ class Terms:
         self.reported[member] = term
 
     def postpone(self, candidate: int, request: VoteRequest) -> None:
-        """Keep a request for votes until the election certificates that it names have arrived."""
+        """Keep a vote request until the election certificates needed to verify it arrive."""
         self._postponed[candidate] = request
 
     def take_postponed(self) -> list[tuple[int, VoteRequest]]:
@@ -67,7 +82,7 @@ class Terms:
 
 
 class ElectionTimer:
-    """When this replica becomes a candidate.
+    """Decides when this replica starts an election.
 
     Invariant: each wait is random, so that members seldom begin their elections at the same time
     and depose each other (Ongaro 2014, section 3.4).
@@ -76,14 +91,14 @@ class ElectionTimer:
     def __init__(self, draw: Draw | None) -> None:
         self._draw = draw
         self.begun_ms = 0
-        """Since when this process has taken part in the epoch."""
+        """When this process began to take part in the epoch."""
         self.heard_ms: int | None = None
         """The time of the last message from the leader of the current term."""
         self.since_ms = 0
         self.patience_ms = 0
         """How long after `since_ms` this replica becomes a candidate if it hears no leader."""
         self.overdue_ms: int | None = None
-        """When this replica becomes a candidate because the leader is up but not working."""
+        """When to start an election against a leader that is alive but makes no progress."""
         self.has_resigned = False
         """True if the leader has said that it does not lead, and has sent no heartbeat since."""
 
@@ -92,12 +107,12 @@ class ElectionTimer:
         self.begun_ms = now_ms
 
     def rearm(self, now_ms: int, least_ms: int) -> None:
-        """Begin a new wait, of between `least_ms` and twice as long."""
+        """Start a new wait with a random length between `least_ms` and `2 * least_ms`."""
         self.since_ms = now_ms
         self.patience_ms = least_ms + draw_below(self._draw, least_ms)
 
     def hear_leader(self, now_ms: int) -> None:
-        """Begin the same wait again, because the leader is up."""
+        """Restart the current wait, because the leader is alive."""
         self.heard_ms = self.since_ms = now_ms
         self.has_resigned = False
 
@@ -131,8 +146,8 @@ class ElectionTimer:
 class Campaign:
     """This member's campaign for `term`, with a log that ends at `last`.
 
-    During the pre-vote (`pre`), the keys of `grants` are the members that would vote for it.
-    Afterwards, the values are the signatures of their votes.
+    During the pre-vote, `pre` is True, and the keys of `grants` are the members that would vote for
+    this member. In the real election, `grants` maps each voter to its signature.
 
     Invariant: pre-votes never count as votes. They are unsigned and promise nothing.
     """
@@ -145,7 +160,7 @@ class Campaign:
     grants: dict[int, bytes] = field(default_factory=dict)
 
     def add_pre_vote(self, member: int) -> None:
-        """Count a member that would vote for this one."""
+        """Count a member's pre-vote."""
         assert self.pre, "the pre-vote is over"
         self.grants[member] = b""
 
@@ -162,12 +177,12 @@ class Campaign:
 
 @dataclass(slots=True)
 class StagedEntries:
-    """The entries with which the leader of `term` started, as far as they have arrived.
+    """Entries of earlier terms that this follower has received from the new leader of `term`.
 
-    They follow the entry `above`.
+    `above` is the index just before the first of these entries.
 
-    Invariant: they stay beside the log until the term's first entry has arrived. A leader that
-    stops halfway could otherwise make this replica drop entries that it has acknowledged.
+    Invariant: the entries stay outside the log until the first entry of `term` has arrived.
+    Otherwise a leader that stops halfway could make this replica drop acknowledged entries.
     """
 
     term: int
@@ -176,11 +191,11 @@ class StagedEntries:
 
     @property
     def bytes(self) -> int:
-        """The total size of the bodies."""
+        """The total size of the entries, without their headers."""
         return sum(len(logged.entry.body) for logged in self.entries)
 
     def put(self, logged: LogEntry) -> None:
-        """Add an entry. It replaces the staged ones from its index on."""
+        """Add an entry, and drop any staged entries at the same or a higher index."""
         self.entries[logged.header.index - 1 - self.above :] = [logged]
 
 
@@ -189,8 +204,8 @@ class Leadership:
 
     Invariants:
 
-    - `term` is 0 and there are no followers, unless this process has begun to lead that term. A
-      restarted leader therefore never continues its term (epochs.md, Restart).
+    - `term` is the term that this process leads, or 0 if it does not lead. A restart resets it to
+      0, so a restarted leader never continues its term (epochs.md, Restart).
     - `beat` only grows, so the answer to an old heartbeat never confirms a later read.
     """
 
@@ -206,7 +221,7 @@ class Leadership:
         self.unsent: list[Certificate] = []
         self._certified_ms = 0
         self.cautious_until_ms = 0
-        """Until then, every follower gets every prepared certificate."""
+        """The time until which prepared certificates are sent to all followers."""
 
     def begin(self, term: int, followers: Iterable[int], start: int, now_ms: int) -> None:
         """Begin to lead a term whose first entry is at `start`. A heartbeat is due at once."""
@@ -221,7 +236,7 @@ class Leadership:
         self.unsent.clear()
 
     def expect_answers(self, n: int, from_ms: int) -> None:
-        """Count none of the `n` members as silent before `from_ms`."""
+        """Treat all `n` members as if they had last answered at `from_ms`."""
         self.answered_ms = dict.fromkeys(range(n), from_ms)
 
     def note_answer(self, follower: int, now_ms: int) -> None:
@@ -249,8 +264,8 @@ class Leadership:
     def next_beat(self, now_ms: int, every_ms: int, *, awaits_cert_acks: bool) -> None:
         """Begin a round of heartbeats.
 
-        If cert-acks have been missing for a whole round, one of the followers that got the
-        certificate is slow or lies. All followers then get the certificates for a while.
+        If cert-acks have been missing for a whole heartbeat interval, one of the chosen followers
+        is slow or lying. The leader then sends prepared certificates to all followers for a while.
         """
         if awaits_cert_acks and self._certified_ms <= now_ms - every_ms:
             self.cautious_until_ms = now_ms + CAUTIOUS_MS
@@ -261,15 +276,15 @@ class Leadership:
 class LeaderTransfer:
     """The leader's attempt to hand over to another member (Ongaro 2014, section 3.10).
 
-    Invariant: it has a deadline. The leader proposes nothing meanwhile, so a successor that never
-    takes over would otherwise stop the cluster.
+    Invariant: the attempt has a deadline. The leader proposes nothing during a hand-over. Without a
+    deadline, an unresponsive successor would stop the cluster.
     """
 
     def __init__(self) -> None:
         self.to: int | None = None
         self.until_ms = 0
         self.is_sent = False
-        """True if the successor was told since the last heartbeat."""
+        """True if the `Transfer` message has been sent since the last heartbeat."""
 
     def begin(self, to: int, until_ms: int) -> None:
         """Choose the successor."""
@@ -281,7 +296,7 @@ class LeaderTransfer:
         self.is_sent = True
 
     def repeat(self) -> None:
-        """Tell the successor again, because the message may have been lost."""
+        """Allow the `Transfer` message to be sent again, because it may have been lost."""
         self.is_sent = False
 
     def end(self) -> None:
@@ -291,7 +306,7 @@ class LeaderTransfer:
 
 @dataclass(frozen=True, slots=True)
 class PendingRead:
-    """A read that waits until a quorum has answered the heartbeat `beat`."""
+    """A read that waits until a quorum has answered the heartbeat with the number `beat`."""
 
     token: bytes
     index: int
@@ -301,7 +316,7 @@ class PendingRead:
 class PendingReads:
     """The reads that wait for the proof that this replica still leads (reads.py).
 
-    Invariant: each read is returned exactly once, so that the shell gets one answer for it.
+    Invariant: each read is taken out exactly once, so that it gets exactly one answer.
     """
 
     def __init__(self) -> None:
@@ -312,7 +327,7 @@ class PendingReads:
         self.waiting.append(read)
 
     def take_confirmed(self, beat: int) -> list[PendingRead]:
-        """Return and remove the reads that a quorum's answers to this heartbeat confirm."""
+        """Remove and return the reads that were waiting for heartbeat `beat` or an earlier one."""
         confirmed = [read for read in self.waiting if read.beat <= beat]
         self.waiting = [read for read in self.waiting if read.beat > beat]
         return confirmed
@@ -324,10 +339,10 @@ class PendingReads:
 
 
 class RaftState:
-    """Raft's parts. Only `terms.record` is stored on disk.
+    """All state that is specific to Raft. Only `terms.record` is stored on disk.
 
-    Invariant: `campaign` and `staged` exist only on the way into a term. Both are dropped when the
-    replica enters a term or moves to a later one.
+    Invariant: `campaign` and `staged` are set only during a change of term. Both are dropped when
+    the replica enters a term or moves to a later one.
     """
 
     def __init__(self, draw: Draw | None) -> None:
@@ -349,7 +364,7 @@ class RaftState:
         self.campaign = None
 
     def hear_leader(self, now_ms: int) -> None:
-        """Note a message of the leader. It ends a campaign that its silence has caused."""
+        """Note that the leader is alive, and cancel any campaign caused by the leader's silence."""
         self.timer.hear_leader(now_ms)
         # Otherwise the pre-votes of separate short silences would add up to a quorum.
         if self.campaign is not None and self.campaign.reason is ViewChangeReason.SILENT:
@@ -365,7 +380,7 @@ class RaftState:
 
 
 class RaftCore(Core):
-    """The core of an epoch in which Raft runs."""
+    """A replica's consensus state for an epoch in which Raft runs."""
 
     def __init__(self, setup: Setup, draw: Draw | None) -> None:
         super().__init__(setup)
@@ -377,27 +392,34 @@ class RaftCore(Core):
             self.out.answer_read(read.token, None)
 
     def replace_above(self, keep: int, entries: list[LogEntry]) -> None:
-        """Also store the current term first, unless the disk shows that the old one is over."""
+        """Replace the entries after index `keep`. If necessary, store the current term first."""
         record = self.raft.terms.record
         entered = self.view.election
         saved = max(record.term if record else 1, entered.view if entered else 1)
-        # A follower moves to a new leader's term without a write, and a crash can cut a write after
-        # any record. Back in the old term without the entries that it has acked there, it would ack
-        # others at the same indexes and be convicted (epochs.md, On disk first). An entry of a
-        # later term needs no such record, because a restart never goes below the log's last term.
+        # A follower moves to a new leader's term without writing that term to disk. If it crashed
+        # while replacing entries, it could restart in the old term with different entries. It would
+        # then ack a second entry at the same index, which counts as proof of lying (epochs.md, On
+        # disk first). The extra write is unnecessary if the first new entry has a later term than
+        # the saved one. A replica never restarts in a term below that of its last entry.
         if entries and keep < self.log.last and entries[0].header.term <= saved < self.view.number:
             self.out.persist(self.raft.terms.promise(self.view.number, None))
         super().replace_above(keep, entries)
 
     def opposes(self, member: int, leader: int, *, with_echo: bool) -> bool:
-        """Count a suspicion in any term, or a leader could escape it by starting a new one."""
-        # The last status of a member that has crashed would otherwise count forever.
+        """True if `member` has reported that it wants to replace `leader`.
+
+        The report may be from any term. Otherwise a bad leader could stay by starting a new term.
+        """
+        # Ignore silent members. Otherwise the last report of a crashed member would count forever.
         recent_ms = self.now_ms - self.record.settings.request_timeout_ms
         is_heard = self.peers.heard_ms.get(member, 0) >= recent_ms
         return is_heard and super().opposes(member, leader, with_echo=with_echo)
 
     def protocol_records(self) -> list[Record]:
-        """This replica's term and vote. Without them, a restart could vote twice in the term."""
+        """Return the records that a new log file must repeat: this replica's term and vote.
+
+        Without them, the replica could vote twice in one term after a restart.
+        """
         record = self.raft.terms.record
         return [] if record is None else [record]
 

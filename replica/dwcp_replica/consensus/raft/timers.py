@@ -1,4 +1,15 @@
-"""The timers of the Raft driver: heartbeats, elections, and members that are in a higher term."""
+"""Raft's periodic work: sends heartbeats, starts elections, and resends lost messages.
+
+The consensus engine has no clock of its own. It calls `on_tick` as time passes, and `deadline_ms`
+says when the next call is needed.
+
+Words used here:
+
+- A *status* is an unsigned progress report that each replica sends regularly.
+- A *mute* replica must not vote, for example because it has lost the end of its log.
+- An *epoch* is a period with fixed members and one protocol.
+- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +24,11 @@ from dwcp_replica.consensus.transfer import catchup
 from dwcp_runtime.wire.peer import Status
 
 READMIT_ELECTIONS: Final = 2
-"""The number of election timeouts after which a leader brings back a member in a higher term.
-
-It doubles each time.
-"""
+"""How many election timeouts the leader waits before its first readmission (see `readmit`)."""
 
 
 def on_tick(core: RaftCore) -> None:
-    """Do what is due."""
+    """Send the heartbeats that are due, or start an election if the leader has failed."""
     if sends_status := core.timers.take_heartbeat(core.now_ms):
         heartbeat(core)
     # A mute member can neither run for election nor sign a PANIC (epochs.md, Damaged tail).
@@ -37,7 +45,9 @@ def on_tick(core: RaftCore) -> None:
             leader_role.beat(core)
         return
     if leader_failure.ignores_request(core):
-        # An election needs a quorum, and the leader may ignore the requests of only f+1 members.
+        # The leader may ignore the requests of only f+1 members, which are too few to win an
+        # election. So announce a suspicion. When f+1 members suspect the leader, all others join
+        # them (rules/suspicion.py).
         suspicion.suspect(core, core.view.primary)
     reason = election_reason(core)
     if reason is not None:
@@ -57,9 +67,10 @@ def election_reason(core: RaftCore) -> ViewChangeReason | None:
 
 
 def silent_after_ms(core: RaftCore) -> int:
-    """When this replica starts an election, or repeats it, unless it hears a leader."""
+    """The time of this replica's next election attempt, if no leader is heard before then."""
     timer = core.raft.timer
-    # The grace is given once. An election that fails is repeated after the short timeout.
+    # A leader that may just be busy gets a grace period. That period delays only the first election
+    # attempt. Further attempts wait only for the election timeout.
     heard_ms = core.timers.view_since_ms if timer.heard_ms is None else timer.heard_ms
     return max(timer.since_ms, heard_ms + role.grace_ms(core)) + timer.patience_ms
 
@@ -99,14 +110,15 @@ def heartbeat(core: RaftCore) -> None:
 
 
 def readmit(core: RaftCore) -> None:
-    """Start a higher term so that a member can return that is already in one.
+    """As the leader, bring back a member that is stuck in a higher term.
 
-    A candidate that was not elected may sign nothing below its own term, so its vote is missing. A
-    new term of the same leader costs one round. A liar could ask for this again and again, so the
-    waiting time doubles.
+    A candidate that has lost an election must not vote in lower terms, so the leader gets no acks
+    from it. The leader fixes this by getting itself re-elected in an even higher term, which takes
+    one round of votes. A liar could provoke this again and again, so the leader waits twice as long
+    each time.
     """
-    # Reported terms are unsigned. Far ones are ignored, so that a liar cannot make the cluster use
-    # up its term numbers.
+    # Reported terms come without proof. Ignore terms that are far ahead, so that a liar cannot make
+    # the cluster use up its term numbers.
     wanted = [
         t
         for t in core.raft.terms.reported.values()
@@ -129,7 +141,8 @@ def on_status(core: RaftCore, sender: int, message: Status) -> None:
     if message.suspect is not None:
         suspicion.join(core)
     if sender == core.view.primary and message.view >= core.view.number:
-        # Before its first heartbeat, a leader is not active either, but is about to be.
+        # A leader that reports itself as inactive has resigned, but only if it has led before. A
+        # candidate that is about to win also reports itself as inactive.
         has_led = core.raft.timer.heard_ms is not None
         if message.mute or (has_led and not message.active):
             core.raft.timer.note_resignation()
