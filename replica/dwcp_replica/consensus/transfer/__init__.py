@@ -1,1 +1,7 @@
-"""Checkpoints, and how a member that is behind fetches entries or the state at a checkpoint."""
+"""Brings a lagging replica up to date, without trusting the members that send the data.
+
+- `checkpoints`: members regularly sign a digest of their store, so that a copy can be verified.
+- `catchup`: a replica fetches the log entries that it has missed.
+- `state_transfer`: a replica copies the store itself, for example if those entries are deleted.
+- `state_source`: a member serves such a copy.
+"""

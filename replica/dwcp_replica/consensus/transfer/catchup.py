@@ -1,9 +1,25 @@
 """Catch-up: a replica that is behind fetches final entries from other members.
 
-A final certificate or a stable checkpoint proves an entry and everything before it. One certificate
-is therefore enough for many entries, and the sender need not be trusted. If an answer is not valid,
-the replica asks another member. Members take turns, because each would send the same megabytes. If
-a member did not answer its last request, the next member is asked at the same time.
+An entry is *final* when it is safe to execute and can never be replaced. The proof is a
+*certificate*: the signatures of a quorum, either on the entry or on a checkpoint. Each entry
+contains the hash of the previous entry, so one certificate also proves all earlier entries. The
+sender therefore need not be trusted.
+
+The replica asks one member at a time, because answers are large and would all be the same. If it
+gets no valid answer, it asks the next member. When it asks a member that has failed to answer
+before, it also asks the next member right away.
+
+Words used here:
+
+- The *state* is the content of the store, which results from executing the log.
+- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
+- A *status* is an unsigned progress report that each replica sends regularly.
+- An *epoch* is a period with fixed members and one protocol.
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
+- A member is *convicted* when two contradicting signatures prove that it has lied.
+- A peer's *allowance* is a rate limit on the bytes that the peer can request from this replica.
 """
 
 from __future__ import annotations
@@ -24,11 +40,14 @@ from dwcp_runtime.wire.peer import AnyElection, Entries, Fetch, Status
 
 ENTRIES_MAX: Final = 512
 ENTRIES_BYTES_MAX: Final = 2 * 1024 * 1024
-"""An answer must arrive within `Timers.transfer_ms_max`, or another member is asked too."""
+"""Limits an answer so that it arrives before the timeout, `Timers.transfer_ms_max`."""
 LINKS_MAX: Final = 16_384
 FETCH_AGAIN_MS: Final = 500
 LAG_MS_MAX: Final = 10_000
-"""A replica that lags by this much more than the longest transfer stops waiting for proposals."""
+"""How far a replica may lag and still wait for the leader's proposals instead of fetching.
+
+The longest allowed transfer time of a message is added to this limit.
+"""
 
 
 def fetch_missing_state(core: Core) -> None:
@@ -44,8 +63,8 @@ def fetch_missing_state(core: Core) -> None:
 def fetch_missing(core: Core, *, is_continued: bool = False) -> None:
     """Ask a member that is ahead for missing entries. If it does not answer, ask another one."""
     fetch_missing_state(core)
-    # Statuses are unsigned, so they only decide whom to ask. A liar that claims to be ahead and
-    # sends nothing costs one timeout, and then the next member has its turn.
+    # A status may be false, so it is used only to choose a member to ask. A liar can claim to be
+    # ahead and then send nothing. That wastes one timeout, after which the next member is asked.
     starts = {m: start for m, s in core.peers.statuses.items() if (start := wanted_from(core, s))}
     waited = core.catch_up.since_ms
     if not starts:
@@ -64,7 +83,10 @@ def fetch_missing(core: Core, *, is_continued: bool = False) -> None:
 
 
 def are_proposals_arriving(core: Core) -> bool:
-    """True if the missing entries seem to be on their way, and statuses have overtaken them."""
+    """True if the missing entries are probably still in transit from the leader.
+
+    A small status can arrive before a large proposal, so that this replica only seems to be behind.
+    """
     has_gap = not (core.phase.active or core.phase.sealed) or core.catch_up.proposed > core.log.last
     # Without this limit, a lying leader could keep a member behind by sending to it slowly.
     lag_ms = core.clock.ms - core.log.stamp_at(core.certificates.final)
@@ -81,17 +103,17 @@ def patience_ms(core: Core) -> int:
 def stalled_ms(core: Core) -> int:
     """The time without progress after which a replica fetches entries.
 
-    It is shorter than the request timeout. Otherwise the replica would blame the primary for
-    messages that only it has lost.
+    This time is shorter than the request timeout. A replica that has lost some messages therefore
+    catches up before it blames the leader.
     """
     return min(FETCH_AGAIN_MS, core.record.settings.request_timeout_ms // 2)
 
 
 def wanted_from(core: Core, status: Status) -> int | None:
-    """The index from which this member could help, or None if no help is needed.
+    """The first index to fetch from the sender of `status`, or None if there is nothing to fetch.
 
-    Small gaps are usually closed by votes that are on their way, so entries are fetched only if
-    there is no progress.
+    If this replica has the entries and lacks only the votes, those votes usually arrive soon. In
+    that case it fetches only after progress has stopped.
     """
     stalled = not core.phase.active or core.now_ms - core.timers.progress_ms >= stalled_ms(core)
     if status.final > core.certificates.final and (stalled or status.final > core.log.last):
@@ -104,8 +126,9 @@ def wanted_from(core: Core, status: Status) -> int | None:
 def on_fetch(core: Core, sender: int, message: Fetch) -> None:
     """Send final entries, with the certificate that proves them.
 
-    If the entries begin below the stable checkpoint, they end at a checkpoint. Its certificate is
-    enough, and the receiver needs no election certificates for these entries.
+    If the requested entries begin below the stable checkpoint, the answer ends at a checkpoint if
+    possible. The receiver then needs only that checkpoint's certificate, and no election
+    certificates.
     """
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
@@ -118,8 +141,8 @@ def on_fetch(core: Core, sender: int, message: Fetch) -> None:
     entries, size = final_entries_from(core, message.start)
     last = entries[-1].header.index
     certificate = certificate_from(core, last)
-    # A Fetch is a few bytes, and its answer megabytes. The allowance keeps a liar from using up
-    # this member's bandwidth (engine.md, Limits).
+    # A `Fetch` of a few bytes can cause an answer of megabytes. The allowance keeps a liar from
+    # using up this member's bandwidth (engine.md, Limits).
     if certificate is None or not core.afford(sender, size):
         return None
     links = tuple(logged.header for logged in core.log.after(last, certificate.header.index))
@@ -161,11 +184,15 @@ def certificate_from(core: Core, index: int) -> Certificate | None:
 
 
 def proof_of(core: Core, index: int) -> tuple[tuple[EntryHeader, ...], Certificate | None] | None:
-    """The proof for clients that `index` is final: headers up to a certificate's entry.
+    """Build the proof for a client that the entry at `index` is final.
 
-    If the log begins above `index`, there are no headers, and the certificate is a stable
-    checkpoint. If the epoch begins above `index`, there is no certificate either, because the
-    epoch's record is the proof. Returns None if there is no certificate yet.
+    Normally returns a chain of headers and a certificate. The headers lead from `index` to the
+    certified entry. There are three special cases:
+
+    - The entry has been deleted from the log. The result is a stable checkpoint without headers.
+    - The entry belongs to an earlier epoch. The result is `((), None)`, because the signed record
+      that started the current epoch is the proof.
+    - There is no certificate yet. The result is None.
     """
     if index <= core.record.start_index:
         return (), None
@@ -199,7 +226,7 @@ def elections_of(core: Core, terms: set[int]) -> tuple[AnyElection, ...]:
 def on_entries(core: Core, sender: int, message: Entries) -> None:
     """Check an answer completely, and then accept its entries as final."""
     core.catch_up.note_answer(sender)
-    # Checking an answer costs many signatures, so a peer cannot have it done at will.
+    # Verifying an answer is expensive, so unrequested answers are refused.
     if sender not in core.catch_up.asked:
         return core.out.refuse(sender, message, "not-asked")
     reason = chain_fault(core, message)
@@ -212,15 +239,16 @@ def on_entries(core: Core, sender: int, message: Entries) -> None:
                 entries.append(LogEntry.of(entry))
             except msgspec.DecodeError:
                 return core.out.refuse(sender, message, "body")
-    # Execution cannot be undone. Two proven histories mean that more than f members lied, and going
-    # on would spread the damage (epochs.md, Execution).
+    # A certified entry contradicts an entry that is final here, so more than f members have lied.
+    # Execution cannot be undone, and continuing would spread the damage (epochs.md, Execution).
     if entries and (index := entries[0].header.index) <= core.certificates.final:
         return core.halt(f"a certified entry differs from entry {index}, which is final here")
     waited_since_ms = core.catch_up.since_ms
-    core.catch_up.complete()  # only now, so that a bad answer doesn't end the request
-    # A lying leader gave this member other entries than the quorum. If it replaced them and went on
-    # voting in this view, it would sign two entries for one index and be convicted (engine.md,
-    # Proofs that a member lied).
+    # The request is closed only after the checks, so that an invalid answer cannot close it.
+    core.catch_up.complete()
+    # This member has voted for entries that differ from the final ones, as happens under a lying
+    # leader. If it replaced them and went on voting in this view, it would sign two entries for one
+    # index and be convicted (engine.md, Proofs that a member lied).
     if entries and core.has_voted_from(entries[0].header.index):
         sometimes("catch-up contradicted a vote of the present view")
         # Leave the view first, and store this decision. The entries will be fetched again.
@@ -229,9 +257,11 @@ def on_entries(core: Core, sender: int, message: Entries) -> None:
     before = (core.certificates.final, core.checkpoints.low)
     take(core, sender, message, entries)
     if (core.certificates.final, core.checkpoints.low) == before:
-        # Keep the timer, or a liar that claims to be ahead would be asked again and again.
+        # The answer brought nothing new, so wait for the timeout before the next request. Otherwise
+        # a liar that claims to be ahead would be asked in a busy loop.
         core.catch_up.resume_round(waited_since_ms)
-    # If the leader has answered, its large message was this one and no proposal.
+    # A large message from the leader normally suggests that proposals are arriving, which delays
+    # the next fetch. If the leader sent this answer, the answer explains that traffic.
     fetch_missing(core, is_continued=sender == core.view.primary)
     return None
 
@@ -242,14 +272,14 @@ def chain_fault(core: Core, message: Entries) -> str | None:
     if not message.entries or len(message.entries) > ENTRIES_MAX or len(message.links) > LINKS_MAX:
         return "size"
     certificate = message.certificate
-    # Under Byzantine trust, a prepared certificate is not enough to execute an entry: if its leader
-    # lied, a later view may drop it (epochs.md, Execution).
+    # If members may lie, a certificate from the first round of votes (a prepared certificate) is
+    # not enough. A later view may still drop the entry (epochs.md, Execution).
     is_final = core.membership.decides(certificate.kind)
     if not is_final or not core.membership.is_valid_certificate(certificate):
         return "certificate"
     first = message.entries[0].header
-    # The entries must join the final part of this log. What lies above it may be a branch that the
-    # quorum has abandoned.
+    # The entries must connect to this replica's last final entry, or to an earlier one. Later
+    # entries in this log may have been abandoned by the quorum.
     if first.index > core.certificates.final + 1:
         return "gap"
     if first.index <= core.log.base.index:
@@ -257,8 +287,8 @@ def chain_fault(core: Core, message: Entries) -> str | None:
     prev = core.log.hash_at(first.index - 1)
     index = first.index
     headers = (*(entry.header for entry in message.entries), *message.links)
-    # The certificate covers earlier entries only through an unbroken chain of hashes. Without it, a
-    # liar could put any entries in front of a genuine certificate (epochs.md, Chain).
+    # The certificate proves earlier entries only through an unbroken chain of hashes. Without this
+    # check, a liar could combine invented entries with a genuine certificate (epochs.md, Chain).
     for header in headers:
         if header.prev != prev or header.index != index:
             return "link"
@@ -266,20 +296,21 @@ def chain_fault(core: Core, message: Entries) -> str | None:
         index = index + 1
     if prev != certificate.header.hash():
         return "certificate-entry"
-    # Signatures come last: a liar can sign thousands of headers that no certificate covers. They
-    # are still needed, because this member shows the headers in its own VIEW-CHANGEs and SEALs.
+    # The expensive signature checks come after the hash checks, because a liar can send thousands
+    # of signed but uncertified headers. The signatures must still be valid: this member will show
+    # the headers to others when a view or an epoch ends.
     if not all(map(core.membership.is_valid_header, headers)):
         return "header-signature"
-    # The chain covers only headers, so a liar could otherwise swap the batches.
+    # The hash chain covers only the headers. Without this check, a liar could swap the bodies.
     if any(batch_digest(e.body) != e.header.batch for e in message.entries):
         return "digest"
     return None
 
 
 def take(core: Core, sender: int, message: Entries, entries: list[LogEntry]) -> None:
-    """Replace entries that differ, and mark the new ones as final."""
+    """Put the fetched entries into the log in place of conflicting ones, and mark them as final."""
     for logged in entries:
-        # The entry that is about to be replaced may prove that its leader signed two.
+        # Compare the new entry with the old one first. Together they may prove that a leader lied.
         evidence.check_header(core, logged.header)
     if entries:
         core.replace_above(entries[0].header.index - 1, entries)
@@ -299,11 +330,11 @@ def take(core: Core, sender: int, message: Entries, entries: list[LogEntry]) -> 
 
 
 def save_if_mine(core: Core, digest: bytes) -> None:
-    """Store an election certificate if the log contains the term that began with it."""
+    """Store an election certificate on disk if the log contains the first entry of its term."""
     election, start = core.elections.verified[digest]
     following = core.log.at(start.index + 1)
     on_my_log = core.log.hash_at(start.index) == start.hash
-    # After a restart, this member must still prove each term in its log (epochs.md, EC). Other
-    # certificates need not be stored.
+    # Even after a restart, this member must be able to show the election certificate of each term
+    # in its log (epochs.md, EC). Other certificates need not be stored.
     if on_my_log and following is not None and following.header.term == election.view:
         election_store.save(core, digest)

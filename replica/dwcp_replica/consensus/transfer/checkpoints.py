@@ -1,10 +1,18 @@
 """Checkpoints: replicas agree on the state, and not only on the log.
 
-After every `checkpoint_interval` entries, or earlier (store/checkpoint_store.py), each replica
-signs the digest of its state. A quorum of equal digests is a stable checkpoint. It moves the water
-marks, and replaces all earlier entries when chains are compared (Castro and Liskov 1999, section
-4.3, and epochs.md). Stable checkpoints never go back. collection.py deletes what is no longer
-needed.
+The *state* is the content of the store, which results from executing the log. At least once every
+`checkpoint_interval` entries, each replica signs a digest of its state (store/checkpoint_store.py).
+When a quorum has signed the same digest, the checkpoint is *stable*.
+
+A stable checkpoint proves the whole log up to its index. Older entries can then be deleted
+(rules/collection.py), because a lagging replica can copy the state instead. That copy is called a
+*state transfer*. A stable checkpoint also advances the *water marks*, which bound the window of log
+indexes that a replica accepts. See Castro and Liskov 1999, section 4.3, and epochs.md.
+
+Words used here:
+
+- An entry is *final* when it is safe to execute and can never be replaced.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
 """
 
 from __future__ import annotations
@@ -23,7 +31,7 @@ from dwcp_runtime.wire.state import StableCheckpoint
 
 
 def on_applied(core: Core, index: int, state: bytes | None, saved: int = 0) -> None:
-    """The state machine has executed entries up to `index`. Vote if this is a checkpoint.
+    """Note that the entries up to `index` were executed, and vote if `index` is a checkpoint.
 
     `saved` is the index from which a restart would continue.
     """
@@ -43,21 +51,23 @@ def on_applied(core: Core, index: int, state: bytes | None, saved: int = 0) -> N
 def vote(core: Core, index: int, state: bytes) -> None:
     """Sign the state digest, unless the checkpoint is already stable."""
     core.checkpoints.add_my_state(index, state)
-    # The comparison comes first, so that a member whose state is known to be wrong signs nothing.
+    # Compare the digest with the stable checkpoint first, so that a member never signs a state that
+    # is known to be wrong.
     check_state(core, index)
     if index <= core.checkpoints.low or core.phase.halted is not None:
         return
     logged = core.log.at(index)
     assert logged is not None, "executed entries stand in the log"
-    # A mute member signs nothing, and nobody does after its SEAL (epochs.md, Damaged tail;
-    # Switching, step 2).
+    # A member must not sign if it may have forgotten earlier votes (`mute`), or if it has stopped
+    # voting to switch the protocol or members (`sealed`). See epochs.md, Damaged tail; Switching,
+    # step 2.
     if core.mute is None and not core.phase.sealed:
         core.out.broadcast(core.vote_checkpoint(logged.header, state))
     check_stable(core, index)
 
 
 def on_checkpoint_vote(core: Core, sender: int, message: CheckpointVote) -> None:
-    """Count a vote. Only equal digests are added up."""
+    """Verify a member's checkpoint vote, and count it with the other votes for the same digest."""
     header = message.header
     if header.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
@@ -68,13 +78,13 @@ def on_checkpoint_vote(core: Core, sender: int, message: CheckpointVote) -> None
     # section 4.3).
     if header.index > votes_upto(core):
         return core.out.refuse(sender, message, "watermark")
-    # Members delete their logs and copy states on the strength of these votes, so nobody may vote
-    # in another member's name.
+    # Members rely on these votes when they delete entries or copy a state. Nobody must be able to
+    # vote in another member's name.
     signed = vote_signing_bytes(core.membership.scope, "checkpoint", header, message.state)
     if not core.membership.signed(message.member, signed, message.sig):
         return core.out.refuse(sender, message, "signature")
-    # The header goes into the certificate. With a forged signature in it, others would reject a
-    # checkpoint that a quorum has really signed.
+    # The header becomes part of the certificate. If the header's own signature were forged, other
+    # members would reject the certificate despite its valid votes.
     if not core.membership.is_valid_header(header):
         return core.out.refuse(sender, message, "header-signature")
     vote = VerifiedVote(header, header.hash(), message.state, message.sig)
@@ -87,7 +97,7 @@ def on_checkpoint_vote(core: Core, sender: int, message: CheckpointVote) -> None
 
 
 def votes_upto(core: Core) -> int:
-    """Votes up to this index are kept: one window above the high water mark."""
+    """The highest index for which votes are kept. It lies one window above the high water mark."""
     return core.high + (core.high - core.checkpoints.low)
 
 
@@ -108,17 +118,16 @@ def check_stable(core: Core, index: int) -> None:
 
 
 def set_stable(core: Core, certificate: Certificate) -> None:
-    """Use a verified stable checkpoint.
+    """Adopt a verified stable checkpoint.
 
-    If entries up to there are missing, they are fetched first.
+    If the log lacks the checkpoint's entry, the checkpoint is postponed until that entry arrives.
     """
     header = certificate.header
-    # The stable checkpoint never goes back: the entries that would lead on from an older one may be
-    # deleted already.
+    # Never return to an older checkpoint. The entries after it may already be deleted.
     if header.index <= core.checkpoints.low:
         return
-    # This log lacks the entry, or has another one there. Using the checkpoint now would mark this
-    # member's own branch as final.
+    # If this log lacks the checkpoint's entry, it may differ from the quorum's log. Adopting the
+    # checkpoint now could mark the wrong entries as final.
     if core.log.hash_at(header.index) != header.hash():
         core.checkpoints.postpone(certificate)
         return
@@ -126,7 +135,8 @@ def set_stable(core: Core, certificate: Certificate) -> None:
     core.out.emit(CheckpointStable(header.index, certificate.state))
     check_state(core, header.index)
     core.checkpoints.forget_compared_states()
-    # nothing else would start the transfer of a lost state
+    # A replica that has lost its state needs a stable checkpoint to copy, so start the transfer
+    # now.
     lost = core.execution.stateless and core.execution.transfer is None
     if (collection.is_far_behind(core) or lost) and core.execution.shows_state:
         stamp_ms = core.log.stamp_at(header.index)
@@ -139,26 +149,30 @@ def check_state(core: Core, index: int) -> None:
     """Compare this replica's state with a stable checkpoint. If they differ, the replica halts."""
     certificate = core.checkpoints.by_index.get(index)
     mine = core.checkpoints.my_states.get(index)
-    # A quorum has computed another state from the same entries, so this one is damaged, or
-    # execution is not deterministic. Going on would give clients wrong answers.
+    # If a quorum has computed a different state from the same entries, then either this replica's
+    # state is damaged or execution is not deterministic. Continuing would give clients wrong
+    # answers.
     if certificate is not None and mine is not None and certificate.state != mine:
         core.out.emit(StateDiverged(index, mine, certificate.state))
         core.halt(f"state differs from the stable checkpoint at {index}")
 
 
 def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> None:
-    """Process a checkpoint. The sender no longer has the entries that this replica asked for."""
+    """Process a stable checkpoint from a peer, and start a state transfer if necessary.
+
+    A peer sends its checkpoint when it has deleted the data that this replica asked for.
+    """
     certificate = message.certificate
     header = certificate.header
-    # A transfer makes the state unusable until it ends, so a peer must not start one at will.
+    # The state is unusable during a transfer, so an unrequested message must not start a transfer.
     if not core.execution.shows_state or (
         sender not in core.catch_up.asked and core.execution.transfer is None
     ):
         return core.out.refuse(sender, message, "not-asked")
     if core.checkpoints.low < header.index <= core.certificates.final and core.execution.has_state:
         return take_stable(core, sender, certificate)
-    # Only a checkpoint that is ahead is of use. A liar could replay a genuine old one, to take this
-    # replica back to an old state or to restart its transfer again and again.
+    # Ignore old checkpoints. A liar could replay them to roll back this replica's state, or to
+    # restart the transfer again and again.
     wanted = header.index > core.certificates.final or (
         core.execution.stateless and header.index >= core.checkpoints.low
     )
@@ -170,7 +184,8 @@ def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> 
     # signatures, one liar could hand this replica any state (Castro and Liskov 1999, section 4.3).
     if certificate.kind != "checkpoint" or not core.membership.is_valid_certificate(certificate):
         return core.out.refuse(sender, message, "certificate")
-    # The body supplies the agreed time, and only its digest is signed.
+    # The replica takes the entry's timestamp from the body. The signatures cover only the body's
+    # digest, so the body must match that digest.
     if batch_digest(message.body) != header.batch:
         return core.out.refuse(sender, message, "digest")
     try:
@@ -182,8 +197,9 @@ def on_stable_checkpoint(core: Core, sender: int, message: StableCheckpoint) -> 
 
 
 def take_stable(core: Core, sender: int, certificate: Certificate) -> None:
-    """Use a checkpoint of entries that are already final here. Only its votes were missing."""
-    # A stable checkpoint lets this member delete entries, and a wrong digest would make it halt.
+    """Adopt a checkpoint without a state transfer, because its entries are already final here."""
+    # Verify the certificate first. A forged checkpoint could make this member delete entries, or
+    # halt because its own digest differs.
     if certificate.kind != "checkpoint" or not core.membership.is_valid_certificate(certificate):
         return core.out.refuse(sender, certificate, "certificate")
     core.catch_up.end_round()

@@ -1,4 +1,15 @@
-"""Sends the state at a stable checkpoint to other replicas, in parts. See state_transfer.py."""
+"""Serves this member's state to replicas that are far behind or have lost their own state.
+
+The *state* is the content of the store. It is served as it was at a *stable checkpoint*: a log
+index at which a quorum has signed the state's digest. state_transfer.py is the receiving side.
+
+The state is sent in parts, which form a Merkle tree. A *record* is a key with its value. A *range*
+holds the records between two keys, and its *listing* holds their hashes. A *page* describes several
+consecutive ranges, and the *root* holds the hashes of all pages.
+
+Each answer has a *cost* in bytes, which covers both reading and sending. Each peer has a rate limit
+on this cost, called its *allowance*, so that a lying peer cannot overload this member.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +33,13 @@ PARTS_AT_ONCE: Final = 32
 CHUNK_BYTES: Final = 1024 * 1024
 """After an answer has reached this cost, nothing is added to it."""
 READ_PER_SENT_BYTE: Final = 8
-"""Reading this much of a range's size counts as sending one byte."""
+"""Reading this many bytes from disk has the same cost as sending one byte."""
 RANGE_BYTES: Final = 64
-"""The size of a range in a page, without its bounds."""
+"""The bytes that a page needs to describe one range, not counting the two boundary keys."""
 
 
 def show_checkpoint(core: Core, to: int) -> None:
-    """Send the stable checkpoint, if its entry's body is here."""
+    """Send the stable checkpoint with the body of its log entry, if this member has both."""
     if core.checkpoints.stable is None:
         return
     body = core.log.body_at(core.checkpoints.low)
@@ -49,12 +60,13 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
     if any(number >= count for number in (*numbers, *(wanted.number for wanted in message.ranges))):
         core.out.refuse(sender, message, "place")
         return
-    # Reading the state costs more than asking for it. A peer that has used up its allowance is
-    # turned away before the work is done, or it could keep this member's disk busy.
+    # Check the allowance before reading the state. Otherwise a peer could keep this member's disk
+    # busy with cheap requests.
     if not core.afford(sender, 0):
         return
     chunk, size = build_chunk(state, message)
-    # The first copy of the state is free, so that only the hardware limits an honest transfer.
+    # A peer's first copy of each range does not count against its allowance, so that an honest
+    # transfer runs at full speed.
     is_first = core.peers.note_ranges(sender, {part.number for part in chunk.ranges})
     if is_first:
         core.out.note_progress()
@@ -63,7 +75,7 @@ def on_fetch_state(core: Core, sender: int, message: FetchState) -> None:
 
 
 def build_chunk(state: RangeReader, message: FetchState) -> tuple[StateChunk, int]:
-    """Collect an answer. Also returns what it costs, in bytes."""
+    """Build the answer to a request. Returns the answer and its cost in bytes."""
     table = state.table()
     root = table.root if message.root else b""
     size = len(root)
@@ -80,8 +92,8 @@ def build_chunk(state: RangeReader, message: FetchState) -> tuple[StateChunk, in
     for wanted in message.ranges[:PARTS_AT_ONCE]:
         if size >= CHUNK_BYTES:
             break
-        # Records that are read and left out count too. A liar could otherwise claim to know most of
-        # a range, which costs much to read and little to send.
+        # The cost includes reading the whole range, even if few records are sent. Otherwise a liar
+        # could claim to have most records already, and cause large reads almost for free.
         size += HASH_BYTES + table.ranges[wanted.number].size_bytes // READ_PER_SENT_BYTE
         if (part := range_records(state, wanted)) is not None:
             parts.append(part)
@@ -90,7 +102,10 @@ def build_chunk(state: RangeReader, message: FetchState) -> tuple[StateChunk, in
 
 
 def range_records(state: RangeReader, wanted: WantedRange) -> RangeRecords | None:
-    """The records of a range that the peer lacks, or None if this member's disk damaged them."""
+    """Read a range, and leave out the records that the peer already has.
+
+    Returns None if the range is damaged on this member's disk.
+    """
     range_ = state.table().ranges[wanted.number]
     by_hash = {record_hash(*record): record for record in state.records_in(range_)}
     hashes = sorted(by_hash)

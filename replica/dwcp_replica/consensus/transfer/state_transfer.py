@@ -1,25 +1,30 @@
-"""State transfer: fetches the state at a stable checkpoint, as in Castro and Liskov 2002.
+"""State transfer: copies the store's content from other members (Castro and Liskov 2002).
 
-A replica needs this if its own state is lost, or if the others have already deleted the entries
-that it lacks. It starts with one certificate: a quorum signed the digest of the state at an index.
-This digest is the root of a Merkle tree (consensus/state_ranges.py). Each part can be checked
-against its parent, from any sender. Parts that equal the replica's own state are not fetched.
+That content is called the *state*. A replica needs a transfer if it has lost its state, or if it
+lacks log entries that the other members have already deleted. The transfer starts from a *stable
+checkpoint*: a log index at which a quorum has signed the state's digest.
 
-    begin (certificate) --> the shell stops executing: TransferBegun --> walk down from the root
-      ask several members at once for pages and ranges; write records as they arrive
-      the root is the certified one: `transferred` --> the shell: Restored --> execute again
+The digest is the top of a Merkle tree (consensus/state_ranges.py). The *root* holds the hashes of
+all pages. A *page* describes several ranges of keys. A *range* holds *records*, which are keys with
+their values. A range's *listing* holds the hashes of its records. Each part can be checked against
+its parent, so the sender need not be trusted.
 
-A page gives this replica's ranges the certified bounds. With a request for a range, the replica
-sends its own listing, and gets only the records that it lacks.
+This module works together with the *shell*, the code that does the I/O and executes entries:
 
-The state is changed in place. After a crash, the replica starts again at the root and skips
-everything that it has already written. During the transfer, the state cannot be read, and no
-entries are executed. The replica continues to order new entries. If a source no longer has the
-checkpoint, it offers a newer one. The replica then continues with that, and fetches only what has
-changed in between.
+- `begin` asks the shell to stop executing entries. The shell's confirmation leads to `on_begun`.
+- The replica walks down the tree, and asks several members in parallel for the parts that differ
+  from its own. It adopts the range boundaries from each page. It sends its own listing with each
+  request for a range, and receives only the records that it lacks.
+- `finish` tells the shell that the state is complete. The shell's confirmation leads to
+  `on_restored`, which resumes execution.
 
-Parts of the state are not signed, so a wrong part is no proof against its sender. The sender is
-reported, and not asked again in this transfer.
+The state is changed in place, so it cannot be read during the transfer. The replica still votes on
+new entries. After a crash, it starts again at the root and skips the parts that already match. If a
+sender no longer has the checkpoint, the sender offers a newer one. The transfer then moves to the
+newer checkpoint, and again skips the parts that match.
+
+Parts are not signed, so this replica cannot prove to others that a sender has lied. It only reports
+that sender, and avoids it for the rest of the transfer.
 """
 
 from __future__ import annotations
@@ -66,7 +71,7 @@ ASK_AGAIN_MS: Final = 1000
 
 
 def ask_checkpoint(core: Core) -> None:
-    """This replica has neither a usable state nor a checkpoint: ask a member for one."""
+    """Ask a member for a stable checkpoint, so that a transfer can start."""
     ahead = [m for m, status in sorted(core.peers.statuses.items()) if status.stable > 0]
     last = core.catch_up.checkpoint_request
     if ahead and not (last and core.awaits(*last, core.timers.heartbeat_every_ms)):
@@ -76,7 +81,7 @@ def ask_checkpoint(core: Core) -> None:
 
 
 def begin_at_stable(core: Core) -> None:
-    """Without a usable state, start a transfer to the stable checkpoint in this replica's log."""
+    """Start to fetch the state at the latest stable checkpoint that this replica knows."""
     if core.checkpoints.stable is not None and core.execution.shows_state:
         stamp_ms = core.log.stamp_at(core.checkpoints.low)
         body = core.log.body_at(core.checkpoints.low)
@@ -86,17 +91,18 @@ def begin_at_stable(core: Core) -> None:
 def begin(core: Core, certificate: Certificate, stamp_ms: int, body: bytes | None) -> None:
     """Fetch the state at this checkpoint.
 
-    If the log doesn't contain the checkpoint, it restarts there.
+    If the log does not contain the checkpoint's entry, the log is emptied and continues from the
+    checkpoint.
 
-    If this replica has voted in this view for entries that would be dropped, it first leaves the
-    view and stores this decision. Otherwise it could vote twice for the same index. The checkpoint
-    is then fetched again.
+    Emptying the log may drop entries for which this replica has voted in the current view. The
+    replica could then vote twice at one index. In that case the transfer does not start yet: the
+    replica first leaves the view, stores that decision, and fetches the checkpoint again.
     """
     header = certificate.header
     if core.execution.transfer is not None:
         sometimes("a state transfer began again at a newer checkpoint")
     if core.log.hash_at(header.index) != header.hash():
-        # The entry that is about to be dropped may prove that its leader signed two.
+        # Compare the header with the old log first. A conflict may prove that a leader lied.
         evidence.check_header(core, header)
         if core.has_voted_from(header.index):
             core.view.note_contradiction()
@@ -104,8 +110,8 @@ def begin(core: Core, certificate: Certificate, stamp_ms: int, body: bytes | Non
         point = Point(header.index, header.hash(), header.term)
         core.restart_log(point, stamp_ms, body)
         record = BaseRecord(point.index, point.hash, point.term, stamp_ms, certificate, body or b"")
-        # The new base goes to disk before the state is changed. After a crash, the log would
-        # otherwise not lead to the state.
+        # Store the log's new starting point before changing the state. Otherwise a crash could
+        # leave a new state together with an old log that does not match it.
         core.out.persist(record)
     is_newer = header.index > core.checkpoints.low
     core.execution.begin_transfer(certificate)
@@ -119,10 +125,10 @@ def begin(core: Core, certificate: Certificate, stamp_ms: int, body: bytes | Non
 
 
 def on_begun(core: Core, index: int) -> None:
-    """The shell no longer executes entries, so start with the root."""
+    """Start to fetch the tree, now that the shell has stopped executing entries."""
     transfer = core.execution.transfer
-    # A newer transfer may have begun since. Until the shell confirms that one, its writes could
-    # still mix with the execution of entries.
+    # Ignore the confirmation of an older transfer. The current transfer must wait for its own
+    # confirmation, because the shell might still be executing entries.
     if transfer is None or transfer.index != index or transfer.walking:
         return
     if core.execution.state.own().table().digest == transfer.certificate.state:
@@ -136,14 +142,15 @@ def on_begun(core: Core, index: int) -> None:
 
 
 def fetch_missing(core: Core) -> None:
-    """Ask all suitable members that have no open request. Requests without an answer expire."""
+    """Cancel the requests that have timed out, and ask each idle source for missing parts."""
     transfer = core.execution.transfer
     if transfer is None or not transfer.walking:
         return
-    # Members whose requests expire now come last, so that others get their parts.
+    # Members with an open request are sorted last. If such a request is cancelled below, another
+    # member is then asked for its parts.
     members = sorted(sources(core, transfer), key=transfer.asked.__contains__)
     for member in sorted(transfer.asked):
-        # A silent liar must not hold on to its parts, or the transfer would never end.
+        # Without this timeout, a member that never answers would block the transfer forever.
         if not core.awaits(member, transfer.asked[member].since_ms, ASK_AGAIN_MS):
             sometimes("a member did not answer in time with its part of the state")
             transfer.cancel(member)
@@ -153,12 +160,13 @@ def fetch_missing(core: Core) -> None:
 
 
 def sources(core: Core, transfer: StateTransfer) -> list[int]:
-    """The members that may have the state. Those that lied are used only if there are no others."""
+    """The members that may have the state. Known liars are included only as a last resort."""
     statuses = {**core.peers.statuses, **core.peers.outsiders}
     ahead = [m for m, status in sorted(statuses.items()) if status.final >= transfer.index]
     possible = ahead or [m for m in range(core.n) if m != core.me]
     honest = [m for m in possible if m not in transfer.liars] or possible
-    first = (core.me + core.now_ms // ASK_AGAIN_MS) % max(1, len(honest))  # none if it is alone
+    # `honest` is empty if this replica is the only member.
+    first = (core.me + core.now_ms // ASK_AGAIN_MS) % max(1, len(honest))
     return [*honest[first:], *honest[:first]]
 
 
@@ -179,13 +187,14 @@ def known(own: RangeReader, range_: StateRange) -> bytes:
     return own.listing(range_)[:KNOWN_BYTES_MAX]
 
 
-# --- taking -------------------------------------------------------------------------------------
+# --- receiving --------------------------------------------------------------------------------
 
 
 def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
-    """Check all parts of an answer against their expected hashes, and write those that differ."""
+    """Check all parts of an answer against their expected hashes, and write the missing records."""
     transfer = core.execution.transfer
-    # Late answers count, except those of a known liar: each could cost a warning in the log.
+    # Late answers are accepted, except from a known liar. A liar could otherwise flood this replica
+    # with bad answers, each of which causes a warning.
     if transfer is None or not transfer.walking or sender in transfer.liars - transfer.asked.keys():
         return core.out.refuse(sender, message, "not-asked")
     # A late answer for an earlier checkpoint would fail the hash checks, and an honest member would
@@ -218,16 +227,16 @@ def on_state_chunk(core: Core, sender: int, message: StateChunk) -> None:
 
 def fault(own: RangeReader, transfer: StateTransfer, message: StateChunk) -> str | None:
     """Check an answer. Returns None if all parts are valid."""
-    # An empty answer would end the request without progress, and its sender be asked again at once.
+    # If an empty answer were accepted, its sender would be asked again at once, in a busy loop.
     if not (message.root or message.pages or message.ranges):
         return "empty"
     pages = [sent_page.number for sent_page in message.pages]
     ranges = [sent_range.number for sent_range in message.ranges]
-    # Each part is crossed off once, so it may appear only once.
+    # A part can be marked as received only once, so duplicates are refused.
     if any(len(set(some)) != len(some) for some in (pages, ranges)):
         return "twice"
-    # The root must match the certified digest, and every other part the hash in its parent. This
-    # chain is all that keeps a lying source from changing the state.
+    # The root must match the checkpoint's digest. Every other part must match the hash in its
+    # parent. These checks are the only protection against a sender that lies.
     if message.root and state_digest(message.root) != transfer.certificate.state:
         return "node-hash"
     for page in message.pages:
@@ -243,7 +252,7 @@ def fault(own: RangeReader, transfer: StateTransfer, message: StateChunk) -> str
 
 
 def has_missing_records(part: RangeRecords, known_hashes: bytes) -> bool:
-    """True if the records are exactly those of the listing that this replica does not know.
+    """True if `part` contains exactly the listed records that are not in `known_hashes`.
 
     A record's hash covers its key, so no record can be outside the range or appear twice.
     """
@@ -253,12 +262,16 @@ def has_missing_records(part: RangeRecords, known_hashes: bytes) -> bool:
 
 
 def take(state: StateTree, transfer: StateTransfer, message: StateChunk) -> int:
-    """Write the records of a checked answer, and note further missing parts. Returns its size."""
+    """Write the records of a checked answer, and note which parts to fetch next.
+
+    Returns the size of the answer in bytes.
+    """
     size = len(message.root)
     if message.root:
         mine = dict(enumerate(hashes_in(state.own().table().root)))
         for number, hash_ in reversed(list(enumerate(hashes_in(message.root)))):
-            if mine.get(number) != hash_:  # the first page is asked for first
+            # The pages are added in reverse, so that the first page is requested first.
+            if mine.get(number) != hash_:
                 transfer.want_page(number, hash_)
     for page in message.pages:
         transfer.want_ranges(page, state.align(page.ranges))
@@ -271,7 +284,7 @@ def take(state: StateTree, transfer: StateTransfer, message: StateChunk) -> int:
 
 
 def remove_deleted(state: StateTree, range_: StateRange, listing: bytes) -> None:
-    """Remove the records that the listing lacks: they were deleted while this replica was away."""
+    """Remove local records that are not in `listing`. The cluster has deleted them."""
     own = state.own()
     if own.listing(range_) != listing:
         sometimes("a state transfer removed records")
@@ -281,7 +294,7 @@ def remove_deleted(state: StateTree, range_: StateRange, listing: bytes) -> None
 
 
 def finish(core: Core, transfer: StateTransfer) -> None:
-    """Nothing is missing, so the state must be the certified one."""
+    """Tell the shell that all parts have arrived and that the state matches the checkpoint."""
     digest = core.execution.state.own().table().digest
     assert digest == transfer.certificate.state, "all parts are here, the state is not"
     transfer.end_walk()
@@ -289,7 +302,7 @@ def finish(core: Core, transfer: StateTransfer) -> None:
 
 
 def on_restored(core: Core, index: int) -> None:
-    """The state is complete: execute the final entries after `index`."""
+    """Resume executing the entries after `index`, now that the state is complete."""
     transfer = core.execution.transfer
     if transfer is None or transfer.index != index:
         return  # a newer transfer has started in the meantime, and the shell knows about it
