@@ -1,17 +1,19 @@
 """Ends an epoch and agrees on the next one (epochs.md, Switching; Changing members).
 
-    serving in e --trigger--> sealed e --q SEALs, the slot--> record e+1 decided --> serving in e+1
+An *epoch* is a period with fixed members and one protocol, Raft or PBFT. To change the members or
+the protocol, the cluster starts a new epoch. No executed entry may be lost in the change, even if
+some members lie. There are four steps:
 
-1. A trigger ends the epoch: a committed SWITCH, d+1 PANICs, or a proof that a leader equivocated
-   (`triggers`).
-2. Each replica writes its SEAL to disk and sends it. The SEAL shows the replica's log, and the
-   replica signs nothing more in this log (`seals`).
-3. The start of the next epoch and its record are computed from a quorum of SEALs, with the same
-   `recover` that starts a view (`records`).
-4. Different quorums of SEALs can give different records. One instance of PBFT, the slot, decides
-   which one counts (`slot`).
+- A *trigger* ends the epoch. It can be a committed log entry that orders the change, failure
+  reports from enough members, or a proof that a leader lied (rules/triggers.py).
+- Each member stops voting, and signs a statement of its log. This statement is the member's *SEAL*
+  (seals.py).
+- The next epoch's *record* is computed from a quorum of SEALs. The record names the members, the
+  protocol, and the log entry after which the epoch begins (records.py).
+- Different quorums of SEALs can give different records. The members choose one record in a single
+  instance of PBFT, called the *slot* (slot.py).
 
-`epoch_switch` runs these steps for the epoch that ends, and `succession` starts the next one.
-`manager` and `past_epochs` keep what outlives an epoch, and fetch what is missing. `mute` lets a
-replica return that lost the end of its log.
+epoch_switch.py runs these steps, and succession.py starts the next epoch. manager.py and
+past_epochs.py keep the data that is needed across epochs. mute.py decides when a replica with a
+damaged log may vote again.
 """

@@ -1,8 +1,11 @@
-"""How long members wait between automatic switches (epochs.md, Liveness).
+"""How long a member waits between automatic switches of the protocol (epochs.md, Liveness).
 
-Normally 30 s. After a fail-over the wait is 60 s, and it doubles with each further one, up to a
-day. After 24 healthy hours, the past failures are forgotten. Switches that the admin orders don't
-wait.
+Each switch between Raft and PBFT pauses the cluster briefly, so switches must be rare. The normal
+wait is 30 s.
+
+A *fail-over* is a switch to PBFT because Raft has failed. After the first fail-over, the wait is 60
+s. It doubles with each further fail-over, up to a day. After 24 healthy hours, past failures are
+forgotten. There is no wait when an administrator orders a switch.
 """
 
 from __future__ import annotations
@@ -20,7 +23,10 @@ FORGIVEN_AFTER_MS: Final = 24 * 3600 * 1000
 
 @dataclass(frozen=True, slots=True)
 class Cooldown:
-    """A member's last automatic switch and its recent failures. Times are core time in ms."""
+    """The time of the last automatic switch, and the number of recent fail-overs.
+
+    All times are read from the consensus engine's monotonic clock.
+    """
 
     switched_ms: int | None = None
     failures: int = 0
@@ -38,19 +44,19 @@ class Cooldown:
         return self.switched_ms is None or now_ms - self.switched_ms >= self.wait_ms()
 
     def switched(self, now_ms: int) -> Cooldown:
-        """The state after a switch without a failure."""
+        """Return the new cool-down after an ordinary switch."""
         return replace(self._without_old_failures(now_ms), switched_ms=now_ms)
 
     def failed(self, now_ms: int) -> Cooldown:
-        """The state after a fail-over."""
+        """Return the new cool-down after a fail-over."""
         healthy = self._without_old_failures(now_ms)
         return Cooldown(now_ms, healthy.failures + 1)
 
     def _without_old_failures(self, now_ms: int) -> Cooldown:
-        """Forget the failures if the time since the last switch was a healthy day.
+        """Reset the number of failures if a day has passed since the last wait ended.
 
-        The waiting time itself does not count as healthy. Otherwise the longest wait, a day, would
-        always reset the count.
+        The day is counted from the end of the wait, not from the switch. The longest wait is itself
+        a day, and would otherwise always reset the number.
         """
         if self.switched_ms is None or not self.failures:
             return self

@@ -1,10 +1,12 @@
-"""Gives each peer a number that stays the same in all epochs.
+"""Gives each peer a number that stays the same when the cluster's members change.
 
-In the messages of an epoch, a member's number is its position in the epoch record. This position
-can change with the next epoch. The shell therefore uses the numbers of this directory, its
-*places*: first the members of genesis, and then everybody named by a later record or by an order of
-the admin, in the order in which this replica learned of them. If the members never change, both
-numbers are the same.
+An *epoch* is a period with fixed members, which are listed in the epoch's *record*. Consensus
+messages identify a member by its *position* in that list. Positions can change with each epoch, but
+the network code needs a stable number for each peer. That stable number is the peer's *place*.
+
+The members of the first record, `genesis`, get the first places. Any other replica gets the next
+free place when it first appears in a record or in an *order*, which is a signed request to change
+the members. If the members never change, places and positions are equal.
 """
 
 from __future__ import annotations
@@ -15,16 +17,17 @@ from typing import Final
 from dwcp.wire.records import EpochRecord, Member
 
 OUTSIDERS: Final = 1024
-"""In an epoch's messages, a replica that isn't a member has its place plus this number."""
+"""A replica that is not a member gets the position `place + OUTSIDERS`."""
 ORDERED_MAX: Final = 1024
-"""An order of the admin may never take effect. Those of one epoch add at most this many replicas.
+"""The maximum number of places that orders can add in one epoch.
 
-The count starts again in each epoch, so the orders of a thief block nobody after a new admin key.
+A limit is needed because an order adds places even if it never takes effect. Someone with a stolen
+admin key could use up the limit. But replacing that key starts a new epoch, which resets the count.
 """
 
 
 class Directory:
-    """The known replicas by place. Converts places to positions in the current record and back."""
+    """Lists the known replicas, and converts between their places and their current positions."""
 
     def __init__(self, genesis: EpochRecord) -> None:
         self.members: list[Member] = []
@@ -33,17 +36,20 @@ class Directory:
         self.enter(genesis)
 
     def enter(self, record: EpochRecord) -> None:
-        """Convert for this record from now on. Its members always get a place."""
+        """Switch to the positions of a new record. Each of its members gets a place."""
         self._add(record.members, 2**31)
         self.learners: dict[bytes, int] = {}
-        """The agreed time until which a key may fetch data, if an order of this epoch names it."""
+        """The time until which each future member may fetch data, by public key."""
         self._places_max = len(self.members) + ORDERED_MAX
         self._places = [self._numbers[member.identity] for member in record.members]
         self._positions = {place: position for position, place in enumerate(self._places)}
         self._note_plain()
 
     def admit(self, member: Member, until_ms: int) -> None:
-        """Let a replica learn until this agreed time, and update its address."""
+        """Let a future member fetch data until `until_ms` on the cluster's clock.
+
+        The replica's address is updated too.
+        """
         self._add((member,), self._places_max)
         # The replay of an older order must not shorten the time.
         if (key := member.identity) in self._numbers:
@@ -64,7 +70,7 @@ class Directory:
         self.is_plain = places == list(range(len(self.members)))
 
     def number_of(self, identity: bytes) -> int | None:
-        """The place of the replica with this key, or None."""
+        """The place of the replica with this public key, or None."""
         return self._numbers.get(identity)
 
     def place_of(self, position: int) -> int:

@@ -1,8 +1,25 @@
-"""Runs the end of an epoch, from the first reason to the last SEAL.
+"""Collects the reasons to end an epoch, and ends the epoch when one of them is proven.
 
-Every trigger is forwarded, and each SEAL contains its trigger. One honest SEAL therefore leads to
-the SEALs of all honest members. Requests and PANICs of several members are collected here. A SWITCH
-that changes the members waits until the new members have caught up.
+An *epoch* is a period with fixed members and one protocol. The proof that it must end is called a
+*trigger*. There are three kinds:
+
+- A committed *SWITCH*, which is a log entry that orders a change. A SWITCH needs authorization,
+  such as the *requests* of d+1 members or an *order* signed by the administrator.
+- The PANICs of d+1 members. A *PANIC* is a signed report that the protocol is failing.
+- Proof of *equivocation*, which means that a leader has signed two conflicting entries.
+
+Here d is the number of members that may be down. Any d+1 members include an honest member.
+
+A member that sees a trigger *seals* the epoch: it stops voting, and sends a signed statement of its
+log, called a *SEAL*. Each SEAL contains its trigger. So if one honest member seals the epoch, all
+honest members do. They then agree on the next epoch in slot.py.
+
+Words used here:
+
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
+- A *mute* replica must not vote, for example because it has lost the end of its log.
+- The *cool-down* is the time that a member waits after a switch before it requests another.
 """
 
 from __future__ import annotations
@@ -38,8 +55,8 @@ def end_if_triggered(core: Core) -> None:
     if not core.evidence.convicted and not core.log.switches:
         return
     for _, conviction in sorted(core.evidence.convicted.items()):
-        # Only a leader's lie ends the epoch. Two logs in one term can block all elections, which a
-        # voter's double vote cannot (epochs.md, Liveness).
+        # Only a leader's lie ends the epoch, because two logs in one term can block all elections.
+        # A member that votes twice causes no such harm (epochs.md, Liveness).
         if isinstance(conviction.evidence, Equivocation | Fork):
             seals.seal_epoch(core, conviction.evidence)
             return
@@ -49,18 +66,18 @@ def end_if_triggered(core: Core) -> None:
 
 
 def committed_switch(core: Core) -> SwitchProof | None:
-    """The first valid SWITCH in the log that is committed, with the certificate that proves it."""
+    """Find the first valid, committed SWITCH in the log, and return it with its proof."""
     for index in core.log.switches:
         logged = core.log.at(index)
         if logged is None or logged.switch is None:
             continue
-        # A SWITCH needs d+1 requests or the admin's signature for this epoch. Otherwise a lying
-        # leader could choose the protocol, or bring back former members (epochs.md, Switching, step
-        # 1).
+        # A SWITCH must be authorized. Otherwise a lying leader could choose the protocol, or bring
+        # back former members (epochs.md, Switching, step 1).
         if triggers.switch_fault(core.membership, logged.switch) is not None:
             continue
-        # An entry that only the leader has signed may still be overwritten. The certificate shows
-        # that a quorum holds it, and lets members that lack the entry check the trigger too.
+        # An entry that only the leader has signed may still be overwritten. A certificate contains
+        # the votes of a quorum, so it proves that the entry is committed. Any member can check that
+        # proof, even without having the entry in its own log.
         for certificate in (
             core.certificates.highest_prepared,
             core.certificates.latest_final,
@@ -69,8 +86,8 @@ def committed_switch(core: Core) -> SwitchProof | None:
             if certificate is None or certificate.header.index < index:
                 continue
             top = certificate.header.index
-            # The highest prepared certificate may belong to a branch that this log has left. It
-            # then proves nothing about this entry.
+            # The certificate may be for an entry that has since been replaced in this log. It then
+            # proves nothing about the SWITCH.
             if core.log.hash_at(top) == certificate.header.hash():
                 links = tuple(above.header for above in core.log.after(index, top))
                 return SwitchProof(logged.entry, links, certificate)
@@ -96,17 +113,18 @@ def panic(core: Core) -> None:
 
 
 def on_panic(core: Core, sender: int, message: Panic) -> None:
-    """Count a PANIC. d+1 of them end the epoch."""
-    # PANICs are bound to their epoch and signed. Otherwise a liar could replay those of an old
-    # failure, or send d+1 of them in other members' names.
+    """Count a PANIC, and seal the epoch if d+1 members have sent one."""
+    # Each PANIC is signed and names its epoch. Otherwise a liar could replay old PANICs, or send
+    # PANICs in the names of other members.
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
     signed = message.signing_bytes(core.membership.scope)
     if not core.membership.signed(message.member, signed, message.sig):
         return core.out.refuse(sender, message, "signature")
     core.ending.add_panic(message)
-    # d+1 PANICs include an honest member's, so liars alone cannot end an epoch. More cannot be
-    # required, because d members may stay silent (epochs.md, Liveness).
+    # At least one of d+1 PANICs comes from an honest member, so liars alone cannot end an epoch. A
+    # higher threshold might never be reached, because d members may stay silent (epochs.md,
+    # Liveness).
     if len(core.ending.panics) >= triggers.needed_to_end(core.membership) and not core.phase.sealed:
         members = sorted(core.ending.panics)[: triggers.needed_to_end(core.membership)]
         seals.seal_epoch(core, Panics(tuple(core.ending.panics[m] for m in members)))
@@ -114,13 +132,14 @@ def on_panic(core: Core, sender: int, message: Panic) -> None:
 
 
 def on_seal(core: Core, sender: int, message: Seal) -> None:
-    """Process a SEAL. Its trigger ends the epoch here, too."""
+    """Process another member's SEAL, and seal the epoch on this replica too."""
     if message.epoch != core.record.epoch:
         return core.out.refuse(sender, message, "epoch")
     took = seals.take(core, sender, message)
-    # A sealed member no longer votes. If the others missed the trigger and went on, it would be
-    # lost to them forever, so they take the trigger from the SEAL. That needs no election
-    # certificates, and works for a postponed SEAL too (epochs.md, Switching, step 2).
+    # The SEAL's author will never vote in this epoch again, so the other members must end the epoch
+    # too. They may have missed the trigger, and therefore take it from the SEAL. This works even if
+    # the rest of the SEAL cannot be verified yet because election certificates are missing
+    # (epochs.md, Switching, step 2).
     if not core.phase.sealed and (took or core.ending.postponed.get(message.member) is message):
         consider(core, sender, message.trigger)
     if took:
@@ -129,7 +148,7 @@ def on_seal(core: Core, sender: int, message: Seal) -> None:
 
 
 def retry(core: Core) -> None:
-    """Continue with SEALs and proposals that waited for election certificates or bodies."""
+    """Retry the SEALs and the proposals for the next epoch that were waiting for missing data."""
     for member in sorted(core.ending.postponed):
         if seals.take(core, member, core.ending.postponed[member]):
             slot.act_on_view_changes(core)
@@ -153,7 +172,11 @@ def request(core: Core, protocol: str, *, frees_evidence: bool = False) -> None:
 
 
 def refresh(core: Core, epoch: int) -> None:
-    """Ask for a new epoch with the same protocol and members, so that evidence can be deleted."""
+    """Ask for a new epoch with the same protocol and members, to free disk space.
+
+    Old entry headers serve as evidence against lying leaders. They can be deleted only after their
+    epoch has ended.
+    """
     is_needed = epoch == core.record.epoch and core.me not in core.ending.requests
     if is_needed and core.mute is None and core.phase.halted is None:
         request(core, core.record.protocol, frees_evidence=True)
@@ -173,7 +196,7 @@ def on_request(core: Core, sender: int, message: SwitchRequest) -> None:
 
 
 def on_order(core: Core, sender: int, message: AdminOrder) -> None:
-    """Store a new order of the admin and forward it, so that the primary receives it."""
+    """Store a new order from the administrator, and forward it so that the leader receives it."""
     if core.ending.has_order(message) or message.epoch < core.record.epoch:
         return
     # The order must carry the admin's signature for this epoch. A liar could otherwise replay an
@@ -184,14 +207,16 @@ def on_order(core: Core, sender: int, message: AdminOrder) -> None:
         core.out.refuse(sender, message, reason)
         return
     is_added = core.ending.add_order(message)
-    # A dropped order looks new when it comes back, so members would forward it forever. Once orders
-    # are dropped, those from other members wait for the next heartbeat.
+    # Only a few orders are stored, so a new order may displace an old one. The displaced order
+    # would look new when another member sends it back, and orders could circulate forever. If an
+    # order from another member has displaced one, it is therefore not forwarded until the next
+    # heartbeat.
     if sender == core.me or is_added:
         core.out.broadcast(message)
 
 
 def requested(core: Core) -> RequestedSwitch | None:
-    """Combine requests for the same protocol into a SWITCH, if d+1 members have asked for it."""
+    """Build a SWITCH if d+1 members have requested the same protocol."""
     if not core.ending.requests:
         return None
     needed = triggers.needed_to_end(core.membership)

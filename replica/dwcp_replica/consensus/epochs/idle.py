@@ -1,7 +1,14 @@
-"""What a replica does in an epoch that is sealed, or whose start it does not have yet.
+"""Handles timer ticks and messages while a replica is between two epochs.
 
-No protocol runs in this phase. The replica sends its status, fetches and sends missing data,
-repeats its SEAL, and takes part in the slot.
+An *epoch* is a period with fixed members and one protocol, Raft or PBFT. This module takes the
+protocol's place in two situations:
+
+- The epoch is ending. The replica has stopped voting on entries, and has signed a last statement of
+  its log, called a *SEAL*. It repeats that SEAL while the members agree on the next epoch
+  (slot.py).
+- A new epoch has begun, but the replica still lacks data from earlier epochs.
+
+In both situations, the replica keeps reporting its status and exchanging missing data.
 """
 
 from __future__ import annotations
@@ -17,18 +24,20 @@ from dwcp_runtime.wire.peer import Bodies, Elections, FetchBodies, Status
 
 
 def on_tick(core: Core) -> None:
-    """Do what is due."""
+    """Check for timeouts. With each heartbeat, also fetch missing data and resend messages."""
     slot.on_tick(core)
     if not core.timers.take_heartbeat(core.now_ms):
         return
     core.out.broadcast(peers.status(core))
     if core.phase.waiting:
-        # The epoch manager fetches the entries, because they belong to ended epochs.
+        # Fetch only a copy of the store, if one is needed. Missing entries belong to earlier
+        # epochs, and manager.py fetches those.
         catchup.fetch_missing_state(core)
     else:
         catchup.fetch_missing(core)
-    # The slot needs a quorum of SEALs, so a lost one could block it forever (epochs.md, Liveness).
-    # It is always the same SEAL: this member's statement of its log must not change.
+    # Agreeing on the next epoch takes a quorum of SEALs, so one lost SEAL could block the cluster
+    # forever (epochs.md, Liveness). The SEAL is resent unchanged, because a member must never make
+    # two different statements of its log.
     if core.ending.seal is not None and core.mute is None:
         core.out.broadcast(core.ending.seal)
     epoch_switch.retry(core)
@@ -45,19 +54,19 @@ def deadline_ms(core: Core) -> int:
 
 
 def on_bodies(core: Core, sender: int, message: Bodies) -> None:
-    """Process requested bodies, and continue with whatever waited for them."""
+    """Store the fetched bodies of log entries, and retry the work that needed them."""
     if adoption.take_bodies(core, sender, message):
         epoch_switch.retry(core)
 
 
 def on_elections(core: Core, sender: int, message: Elections) -> None:
-    """Process requested election certificates, and continue with whatever waited for them."""
+    """Store the fetched proofs of leader elections, and retry the work that needed them."""
     if election_store.on_elections(core, sender, message):
         epoch_switch.retry(core)
 
 
 def on_status(core: Core, sender: int, message: Status) -> None:
-    """Remember the status of another replica. It may have entries that are missing here."""
+    """Store another replica's status, which shows whether entries can be fetched from it."""
     core.peers.note_status(sender, message)
 
 
@@ -67,4 +76,4 @@ HANDLERS: Final[dict[type[object], Handler]] = {
     Elections: on_elections,
     Status: on_status,
 }
-"""These handlers replace the driver's."""
+"""Between epochs, these handlers are used instead of the handlers of Raft or PBFT."""

@@ -1,12 +1,13 @@
-"""The keys of a replica, and which of them it uses in which epoch.
+"""Holds a replica's signing keys, and picks the right key for each epoch.
 
-A member's key can change with an epoch: the next record contains the new key, and until then the
-member signs with the old one. So there can be two private keys at a time. Of older keys, only the
-public part remains. With it, a replica that reads its log finds out which member it was in an
-earlier epoch.
+An *epoch* is a period with fixed members. The epoch's *record* lists their public keys. To rotate
+its key, a member creates a new key, but signs with the old one until a record lists the new one. A
+replica can therefore have two private keys at a time.
 
-Old private keys are erased because of long-range attacks: anybody who later steals a quorum of an
-epoch's keys can sign a second successor for that epoch (epochs.md, Changing members).
+Old private keys are erased to prevent long-range attacks. Each record is signed by a quorum of the
+previous epoch, so a thief with enough old keys could forge a different history (epochs.md, Changing
+members). The old public keys are kept. When a replica replays its log, it needs them to find itself
+in earlier records.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class ErasedKey:
         return self._public
 
     def sign(self, message: bytes) -> bytes:
-        """Must not be called: a replica without its key is mute."""
+        """Always raise. A replica must not try to sign after its key has been erased."""
         raise AssertionError(f"a key that was erased signs nothing, not {message[:32]!r}")
 
 
@@ -48,18 +49,22 @@ class Keys:
         """The key that the next record may contain."""
 
     def expect(self, following: Signer) -> None:
-        """Set the key that the next record may contain. It must already be on disk."""
-        # If a record named a key that a crash then lost, this member could never sign again.
+        """Set the key that the next record may contain. The key must already be on disk."""
+        # If the key were lost in a crash after a record listed it, this member could never sign
+        # again.
         self.following = following
 
     def adopted(self) -> None:
-        """Replace the current key by the following one, after the old one was erased."""
+        """Make `following` the current key. Call this after the old private key has been erased."""
         assert self.following is not None, "a key is made before it is adopted"
         self._former = (*self._former, ErasedKey(self._present.public_key))
         self._present, self.following = self.following, None
 
     def of(self, record: EpochRecord) -> tuple[Signer, int | None]:
-        """Return the key to sign with under a record, and this replica's number there, or None."""
+        """Return this replica's key and member number in the epoch of `record`.
+
+        If the replica is not a member of that epoch, the number is None.
+        """
         newest = (self.following,) if self.following is not None else ()
         for signer in (*newest, self._present, *reversed(self._former)):
             number = record.member_with(signer.public_key)

@@ -1,10 +1,28 @@
-"""Keeps what outlives a replica's epochs, and handles the messages about it.
+"""Holds the data that a replica keeps across epochs, and handles the related messages.
 
-- It sends records and old entries to replicas that are behind, and fetches what is missing here.
-- It sends and counts READY, which says that a member holds the state at the start of the epoch.
-- It admits new members as learners once the admin has ordered them.
-- If this replica is mute, it asks the others how far epochs have come. If another one is, it helps
-  to start a new epoch within the cool-down.
+An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
+protocol, and the *start*: the log entry after which the epoch begins. Each epoch gets a new `Core`,
+but the `EpochManager` stays. It has these tasks:
+
+- It exchanges records and entries of ended epochs, so that lagging replicas can catch up.
+- It sends and counts READY messages. With READY, a member confirms that it has executed the log up
+  to the epoch's start. Former members may stop when a quorum has sent READY.
+- It admits future members as *learners*, which copy the data but do not vote.
+- It finds the next *SWITCH*, the log entry that ends an epoch. One source of a SWITCH is an
+  *order*: a signed request to change the members or settings.
+- It helps *mute* replicas. Such a replica has lost the end of its log, and may have forgotten
+  votes. It can vote again only in a new epoch, so it asks for one. This is called a *refresh*.
+
+Words used here:
+
+- An entry is *final* when it is safe to execute and can never be replaced.
+- The *state* is the content of the store, which results from executing the log.
+- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
+- A *status* is an unsigned progress report that each replica sends regularly.
+- A peer's *allowance* is a rate limit on the bytes that the peer can request from this replica.
+- An *outsider* is a learner or a former member.
+- A peer's *place* is a number that identifies the peer across epochs (directory.py).
 """
 
 from __future__ import annotations
@@ -61,16 +79,18 @@ def _size_bytes(records: tuple[CertifiedRecord, ...]) -> int:
 
 
 class EpochManager:
-    """What outlives an epoch. It exists as long as the replica.
+    """The part of a replica's consensus data that survives a change of epoch.
 
     Invariants:
 
-    - Entries of ended epochs are passed on for execution once, in order: `emitted` only grows,
-      except when the state is replaced. `applied` is the last executed entry, of any epoch.
+    - Entries of ended epochs are handed over for execution in order, and only once. `emitted` is
+      the index of the last such entry. It can decrease only when the state is replaced.
+    - `applied` is the index of the last executed entry of any epoch.
     - `ready`, `my_ready` and `retired` belong to the current epoch. `retired` is True once a quorum
       is READY, so that the former members may stop.
-    - READY is sent only with the state at the epoch's start. Former members erase their keys and
-      stop when a quorum has said so (epochs.md, Changing members).
+    - A member sends READY only after it has executed the log up to the epoch's start. When a quorum
+      has sent READY, former members erase their signing keys and stop (epochs.md, Changing
+      members).
     """
 
     def __init__(
@@ -106,7 +126,7 @@ class EpochManager:
         self.applied = self.emitted = index
 
     def emit_history(self, core: Core) -> None:
-        """Pass the final entries of ended epochs on for execution, in order."""
+        """Hand over the final entries of ended epochs for execution, in order."""
         # Entries must not be executed on a state that is lost or half replaced: the result would
         # differ from that of the other members.
         if self.emitted >= self.past.final or not core.execution.has_state:
@@ -120,9 +140,10 @@ class EpochManager:
         self.emitted = self.past.final
 
     def end(self, core: Core) -> None:
-        """End the epoch of `core`. The entries that it has passed on are not passed on again."""
-        # A waiting replica has passed on nothing in this epoch. Its counter stands at the epoch's
-        # start, and taking it over would skip the entries that are still missing.
+        """Note which entries the ending epoch has handed over, so that none is executed twice."""
+        # A replica that is still waiting for earlier entries has handed over nothing in this epoch.
+        # But `core.execution.emitted` is initialized to the epoch's start. Copying that value would
+        # skip the missing entries.
         if not core.phase.waiting:
             self.emitted = max(self.emitted, core.execution.emitted)
 
@@ -134,7 +155,7 @@ class EpochManager:
         self.directory.enter(core.record)
         self.site_orders.enter(core)
         self.protocol_choice.enter(core, before)
-        # READYs are counted by member number, which means somebody else in the new record.
+        # READYs are stored by member number, and the new record may number the members differently.
         self.ready.clear()
         self.my_ready = None
         self.retired = False
@@ -151,14 +172,18 @@ class EpochManager:
             core.out.send(sender, RecordsPage(following))
 
     def fill_gap(self, core: Core, certified: CertifiedRecord) -> bool:
-        """Keep a skipped record while entries or the state are missing. False if it is invalid."""
+        """Store the record of an earlier epoch that this replica has skipped.
+
+        Such a record is needed only while the replica is fetching old entries or the state. Returns
+        False if the record is needed but invalid.
+        """
         chain = self.past.chain
         is_complete = core.execution.has_state and not core.phase.waiting
         if is_complete or chain.record(certified.record.epoch) is not None:
             return True
         if chain.gap_fault(certified) is not None:
             return False
-        # A restart needs it to execute the entries of its epoch.
+        # After a restart, the replica needs this record to execute the entries of that epoch.
         core.out.persist(EpochBegun(certified))
         chain.add(certified)
         return True
@@ -166,9 +191,9 @@ class EpochManager:
     def _send_old(
         self, core: Core, sender: int, epoch: int, message: PeerMessage, size_bytes: int
     ) -> None:
-        """Send data of an ended epoch, after the records that verify it.
+        """Send data of an ended epoch, preceded by the records needed to verify that data.
 
-        The receiver may have skipped these records.
+        The receiver may have skipped the epoch, and would then lack those records.
         """
         records = self.past.records_for(epoch)
         if core.afford(sender, size_bytes + len(msgspec.msgpack.encode(records))):
@@ -189,9 +214,10 @@ class EpochManager:
     # --- status --------------------------------------------------------------------------------
 
     def on_status(self, core: Core, sender: int, message: Status) -> bool:
-        """Help a replica that is behind. Returns True if the driver should process the message.
+        """Process a peer's status, and send the peer any records that it lacks.
 
-        This is the case for members in the same epoch.
+        Returns True if the sender is a member in the same epoch. The running protocol should then
+        process the status too.
         """
         if message.epoch < core.record.epoch:
             self.send_records(core, sender, message.epoch)
@@ -217,7 +243,7 @@ class EpochManager:
     # --- history -------------------------------------------------------------------------------
 
     def fetch_missing(self, core: Core) -> None:
-        """Ask one member after the other for missing entries before the epoch's start."""
+        """Fetch the missing entries of earlier epochs, asking one peer at a time."""
         if not core.phase.waiting or self.past.is_complete:
             return  # only the state can still be missing, see catchup.py
         if self._fetch_ms is not None and core.awaits(
@@ -231,7 +257,8 @@ class EpochManager:
             m for m, status in core.peers.outsiders.items() if status.final > self.past.final
         )
         if not candidates:
-            return  # the only member waits until a former member appears
+            # This replica is the only member, and must wait until a former member reports in.
+            return
         self._fetch_from = next((m for m in candidates if m > self._fetch_from), candidates[0])
         self._fetch_ms = core.now_ms
         # a replica that has deleted these entries answers with a checkpoint
@@ -260,7 +287,7 @@ class EpochManager:
             self._show_checkpoint(core, sender, message.index)
 
     def _show_checkpoint(self, core: Core, sender: int, above: int) -> None:
-        """Send the newest checkpoint whose state is here, because the requested data is deleted."""
+        """Send the newest available stable checkpoint, if its index is greater than `above`."""
         if core.checkpoints.stable is not None:
             if core.checkpoints.low > above:
                 state_source.show_checkpoint(core, sender)
@@ -275,7 +302,7 @@ class EpochManager:
             self._send_old(core, sender, certificate.header.epoch, message, len(body) + 1024)
 
     def _needs_checkpoint(self, core: Core, sender: int, index: int) -> bool:
-        """True if this replica needs this checkpoint: others have deleted what it asked for."""
+        """True if this replica is fetching data, and the checkpoint at `index` would help."""
         if not core.execution.shows_state:
             return False
         if core.execution.transfer is not None:
@@ -295,8 +322,8 @@ class EpochManager:
         base = Point(header.index, header.hash(), header.term)
         is_in_history = self._holds(base)
         useful = is_in_history or header.index > self.past.final
-        # A transfer makes the state unusable until it ends. A liar must not be able to start one at
-        # will with a genuine but old checkpoint, or to move this replica backwards.
+        # The state is unusable while a new copy is fetched. A liar must not be able to cause that,
+        # or to roll this replica back, by replaying an old checkpoint.
         if not useful or not self._needs_checkpoint(core, sender, header.index):
             return core.out.refuse(sender, message, "not-asked")
         if self.past.chain.record(header.epoch) is None:
@@ -307,8 +334,8 @@ class EpochManager:
         is_valid = self.past.membership(header.epoch).is_valid_certificate(certificate)
         if certificate.kind != "checkpoint" or not is_valid:
             return core.out.refuse(sender, message, "certificate")
-        # An ended epoch has no entries after the start of this one. The body supplies the agreed
-        # time, and only its digest is signed.
+        # A checkpoint of an ended epoch cannot lie after the current epoch's start. The body must
+        # match its signed digest, because the replica takes the entry's timestamp from it.
         if header.index > core.record.start_index or batch_digest(message.body) != header.batch:
             return core.out.refuse(sender, message, "digest")
         try:
@@ -317,8 +344,8 @@ class EpochManager:
             return core.out.refuse(sender, message, "body")
         if not is_in_history:
             self.past.rebase(base, stamp_ms, message.body)
-            # The new base goes to disk before the state is changed. After a crash, the log would
-            # otherwise not lead to the state.
+            # Store the log's new starting point before changing the state. Otherwise a crash could
+            # leave a new state together with an old log that does not match it.
             core.out.persist(
                 BaseRecord(base.index, base.hash, base.term, stamp_ms, certificate, message.body)
             )
@@ -335,13 +362,13 @@ class EpochManager:
         return point.index <= self.past.final and history.hash_at(point.index) == point.hash
 
     def on_history(self, core: Core, sender: int, message: History) -> None:
-        """Process requested entries of an ended epoch. All of them are checked."""
-        # Checking an answer costs many signatures, so a peer cannot have it done at will.
+        """Verify and store fetched entries of an ended epoch."""
+        # Verifying an answer is expensive, so unrequested answers are refused.
         if not core.phase.waiting or self._fetch_ms is None:
             return core.out.refuse(sender, message, "not-asked")
         reason = self.past.fault(message)
-        # Execution cannot be undone. Two proven histories mean that more than f members lied, and
-        # going on would spread the damage (epochs.md, Execution).
+        # If valid entries contradict final ones, more than f members have lied. Execution cannot be
+        # undone, and continuing would spread the damage (epochs.md, Execution).
         if reason == DIVERGED:
             return core.halt(
                 f"entries before epoch {message.epoch + 1} differ from those that were executed "
@@ -362,7 +389,8 @@ class EpochManager:
         if self.past.final > final:
             sometimes("entries of an ended epoch were fetched")
             self._fetch_ms = None
-            # ask the same replica again, unless it could be a liar that sends entries one by one
+            # After a full answer, ask the same replica again. After a small answer, move on to the
+            # next replica, because a liar could slow the fetch by sending entries one by one.
             if self.past.is_full(message):
                 self._fetch_from -= 1
         self.fetch_missing(core)
@@ -371,7 +399,7 @@ class EpochManager:
     # --- READY ---------------------------------------------------------------------------------
 
     def send_ready(self, core: Core) -> None:
-        """Send READY once the state at the epoch's start is executed and stored in the log."""
+        """Send READY if this member has executed the log up to the epoch's start."""
         if (
             core.record.epoch == 0
             or core.phase.waiting
@@ -379,9 +407,9 @@ class EpochManager:
             or core.phase.sealed
         ):
             return
-        # Former members erase their keys and stop on the strength of READYs. If knowing the record
-        # were enough, they could leave with the only copies of the state (epochs.md, Changing
-        # members).
+        # Former members rely on READYs when they erase their signing keys and stop. If new members
+        # sent READY before they had the state, the only copies of the state could be lost
+        # (epochs.md, Changing members).
         if self.my_ready is not None or self.applied < core.record.start_index:
             return
         unsigned = EpochReady(core.record.epoch, core.me, bytes(64))
@@ -398,8 +426,8 @@ class EpochManager:
 
     def on_ready(self, core: Core, sender: int, message: EpochReady) -> None:
         """Count a member's READY."""
-        # The signature covers this epoch's record. A liar can neither replay READYs of an earlier
-        # epoch nor invent a quorum of them, to make the former members leave early.
+        # The signature covers this epoch's record, so a liar can neither forge READYs nor replay
+        # those of an earlier epoch. Either trick would make the former members leave too early.
         signed = message.signing_bytes(core.membership.scope)
         if not core.membership.signed(message.member, signed, message.sig):
             return core.out.refuse(sender, message, "signature")
@@ -408,7 +436,7 @@ class EpochManager:
         return self._count_ready(core)
 
     def _repeat_ready(self, core: Core, sender: int) -> None:
-        """Answer a member that repeats its READY: it has not received enough others yet."""
+        """Resend this member's READY to a peer that still seems to lack a quorum of READYs."""
         again_ms = READY_AGAIN_BEATS * core.timers.heartbeat_every_ms
         answered_ms = self._answered_ms.get(sender, -again_ms)
         if self.retired and self.my_ready is not None and core.now_ms - answered_ms >= again_ms:
@@ -416,8 +444,9 @@ class EpochManager:
             core.out.send(sender, self.my_ready)
 
     def _count_ready(self, core: Core) -> None:
-        # Liars can say READY without the state. A quorum contains f+1 honest members that have it,
-        # and is still reached if f stay silent (epochs.md, Changing members).
+        # A liar can send READY without having the state. But a quorum includes f+1 honest members,
+        # which do have the state. Waiting for more than a quorum would let silent members block the
+        # change (epochs.md, Changing members).
         if not self.retired and len(self.ready) >= core.q:
             self.retired = True
             core.out.emit(Retired(core.record.epoch))
@@ -425,10 +454,12 @@ class EpochManager:
     # --- mute ----------------------------------------------------------------------------------
 
     def on_fetch_epoch(self, core: Core, sender: int, message: FetchEpoch) -> None:
-        """Tell a mute replica which epochs exist, and prove it."""
+        """Tell a mute replica the highest epoch that may have begun, with proof."""
         following = first_page(self.past.chain.after(message.epoch, RECORDS_MAX))
-        # The record alone is too low a bound. If the slot has prepared a value, the next epoch may
-        # have begun elsewhere, and the mute replica may have voted in it (epochs.md, Damaged tail).
+        # The members agree on the next record by PBFT (slot.py). If a record is already prepared
+        # there, the next epoch may have begun without this member knowing. The mute replica may
+        # even have voted in that epoch, so the answer includes the prepared certificate (epochs.md,
+        # Damaged tail).
         prepared = core.ending.slot.prepared
         bound = EpochBound(message.nonce, following, core.record.epoch, prepared)
         # A member that is mute itself may have forgotten an epoch, so its answer could be too low.
@@ -436,7 +467,11 @@ class EpochManager:
             core.out.send(sender, bound)
 
     def ask_bound(self, core: Core) -> None:
-        """If this replica is mute, ask for the epoch bound E, and then for a newer epoch."""
+        """If this replica is mute, take the next step towards voting again.
+
+        The replica first asks for the highest epoch that may have begun. Then it requests a
+        refresh.
+        """
         mute = self.mute_state
         if core.me == succession.NOBODY or core.phase.halted is not None:
             return
@@ -448,16 +483,18 @@ class EpochManager:
             epoch_switch.request(core, core.record.protocol)
 
     def support_refresh(self, core: Core, request: SwitchRequest) -> None:
-        """Support a mute member's request for a new epoch, if the cool-down allows it."""
+        """Join a mute member's request for a refresh, unless the last refresh was too recent."""
         refresh = request.protocol == core.record.protocol and request.member != core.me
         mine = core.ending.requests.get(core.me)
         if not refresh or mine is not None or core.mute is not None or core.phase.sealed:
             return
-        # Each member measures its own archive. One alone must not get the evidence deleted.
+        # Members also request a new epoch when their stored evidence against liars takes too much
+        # space. Each member decides that for itself. If others simply joined, one liar could have
+        # the evidence deleted.
         if request.frees_evidence:
             return
-        # Nobody can check that the sender is really mute. Each refresh therefore counts as a
-        # failure and doubles the wait, or one liar could end epoch after epoch.
+        # Nobody can check that the sender is really mute. Each refresh therefore doubles the wait
+        # before the next one. Otherwise one liar could end epoch after epoch.
         if not core.phase.waiting and self.refresh_cooldown.allows(core.now_ms):
             sometimes("a member joined a mute member's wish for another epoch")
             self.refresh_cooldown = self.refresh_cooldown.failed(core.now_ms)
@@ -466,9 +503,10 @@ class EpochManager:
     # --- SWITCH --------------------------------------------------------------------------------
 
     def order(self, core: Core, order: AdminOrder) -> None:
-        """Let the new members of a valid admin order fetch entries and state, as learners.
+        """Admit the new members in a valid admin order as learners, until the order expires.
 
-        The operator repeats the order, so only a learner that it has given up runs out of time.
+        The operator keeps renewing the order for as long as it wants those members. A slow learner
+        therefore does not lose its access.
         """
         # Learners may fetch the whole state, so only the admin's signature can admit them.
         is_checked = order in core.ending.orders
@@ -477,16 +515,21 @@ class EpochManager:
                 self.directory.admit(member, order.expires_ms)
 
     def on_sites_order(self, core: Core, sender: int, message: SitesOrder) -> None:
-        """Keep an order of sites. It belongs to no epoch."""
+        """Store an order from the sites, the organizations that share this cluster.
+
+        Unlike an admin order, it can stay valid when the epoch changes.
+        """
         self.site_orders.on_order(core, sender, message)
 
     def look_for_switch(self, core: Core) -> None:
-        """Find the SWITCH that a leader should propose now, and note since when it is possible.
+        """Find the SWITCH that the leader should propose now, and note when it became due.
 
-        Backups do this, too. They replace a leader that does not propose it (empty_entries.py).
+        Followers call this too, so that they can replace a leader that ignores a due SWITCH
+        (rules/empty_entries.py).
         """
         switch = self._wanted(core, core.stamp_ms) if not core.log.switches else None
-        # The leader's clock may be ahead, so it is not blamed for an order that is about to expire.
+        # An order that is about to expire does not count as due. The leader's clock may be ahead,
+        # so the leader may rightly consider the order expired.
         is_due = switch is not None and self._wanted(core, core.stamp_ms + INHERITED_MS) is not None
         if self.site_orders.orders and not core.log.switches:
             possible = self.site_orders.possible(core)
@@ -496,7 +539,8 @@ class EpochManager:
                 is_due = is_due or any(
                     site_orders.is_valid_for_all(core, site_order) for site_order in orders
                 )
-        # A leader is not blamed for the version: a liar could hide its offer from the leader alone.
+        # A SWITCH that raises the cluster version never counts as due. It needs an offer from every
+        # member, and a liar could send its offer to everyone except the leader.
         if switch is None and core.ending.offers and not core.log.switches:
             switch = version.offered(core)
         leads = switch is not None and core.leads
@@ -540,25 +584,27 @@ class EpochManager:
     # --- time ----------------------------------------------------------------------------------
 
     def start(self, core: Core, draw: Draw | None) -> None:
-        """Prepare the first tick after a start. A mute replica chooses a new nonce.
+        """Initialize the clock and the timers after a process start.
 
-        Clocks are not enough to make it unique: after a power cut, both may start at the same time
-        again.
+        A mute replica also chooses a new nonce for its questions. The nonce includes random bytes,
+        because the clocks may show the same values again after a power cut.
         """
-        # A lying leader could otherwise use the tolerance again with each restart, until this log
-        # is too far ahead for the others ever to accept it.
+        # The cluster's clock resumes from the timestamps in the log, but at most `AHEAD_MS` after
+        # the last final entry. A lying leader can date its entries slightly ahead. Without the cap,
+        # it could push this clock further with each restart, until the other members rejected this
+        # replica's log as too far in the future.
         logs = ((core.log, core.certificates.final), (self.past.history, self.past.final))
         core.clock.start(max(min(log.stamp_ms, log.stamp_at(at) + AHEAD_MS) for log, at in logs))
         self.protocol_choice.resume(self.past.chain.records, core.now_ms)
-        # An answer from before the crash could name too low an epoch. The nonce keeps it from being
-        # replayed (epochs.md, Damaged tail).
+        # An answer from before the crash could name an outdated epoch. The nonce prevents the
+        # replay of such answers (epochs.md, Damaged tail).
         if self.mute_state.reason is not None:
             drawn = draw_below(draw, 2**128).to_bytes(16, "big")
             clock = core.now_ms.to_bytes(8, "big") + core.clock.wall_ms.to_bytes(8, "big")
             self.mute_state.set_nonce(digest("mute", drawn, clock))
 
     def on_heartbeat(self, core: Core) -> None:
-        """Do what is due with each status, in every phase of an epoch."""
+        """Fetch missing data and resend messages. This runs in every phase of an epoch."""
         self.fetch_missing(core)
         self.ask_bound(core)
         if self.my_ready is not None and not self.retired:
@@ -579,19 +625,19 @@ class EpochManager:
     def keep_early(self, core: Core, sender: int, message: PeerMessage, epoch: int) -> None:
         """Store a message of the next epoch until that epoch begins here.
 
-        For later epochs, this replica needs the records first.
+        Messages of even later epochs are refused. This replica must fetch the records first.
         """
         place = self.directory.place_of(sender)
-        # Members enter an epoch at different moments, and dropping its first messages would cost a
-        # timeout. But they cannot be verified without the record, so a liar could fill the memory
-        # with them if there were no limit.
+        # Members enter an epoch at different times. Dropping early messages would delay the new
+        # epoch by a timeout. But the messages cannot be verified without the new record, so a limit
+        # keeps a liar from filling the memory.
         if epoch > core.record.epoch + 1:
             core.out.refuse(sender, message, "epoch")
         elif not self.early.keep(place, message):
             core.out.refuse(sender, message, "early-overflow")
 
     def take_early(self) -> list[tuple[int, PeerMessage]]:
-        """Return and remove the stored messages, by place."""
+        """Remove and return the stored messages, each with its sender's place."""
         if self.early:
             sometimes("messages of the next epoch were kept until it began")
         return self.early.take()

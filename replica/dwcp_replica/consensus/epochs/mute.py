@@ -1,13 +1,22 @@
-"""A replica that lost the end of its log stays mute until a safe epoch (epochs.md, Damaged tail).
+"""Decides when a replica may vote again after it has lost the end of its log.
 
-The lost records may have contained a vote, so the replica counts as one of the f faulty members and
-signs nothing. It asks the other members how far epochs have come. E is the highest epoch that the
-answers of a quorum prove, by a record or by a prepared certificate of the slot. The replica signs
-again in an epoch above E, and asks for such an epoch itself: a switch to the same protocol and
-members, called a refresh.
+The lost data may have included a vote, and the replica must not contradict that vote. It therefore
+becomes *mute*: it casts no votes, and counts as one of the f faulty members (epochs.md, Damaged
+tail).
 
-It is not enough to wait for the next checkpoint, or for the next epoch that the replica knows of.
-Both can lose final entries.
+An *epoch* is a period with fixed members and one protocol. The members agree on each epoch by
+running PBFT on its description, the epoch's *record*. A mute replica may vote again in an epoch
+that began after the loss. It gets there in three steps:
+
+- It asks the other members for the highest epoch that may have begun. They prove their answers with
+  a decided record, or with a prepared certificate for the next record.
+- It waits for a quorum of answers. The highest epoch among them is the *bound*, called E in
+  epochs.md.
+- It requests a *refresh*: a new epoch with the same members and protocol. It votes again as soon as
+  it enters an epoch above the bound.
+
+Simply waiting for the next checkpoint or the next epoch would be unsafe. The replica may already
+have voted beyond that point, and forgotten it.
 """
 
 from __future__ import annotations
@@ -21,9 +30,10 @@ from dwcp_runtime.wire.epochs import EpochBound
 
 @dataclass(slots=True)
 class MuteState:
-    """Why this replica is mute, and what it has learned about E.
+    """Tracks whether this replica is mute, and what it has learned about the bound.
 
-    `reason` is None if it isn't mute. `for_good` means that its log cannot be written any more.
+    `reason` is None if the replica is not mute. `for_good` is True if the replica must stay mute
+    because it can no longer write its log.
     """
 
     reason: str | None
@@ -34,24 +44,26 @@ class MuteState:
 
     @property
     def asks(self) -> bool:
-        """True if the replica still has to find out E."""
+        """True if the replica still has to find out the bound."""
         return self.reason is not None and not self.for_good and self.bound is None
 
     @property
     def wants_refresh(self) -> bool:
-        """True if the replica knows E and needs a newer epoch."""
+        """True if the replica knows the bound and needs a newer epoch."""
         return self.reason is not None and self.bound is not None
 
     def set_nonce(self, nonce: bytes) -> None:
-        """Count only answers with this nonce. A replayed older one could show too low a bound."""
+        """Accept only answers with this nonce. A replayed answer could make the bound too low."""
         self.nonce = nonce
 
     def answered(self, core: Core, sender: int, message: EpochBound) -> None:
-        """Count a member's answer, as far as it is proven. Answers of a quorum determine E.
+        """Count a member's answer, and set the bound when a quorum has answered.
 
-        The records in the answer have already been processed. Claims beyond them prove nothing.
+        The caller has already processed the records in the answer. `core.record` is therefore the
+        newest proven record.
         """
-        # Each member counts once, by its key, and only with an answer to this start's question.
+        # Answers are stored by public key, so each member is counted once. The nonce excludes
+        # answers from before this process started.
         key = core.membership.key(sender)
         if not self.asks or message.nonce != self.nonce or key is None:
             return
@@ -62,8 +74,8 @@ class MuteState:
             # There are more records than fit into one answer. The replica will ask for the rest.
             return
         prepared = message.prepared
-        # A prepared value may have been decided without the sender knowing. This replica may then
-        # have entered the next epoch, and voted there, before it lost its log.
+        # If the next record is prepared, it may have been decided without the sender knowing. This
+        # replica may then have voted in the next epoch before it lost its log.
         if (
             message.epoch == proven
             and prepared is not None
@@ -73,16 +85,17 @@ class MuteState:
         self.answers[key] = proven
         members = {member.identity for member in core.record.members}
         counted = [epoch for identity, epoch in self.answers.items() if identity in members]
-        # Each epoch that this replica may have entered was decided by a quorum that had prepared
-        # its record. A quorum of answers includes an honest member of that quorum, so the highest
-        # answer is high enough (epochs.md, Damaged tail).
+        # An epoch can begin only after a quorum has prepared its record. Any two quorums share an
+        # honest member, so at least one answer comes from an honest member that knows of the epoch.
+        # The highest answer is therefore a safe bound (epochs.md, Damaged tail).
         if len(counted) >= core.q:
             self.bound = max(counted)
 
     def may_sign_in(self, epoch: int) -> bool:
-        """True if the replica can sign in this epoch, because it is above E."""
-        # In E itself, the replica may have cast a vote that it has forgotten. A second one would
-        # make it a liar in effect, and with f real liars a final entry could be lost.
+        """True if `epoch` is above the bound, so that the replica may vote in it."""
+        # The replica may have cast a forgotten vote in the epoch `bound` itself. With a conflicting
+        # vote, it would act like a liar. Together with f real liars, that could undo an executed
+        # entry.
         return self.bound is not None and epoch > self.bound
 
     def end(self) -> None:

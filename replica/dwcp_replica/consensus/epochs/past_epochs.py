@@ -1,9 +1,20 @@
-"""The chain of epoch records, and the log entries of ended epochs.
+"""Stores, verifies and serves the records and log entries of ended epochs.
 
-A record says where its epoch starts. A replica may receive the record before it has all entries up
-to there. It then fetches them from other replicas and takes no part in the epoch meanwhile. The
-entries are verified by certificates of the ended epoch, or by the hash at which the next epoch
-starts.
+An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
+protocol, and the *start*: the log entry after which the epoch begins. The entries up to the current
+epoch's start are the *history*.
+
+A replica may receive a record before it has the whole history. It then fetches the missing entries
+from other replicas, and does not vote in the meantime. The sender may lie, so the entries must form
+a hash chain that ends at a trusted hash. That hash comes either from the next epoch's record or
+from a *certificate*, which holds the signatures of a quorum.
+
+Words used here:
+
+- An entry is *final* when it is safe to execute and can never be replaced.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
+- The *state* is the content of the store, which results from executing the log.
+- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
 """
 
 from __future__ import annotations
@@ -26,7 +37,7 @@ from dwcp_runtime.wire.log import Entry, batch_digest
 RECORDS_MAX: Final = 64
 """The maximum number of records in one answer."""
 DIVERGED: Final = "diverged"
-"""The entries are valid, but they contradict those that were executed here."""
+"""The result of `PastEpochs.fault` for valid entries that contradict this replica's final ones."""
 
 
 @dataclass(slots=True)
@@ -67,7 +78,7 @@ class PastEpochs:
         return Membership(record, scope_of(self.chain.genesis, record), self.verifier)
 
     def end(self, core: Core, certified: CertifiedRecord) -> None:
-        """End the epoch of `core`, and keep those of its entries that belong to the history."""
+        """End the epoch of `core`, and copy its entries up to the new start into the history."""
         record = certified.record
         base = core.log.base
         if (
@@ -77,9 +88,9 @@ class PastEpochs:
                 self.rebase(base, core.log.stamp_at(base.index), core.log.body_at(base.index))
             for logged in core.log.after(self.history.last, record.start_index):
                 self.history.append(logged)
-            # Only what was final here stays final. The rest of this log may be a branch that the
-            # decided start does not contain, and must not be executed before `note_start` has
-            # compared the hash.
+            # The copied entries do not all become final yet. The last ones may differ from the log
+            # that the members have agreed on. They must not be executed until `note_start` has
+            # compared the hash with the new record.
             self.final = max(self.final, min(core.certificates.final, record.start_index))
             self.checkpoints.update(core.checkpoints.by_index)
         self.chain.add(certified)
@@ -110,7 +121,7 @@ class PastEpochs:
         }
 
     def prune(self, applied: int) -> None:
-        """Drop old records, unless their entries are still here or are not executed yet."""
+        """Drop old records, but keep those of epochs with stored or unexecuted entries."""
         self.chain.prune(RECENT_MAX, min(self.history.base.index, applied))
 
     def records_for(self, epoch: int) -> RecordsPage:
@@ -122,11 +133,11 @@ class PastEpochs:
         self.checkpoints[certificate.header.index] = certificate
 
     def replace_checkpoints(self, certificate: Certificate) -> None:
-        """Keep only this checkpoint, because the state is being replaced by its state."""
+        """Forget all other checkpoints, because the replica is fetching the state at this one."""
         self.checkpoints = {certificate.header.index: certificate}
 
     def note_start(self) -> None:
-        """Check whether the history has reached the start of the current epoch."""
+        """Mark the whole history as final if it has reached the current epoch's start."""
         record = self.record
         # The hash covers the whole chain, and a quorum has certified the record. So this one
         # comparison makes every entry up to the start final (epochs.md, Switching, step 4).
@@ -137,7 +148,7 @@ class PastEpochs:
     def put(self, logged: LogEntry) -> list[LogEntry]:
         """Insert an entry of an ended epoch.
 
-        Returns the old entries from there on, which it replaces.
+        Existing entries at the same or a higher index are removed and returned.
         """
         dropped = self.history.truncate(logged.header.index - 1)
         self.history.append(logged)
@@ -149,8 +160,8 @@ class PastEpochs:
     def fault(self, message: History) -> str | None:
         """Check an answer. Returns None if all hashes, digests and signatures are valid.
 
-        Returns DIVERGED if the answer is valid and still contradicts final entries here. Then
-        somebody broke the protocol.
+        Otherwise returns the reason to refuse the answer. The reason `DIVERGED` means that the
+        answer is valid but contradicts final entries, so too many members have broken the protocol.
         """
         # The limits bound the hashing that one answer of a liar can cause.
         if not message.entries or len(message.entries) > ENTRIES_MAX:
@@ -161,26 +172,28 @@ class PastEpochs:
         if following is None or self.chain.record(message.epoch) is None:
             return "gap"
         first = message.entries[0].header
-        # An answer must join what is final here. Execution cannot skip entries.
+        # There must be no gap between the last final entry and the answer, because execution cannot
+        # skip entries.
         if not self.history.base.index < first.index <= self.final + 1:
             return "gap"
         prev = first.prev
         index = first.index
         headers = (*(entry.header for entry in message.entries), *message.links)
-        # The proof at the end covers earlier entries only through an unbroken chain of hashes.
-        # Without it, a liar could put any entries in front of a genuine certificate (epochs.md,
+        # The trusted hash proves earlier entries only through an unbroken chain. Without this
+        # check, a liar could combine invented entries with a genuine certificate (epochs.md,
         # Chain).
         for header in headers:
             if (header.prev, header.index, header.epoch) != (prev, index, message.epoch):
                 return "link"
             prev = header.hash()
             index = index + 1
-        # The chain covers only headers, so a liar could otherwise swap the batches.
+        # The hash chain covers only the headers. Without this check, a liar could swap the bodies.
         if any(batch_digest(e.body) != e.header.batch for e in message.entries):
             return "digest"
         if (reason := self._end_fault(message, following, prev, index - 1)) is not None:
             return reason
-        # Signatures come last: a liar can sign thousands of headers that nothing covers.
+        # The expensive signature checks come after the hash checks, because a liar can send
+        # thousands of signed but uncertified headers.
         if not all(map(self.membership(message.epoch).is_valid_header, headers)):
             return "header-signature"
         return self._divergence(message)
@@ -200,15 +213,16 @@ class PastEpochs:
         if certificate is None:
             is_start = (index, top) == (following.start_index, following.start_hash)
             return None if is_start else "start"
-        # A prepared certificate is not enough. If its leader lied, the next epoch may have started
-        # without that entry (epochs.md, Clients, "What a lying leader can do").
+        # A certificate from the first round of votes is not enough. If the leader lied, the next
+        # epoch may have started without the entry (epochs.md, Clients, "What a lying leader can
+        # do").
         if certificate.kind == "prepare" or certificate.header.hash() != top:
             return "certificate-entry"
         holds = self.membership(message.epoch).is_valid_certificate(certificate)
         return None if holds else "certificate"
 
     def is_full(self, message: History) -> bool:
-        """True if a checked answer is about as large as an honest member's would be."""
+        """True if a checked answer is about as large as an honest member would make it."""
         last = message.entries[-1].header.index
         following = self.chain.record(message.epoch + 1)
         size = sum(len(entry.body) + 256 for entry in message.entries)
@@ -218,7 +232,7 @@ class PastEpochs:
     def take(self, message: History) -> tuple[list[LogEntry], list[LogEntry]]:
         """Add checked entries. Returns the new entries, and the old ones that they replace.
 
-        Raises msgspec.DecodeError, and then changes nothing.
+        Raises `msgspec.DecodeError` if a body is malformed. The history is then unchanged.
         """
         new = [
             LogEntry.of(entry)
@@ -236,7 +250,10 @@ class PastEpochs:
     # --- serving ---------------------------------------------------------------------------------
 
     def serve(self, message: FetchHistory) -> tuple[History, int] | None:
-        """Return entries of one ended epoch from `start` on, and their size in bytes, or None."""
+        """Build an answer with entries of one ended epoch, beginning at `message.start`.
+
+        Returns the answer and its size in bytes. Returns None if this replica lacks the entries.
+        """
         start = message.start
         if not self.history.base.index < start <= self.final:
             return None
@@ -264,7 +281,7 @@ class PastEpochs:
 def start_point(record: EpochRecord) -> Point:
     """The position at which an epoch's log begins.
 
-    Its term is 0, because terms start again in each epoch. With its old term, the entry would look
-    newer than those of this epoch (epochs.md, Chain).
+    The position gets term 0, because terms restart at 1 in each epoch. If the start entry kept its
+    term from the previous epoch, it could look newer than the entries after it (epochs.md, Chain).
     """
     return Point(record.start_index, record.start_hash, 0)

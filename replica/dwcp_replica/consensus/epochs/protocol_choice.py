@@ -1,11 +1,15 @@
-"""Which protocol should run now, and when a member may ask for it (epochs.md, Liveness).
+"""Decides when this member asks to switch between Raft and PBFT (epochs.md, Liveness).
 
-A fixed `spec.mode` names the protocol. With `mode: Auto`, the measured network decides
-(modes/decide.py). The measurements are in the store, so they reach the engine as a `Preference`.
+The cluster's *mode* determines the protocol. The user can set a fixed mode in `spec.mode`. With
+`mode: Auto`, the members choose the mode from network measurements (modes/decide.py). That choice
+is made in the replicated store, and reaches this module as a `Preference`.
 
-If PBFT takes over although Raft should run, that is a fail-over. Each member then waits for its
-cool-down before it asks for Raft again. A SWITCH needs the requests of d+1 members, so the
-cool-down of at least one honest member is always respected.
+A *fail-over* is a switch to PBFT although the mode calls for Raft. Afterwards, each member waits
+for some time, its *cool-down*, before it asks for Raft again. Lying members cannot skip the
+cool-down, because a switch needs a request from at least one honest member.
+
+Each switch starts a new *epoch*, a period with fixed members and one protocol. The epoch's *record*
+contains the protocol and the settings.
 """
 
 from __future__ import annotations
@@ -22,9 +26,10 @@ from dwcp_replica.consensus.epochs.cooldown import Cooldown
 
 @dataclass(frozen=True, slots=True)
 class Preference:
-    """The protocol that the agreed mode needs, as long as the epoch runs another one.
+    """An event: the automatically chosen mode needs a different protocol.
 
-    `at_start` is the protocol that it needed at the start of the current epoch.
+    `protocol` is the protocol that is needed now. `at_start` is the protocol that was needed when
+    the current epoch began.
     """
 
     protocol: Protocol
@@ -32,7 +37,7 @@ class Preference:
 
 
 def fixed_protocol(genesis: EpochRecord, record: EpochRecord) -> Protocol | None:
-    """The protocol that the spec chose, or None if the measured network decides."""
+    """The protocol of the user's fixed mode, or None if the mode is chosen automatically."""
     policy = record.settings.modes
     if policy.detect:
         return None
@@ -52,12 +57,13 @@ class ProtocolChoice:
         self._genesis = genesis
         self.cooldown = Cooldown()
         self._changed_ms: int | None = None
-        """When the protocol changed, as long as we don't know whether it was a fail-over."""
+        """The time of the last switch. It is kept until we know whether that was a fail-over."""
 
     def resume(self, records: Sequence[EpochRecord], now_ms: int) -> None:
         """Restore the cool-down after a restart.
 
-        Records carry no time. So all fail-overs in the kept records count, from now on.
+        Records have no timestamps. All fail-overs in `records` are therefore treated as if they had
+        just happened.
         """
         failures = sum(
             _is_failover(after.protocol, fixed_protocol(self._genesis, after))
@@ -72,8 +78,9 @@ class ProtocolChoice:
     def enter(self, core: Core, before: EpochRecord) -> None:
         """Start the epoch that follows `before`."""
         self._count_change(failover=False)
-        # An order of sites keeps the protocol, so the members have to ask for that of the new mode.
-        # People chose it, and must not wait for a cool-down.
+        # If the mode settings have changed, clear the cool-down, because a user's decision should
+        # take effect at once. This matters when several organizations share the cluster (sites.md).
+        # There, a change of settings keeps the old protocol until the members ask for the new one.
         if core.record.settings.modes != before.settings.modes:
             self.cooldown = Cooldown()
         runs = core.record.protocol
@@ -83,7 +90,7 @@ class ProtocolChoice:
                 self._count_change(failover=_is_failover(runs, fixed))
 
     def on_tick(self, core: Core) -> None:
-        """Ask for the protocol that the spec chose, if another one runs."""
+        """Ask for the protocol of the user's fixed mode, if a different protocol is running."""
         wanted = fixed_protocol(self._genesis, core.record)
         if wanted is None or wanted == core.record.protocol:
             return
@@ -91,23 +98,25 @@ class ProtocolChoice:
             return
         mine = core.ending.requests.get(core.me)
         asked = mine is not None and mine.protocol == wanted
-        # Members return to Raft only after the cool-down. Whatever made it fail, such as a slow
-        # leader that lies, is probably still there (epochs.md, Liveness).
+        # Members return to Raft only after the cool-down. The cause of the failure, such as a
+        # deliberately slow leader, is probably still there (epochs.md, Liveness).
         if not asked and self.cooldown.allows(core.now_ms):
             epoch_switch.request(core, wanted)
 
     def on_preference(self, core: Core, preference: Preference) -> None:
         """Ask for the protocol that fits the network, or repeat that request."""
-        # Ignore this member's last request: it may have been behind the others.
+        # Use `at_start` to decide whether the last switch was a fail-over. This member's own last
+        # request would be unreliable, because the member may have lagged behind the others.
         self._count_change(failover=_is_failover(core.record.protocol, preference.at_start))
         if core.phase.sealed or core.phase.waiting or core.phase.halted is not None:
             return
         wanted = preference.protocol
-        # The preference may be from before the epoch that fixed the mode.
+        # The preference may be outdated: the user may have set a fixed mode in the meantime.
         if not core.record.settings.modes.detect or wanted == core.record.protocol:
             return
         mine = core.ending.requests.get(core.me)
-        # Without a fail-over, the agreed decision has already waited for `cooldown_ms`.
+        # The cool-down applies here only after a fail-over. In the normal case, the store has
+        # already waited for its own `cooldown_ms` before changing the mode.
         if mine is not None and mine.protocol == wanted:
             core.out.broadcast(mine)
         elif not self.cooldown.failures or self.cooldown.allows(core.now_ms):

@@ -1,6 +1,18 @@
 """Computes the next epoch's record from a quorum of SEALs (epochs.md, Switching, step 4).
 
-The slot decides which SEALs count. From the same SEALs, everybody computes the same record.
+An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
+protocol, and the log entry after which the epoch begins. When an epoch ends, each member signs a
+statement of its log, called a *SEAL*. The members then agree on one quorum of SEALs (slot.py). The
+computation here is deterministic, so every member can check a proposed record against its SEALs.
+
+Words used here:
+
+- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
+- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
+- A *site* is an organization that runs some members of a shared cluster. The *policy* is the
+  agreement that names the sites and their rights.
+- A SEAL's *trigger* is the proof that the epoch had to end.
+- A leader that has signed two conflicting logs is *barred*: it may not lead in later epochs.
 """
 
 from __future__ import annotations
@@ -25,7 +37,7 @@ from dwcp_runtime.wire.log import Equivocation, Fork
 from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch, Switch, VersionSwitch
 
 FALLBACK: Final = "pbft"
-"""The protocol after a PANIC or an equivocation, and if no SWITCH names another."""
+"""The next protocol if there were PANICs, if a leader has lied, or if the log has no SWITCH."""
 
 
 def next_record(
@@ -35,16 +47,16 @@ def next_record(
     start: LogBranch,
     switch: Switch | None,
 ) -> EpochRecord:
-    """Compute the record that follows from these SEALs.
+    """Compute the next epoch's record from these SEALs.
 
-    `start` is the result of `recover` for `statements`, and `switch` is the first valid SWITCH in
-    it.
+    `statements` holds the verified content of the SEALs. `start` is the log that the function
+    `recover` has chosen from them. `switch` is the first valid SWITCH in that log.
     """
     record = membership.record
     proven = proven_liars(membership, seals, statements)
     protocol = FALLBACK if switch is None else switch.protocol
-    # Raft must not go on just after it has failed, even if a SWITCH in the log asks for it. A lying
-    # leader could otherwise keep a SWITCH ready to undo every fail-over (epochs.md, Switching, step
+    # After a failure, PBFT runs even if a SWITCH in the log asks for Raft. Otherwise a lying leader
+    # could keep such a SWITCH ready, and prevent every fallback to PBFT (epochs.md, Switching, step
     # 4).
     if proven or any(isinstance(seal.trigger, Panics) for seal in seals):
         protocol = FALLBACK
@@ -67,14 +79,14 @@ def next_record(
 
 
 def changed_by(record: EpochRecord, switch: Switch | None) -> EpochRecord:
-    """The next record, as far as a valid SWITCH decides it."""
+    """Return a draft of the next record, with the configuration changes of `switch` applied."""
     if isinstance(switch, VersionSwitch):
         return successor(record, version=min(offer.version for offer in switch.offers))
     if isinstance(switch, SitesSwitch):
         sites = site_rules.after(sites_of(record), switch.order, switch.stamp_ms)
         change = switch.order.admin_change or record.admin_change
         return successor(record, admin_change=change, **sites.record_fields())
-    # Requests of members can choose nothing but the protocol.
+    # A SWITCH that members have requested changes only the protocol, which the caller sets.
     if not isinstance(switch, AdminSwitch):
         return successor(record)
     order = switch.order
@@ -97,12 +109,13 @@ def first_leader(epoch: int, n: int, barred: tuple[int, ...]) -> int:
 def barred_in(
     following: EpochRecord, record: EpochRecord, proven: Sequence[int]
 ) -> tuple[int, ...]:
-    """The members of the record after `record` that must not lead."""
+    """Return the barred members of the next record, `following`, as member numbers."""
     members = following.members
     before = sites_of(record)
     sites = sites_of(following)
     barred = set(barred_among(record, proven, members))
-    # A ban stays with the site until the next policy, or the site could lift it with a new member.
+    # All members of a liar's site are barred until the policy changes. Otherwise the site could
+    # lead again by replacing its lying member.
     if before is not None and sites is not None and before.policy == sites.policy:
         owners = dict(before.owners())
         next_owners = dict(sites.owners())
@@ -114,12 +127,12 @@ def barred_in(
 def barred_among(
     record: EpochRecord, proven: Iterable[int], members: tuple[Member, ...]
 ) -> tuple[int, ...]:
-    """The numbers of proven liars among the new members.
+    """Return the positions of the proven liars in `members`.
 
-    Returns nothing if all members would be barred, because somebody has to lead.
+    The result is empty if all members would be barred, because somebody has to lead.
     """
     named = [record.members[m] for m in (*record.barred, *proven)]
-    # Names are compared too, so that a liar cannot lead again after changing its key.
+    # Names are compared too, so that a liar cannot lead again by changing its signing key.
     keys = {m.identity for m in named}
     names = {m.name for m in named}
     barred = tuple(i for i, m in enumerate(members) if m.identity in keys or m.name in names)
@@ -129,15 +142,19 @@ def barred_among(
 def proven_liars(
     membership: Membership, seals: Sequence[Seal], statements: Sequence[Statement]
 ) -> tuple[int, ...]:
-    """The leaders that a SEAL's trigger, or two chains in the SEALs, prove to have lied."""
+    """Return the leaders that have provably lied.
+
+    The proof is either a SEAL's trigger, or a pair of conflicting logs in the SEALs.
+    """
     liars: set[int] = set()
     for seal in seals:
         if isinstance(seal.trigger, Equivocation | Fork):
             liar = evidence.proven_liar(membership, seal.trigger)
             assert liar is not None, "a valid SEAL's trigger holds"
             liars.add(liar)
-    # An honest leader signs one chain in its term. Comparing entries at the same index would miss a
-    # primary that starts its view twice, at different indexes (epochs.md, Equivocation proof).
+    # An honest leader signs only one log in its term. It is not enough to compare entries at the
+    # same index, because a lying PBFT primary can start its term twice at different indexes
+    # (epochs.md, Equivocation proof).
     chains = [s.log for s in statements] + [s.certified for s in statements if s.certified]
     for branch, other in combinations(chains, 2):
         for term in diverged_terms(branch, other):
@@ -146,10 +163,10 @@ def proven_liars(
 
 
 def diverged_terms(branch: LogBranch, other: LogBranch) -> set[int]:
-    """The terms of which both chains contain entries after the point where they part.
+    """Find the point where two logs diverge, and return the terms that occur in both after it.
 
-    The chains must have the same base, or one must contain the base of the other. This is always
-    true for certified bases.
+    Each log begins after an entry called its base. The logs must agree up to the higher of the two
+    bases. This always holds if a quorum has signed each base.
     """
     low = max(branch.base.index, other.base.index)
     common = low

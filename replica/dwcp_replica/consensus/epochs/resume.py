@@ -1,4 +1,21 @@
-"""Restores an epoch, and how far its end had come, from the records on disk after a restart."""
+"""Restores an epoch from disk after a restart, including an unfinished change of epoch.
+
+An *epoch* is a period with fixed members and one protocol. A restarted member must keep all
+promises that it made in the epoch. This module replays those promises from the *records* in the log
+file. It also lists the records that must be copied when a new log file replaces the old ones.
+
+Words used here:
+
+- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
+  statement is its *SEAL*.
+- The *slot* is the single instance of PBFT in which the members agree on the next epoch.
+- The *state* is the content of the store, which results from executing the log.
+- A *stable checkpoint* is a log index at which a quorum has signed the same digest of the state.
+- A *value* is a proposal in the slot.
+- The *history* consists of the entries of ended epochs. Its last entry is the current epoch's
+  *start*.
+- A log's *base* is the position just before its oldest stored entry.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +48,18 @@ from dwcp_replica.consensus.rules import collection
 from dwcp_replica.consensus.state.phase import Step
 
 LOG_RECORDS: Final = (BaseRecord, EntryRecord, EnteredRecord, TermRecord, ViewChangeRecord)
-"""Records that a member only writes after the epoch has begun for it."""
+"""The record types that a member writes only after it has begun to take part in an epoch."""
 
 
 def state_for_epoch(core: Core, past: PastEpochs, own: OwnState | None) -> OwnState | None:
-    """Adapt the state found at the start to the current epoch's log.
+    """Decide from which state the current epoch's log is replayed.
 
-    Returns None if the state is not newer than the epoch's start and the history leads from there
-    to the start.
+    `own` is the state that was found on disk. It is normally returned unchanged. But if it is from
+    an earlier epoch, there are two cases:
+
+    - The history has the entries that come after the state. The result is None, which means that
+      the replay begins at the epoch's start.
+    - Some of those entries are deleted. The result is an `OwnState` that marks the state as lost.
     """
     if own is None or own.applied is None or own.applied > core.record.start_index:
         return own
@@ -56,9 +77,10 @@ def replay_epoch(
     resume: Callable[[Core, int], None],
     own: OwnState | None = None,
 ) -> None:
-    """Restore one epoch from its records. Entries of earlier epochs are restored first.
+    """Restore one epoch from the records in `segment`.
 
-    They may have been fetched late, and may start above the state that was found (`own`).
+    The segment can also contain entries of earlier epochs, which the replica fetched late. Those
+    entries are restored first. There may be a gap between them and `own`, the state on disk.
     """
     mine: list[Record] = []
     for record in segment:
@@ -80,10 +102,10 @@ def replay_epoch(
     bases = [r.index for r in mine if isinstance(r, BaseRecord)]
     if core.phase.waiting and max(bases, default=0) > core.record.start_index:
         past.skip()
-        # this is its first view, unless a later record says otherwise
+        # Begin in the epoch's first view. Replaying the records may move to a later view.
         core.phase.advance(Step.BEGIN)
-    # The entries between the saved state and the epoch's start are gone, so this replica has to
-    # fetch a state before it may vote (epochs.md, Changing members).
+    # If entries between the saved state and the epoch's start are gone, this replica must fetch a
+    # newer state before it may vote (epochs.md, Changing members).
     if not took_part(mine) and lacks_start(past, own):
         core.execution.lose_state()
     succession.begin(core, past)
@@ -92,20 +114,17 @@ def replay_epoch(
 
 
 def took_part(mine: Iterable[Record]) -> bool:
-    """True if this replica had begun the epoch.
-
-    Only then are there records of its log, term or view.
-    """
+    """True if the records show that this replica had begun to take part in the epoch."""
     return any(isinstance(record, LOG_RECORDS) for record in mine)
 
 
 def lacks_start(past: PastEpochs, own: OwnState | None) -> bool:
-    """True if there are missing entries between the state that was found and the epoch's start."""
+    """True if the state on disk is incomplete, or too old to be updated from the history."""
     return own is not None and (own.applied is None or own.applied < past.history.base.index)
 
 
 def is_old_base(core: Core, record: BaseRecord) -> bool:
-    """True if this is the base of the history of ended epochs, and not of the current log."""
+    """True if the record gives the base of the history, rather than of the current epoch's log."""
     certificate = record.certificate
     is_old = certificate is not None and is_old_checkpoint(core, certificate)
     return is_old or record.index < core.record.start_index
@@ -117,7 +136,10 @@ def is_old_checkpoint(core: Core, certificate: Certificate) -> bool:
 
 
 def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
-    """All records that a restart from the state at `saved` needs. They replace all earlier ones."""
+    """Return the records with which a new log file must begin.
+
+    They are enough to restart from the state at index `saved`, so older files are no longer needed.
+    """
     records: list[Record] = []
     if core.record.epoch > 0:
         floor = min(saved, past.final)
@@ -137,8 +159,9 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
     ending = core.ending
     slot_state = core.ending.slot
     # A new log file must repeat every promise. Without the SEAL, a restarted member would vote in
-    # the epoch again. Without the slot's records, it could accept a second value in a view, or hide
-    # a prepared one, and two records could be decided (epochs.md, On disk first).
+    # the epoch again. Without the slot's records, it could accept two values in one view, or fail
+    # to report a prepared value. The members could then decide on two different next epochs
+    # (epochs.md, On disk first).
     if ending.seal is not None:
         records.append(SealedRecord(ending.seal))
     if slot_state.change is not None and (
@@ -149,15 +172,16 @@ def durable(core: Core, past: PastEpochs, saved: int) -> list[Record]:
         view_change = []
     if slot_state.voted is not None:
         view, digest = slot_state.voted
-        # An earlier value that this member has prepared may be decided. A later primary must then
-        # propose it again, and may have to fetch it from here.
+        # Also keep a value that this member prepared in an earlier view, because that value may
+        # already be decided. A later primary must propose it again, and may have to fetch it from
+        # this member.
         prepared = slot_state.prepared
         if prepared is not None and prepared.value != digest:
             records.append(SlotVoteRecord(prepared.view, slot_state.values[prepared.value]))
         records.append(SlotVoteRecord(view, slot_state.values[digest], slot_state.proposal))
     if slot_state.prepared is not None:
         records.append(SlotPreparedRecord(slot_state.prepared))
-    # The VIEW-CHANGE comes last, because replaying a vote ends the wait for the view of that vote.
+    # The VIEW-CHANGE must come last. Replaying a vote for the same view would clear it.
     return records + view_change
 
 
@@ -175,23 +199,25 @@ def replay_ending(core: Core, records: Iterable[Record]) -> None:
                 state.set_prepared(certificate)
             case SlotChangeRecord(change):
                 state.restore_change(change)
-    # Others may already have computed the next epoch's start from this SEAL. An entry that this
-    # member helped to commit now would be missing from it (epochs.md, Switching, step 2).
+    # A member that has sealed the epoch must stay sealed. Others may already have computed the next
+    # epoch's start from its SEAL. If the member helped commit another entry now, the next epoch
+    # would lack that entry (epochs.md, Switching, step 2).
     if core.ending.seal is not None:
         core.phase.advance(Step.SEAL)
 
 
 def begin(core: Core) -> None:
-    """Continue in a sealed epoch after a restart: send the same votes again."""
+    """After a restart in a sealed epoch, resend this member's votes in the slot."""
     if not core.phase.sealed:
         return
     state = core.ending.slot
     if not slot.may_sign(core) or state.voted is None or state.voted[0] != state.view:
         return
     if state.change is not None:
-        return  # it accepted a value in this view, and then asked for a later view
-    # These are the votes that the disk shows, so they contradict nothing. The crash may have come
-    # between writing and sending them, and the others may need them for a quorum.
+        # This member has a pending VIEW-CHANGE, so it does not repeat its votes.
+        return
+    # These votes are on disk, so sending them again is safe. The member may have crashed before it
+    # sent them, and the other members may need them for a quorum.
     view, digest = state.voted
     slot.vote(core, "slot-prepare", view, digest)
     if state.prepared is not None and state.prepared.view == view:

@@ -1,7 +1,19 @@
-"""SEALs: each member's statement of its log at the end of an epoch (epochs.md, Switching, step 2).
+"""Creates and checks SEALs, the members' statements of their logs at the end of an epoch.
 
-A SEAL contains the same fields as a VIEW-CHANGE, except the view, and the trigger that ended the
-epoch. A member writes it to disk before sending it, and from then on repeats the same bytes.
+An *epoch* is a period with fixed members and one protocol. To *seal* the epoch, a member stops
+voting and signs its SEAL. From a quorum of SEALs, the function `recover` chooses the log that the
+next epoch continues (epochs.md, Switching, step 2).
+
+Like a VIEW-CHANGE in PBFT, a SEAL lists the entries after the last stable checkpoint, and the
+highest prepared certificate. It also contains a *trigger*: the proof that the epoch must end. A
+member writes its SEAL to disk before sending it, and never changes it.
+
+Words used here:
+
+- An entry is *final* when it is safe to execute and can never be replaced.
+- A *mute* replica must not vote, for example because it has lost the end of its log.
+- An *election certificate* proves that a quorum has chosen the leader of a term. It also determines
+  the entry after which that term starts.
 """
 
 from __future__ import annotations
@@ -36,29 +48,32 @@ ANY_TERM: Final = 2**63
 def seal_epoch(core: Core, trigger: Trigger) -> None:
     """End the epoch on this replica: forward the trigger, then store and send the SEAL.
 
-    A mute replica signs no SEAL and only stops taking part in the log. If this replica lacks a
-    checkpoint that it needs, it waits until it has fetched it: the SEAL can never change, and
-    others would refuse one that shows too many entries. The trigger is repeated in the meantime.
+    A mute replica stops taking part in the epoch, but signs no SEAL.
+
+    The call does nothing if this replica's stable checkpoint is too old. Its SEAL would list too
+    many entries, so other members would refuse it, and a SEAL cannot be corrected. The other
+    members keep repeating the trigger, so this replica seals after it has fetched a newer
+    checkpoint.
     """
-    # A member seals an epoch once. A second SEAL could show another log than the first.
+    # A member seals an epoch only once, because a second SEAL could contradict the first.
     if core.phase.sealed or core.phase.halted is not None or lacks_checkpoint(core):
         return
-    # Voting stops before the log is stated. An ack or cert-ack after the SEAL could commit an entry
-    # that no SEAL shows, and the next epoch would start without it (epochs.md, Switching, step 2).
+    # Stop voting before the SEAL is built. A later vote could commit an entry that appears in no
+    # SEAL, and the next epoch would lack that entry (epochs.md, Switching, step 2).
     core.leave_view()
     core.forget_votes()
-    # The trigger is passed on, or this member could be the only one that ever seals.
+    # Forward the trigger. Otherwise this member might be the only one to seal the epoch.
     core.out.broadcast(trigger)
-    # A mute replica's log may lack entries that it has acked. Its SEAL would hide them, like a
-    # liar's (epochs.md, Damaged tail).
+    # A mute replica may have lost entries for which it has voted. A SEAL without those entries
+    # would be as harmful as a lie (epochs.md, Damaged tail).
     if core.mute is None:
         seal = my_seal(core, trigger)
-        # other members will ask for the certificates that the SEAL names
+        # Other members may ask for these election certificates to verify the SEAL.
         for ref in seal.elections:
             election_store.save(core, ref.digest)
         core.ending.set_my_seal(seal)
-        # On disk before it is sent: a member that forgot its SEAL in a crash would vote in the
-        # epoch again (epochs.md, On disk first).
+        # Store the SEAL before sending it. If this member forgot its SEAL in a crash, it would vote
+        # in the epoch again (epochs.md, On disk first).
         core.out.persist(SealedRecord(seal))
         core.out.broadcast(seal)
         keep_mine(core, seal)
@@ -91,9 +106,9 @@ def my_seal(core: Core, trigger: Trigger) -> Seal:
     """Create and sign this member's SEAL."""
     low = core.checkpoints.low
     log = tuple(logged.header for logged in core.log.after(low))
-    # If a leader signed two logs in one term, only the prepared certificate tells `recover` which
-    # one may be final. It comes with its own branch, because this log may have left it (epochs.md,
-    # Recover).
+    # If a leader has signed two logs in one term, only the prepared certificate tells `recover`
+    # which log may be final. The certified entries may since have been replaced in this member's
+    # log. In that case they are listed separately, in `branch` (epochs.md, Recover).
     prepared, branch = shown_certificate(core, low)
     base_term = core.checkpoints.stable_point.term if core.checkpoints.stable_point else 0
     refs = {
@@ -116,23 +131,25 @@ def my_seal(core: Core, trigger: Trigger) -> Seal:
 
 
 def statement_of(membership: Membership, seal: Seal, starts: Starts) -> Statement:
-    """Check all signatures of a SEAL and its trigger, and return the log that it states.
+    """Verify a SEAL and its trigger, and return the log that the SEAL describes.
 
-    Raises InvalidError, or MissingElectionsError if election certificates have to be fetched first.
+    Raises `InvalidError` if the SEAL is invalid. Raises `MissingElectionsError` if election
+    certificates have to be fetched first.
     """
-    # Honest members seal when they see a valid SEAL, so one without a proven trigger would let a
-    # single liar end the epoch. The trigger also decides whether PBFT runs next.
+    # Honest members seal the epoch when they see a valid SEAL. If the trigger were not checked, a
+    # single liar could therefore end the epoch. The trigger also decides whether PBFT runs next.
     if not triggers.is_valid(membership, seal.trigger):
         raise InvalidError("trigger")
-    # An unchecked log could claim a high term or more entries, win in `recover`, and replace
-    # committed entries with invented ones (epochs.md, What breaks without each rule).
+    # Verify the log too. Otherwise a liar could make `recover` choose an invented log, by claiming
+    # a high term or many entries. Committed entries would be lost (epochs.md, What breaks without
+    # each rule).
     return shown_statement(membership, seal, ANY_TERM, starts)
 
 
 def take(core: Core, sender: int, seal: Seal) -> bool:
-    """Check a member's SEAL and store it. Returns True if it is the member's first."""
+    """Check and store a member's SEAL. Returns True if the SEAL is valid and new."""
     ending = core.ending
-    # One SEAL for each member, or a liar could make up a quorum alone.
+    # Count only one SEAL per member. Otherwise a liar could form a quorum alone.
     if seal.member in ending.seals:
         return False
     try:
@@ -141,7 +158,7 @@ def take(core: Core, sender: int, seal: Seal) -> bool:
         core.out.refuse(sender, seal, str(invalid))
         return False
     except MissingElectionsError as missing:
-        # Only members' SEALs wait, one of each, so that the memory for them is limited.
+        # To limit memory, at most one SEAL per member is postponed, and none from non-members.
         if core.membership.key(seal.member) is not None:
             ending.postpone(seal)
         election_store.ask(core, sender, missing)
@@ -151,10 +168,10 @@ def take(core: Core, sender: int, seal: Seal) -> bool:
 
 
 def keep_mine(core: Core, seal: Seal) -> None:
-    """Store this member's own SEAL. If it is not valid, there is a bug here.
+    """Add this member's own SEAL to the collected SEALs. An invalid SEAL here is a bug.
 
-    An election certificate may be missing if the member that sent final entries left it out. It is
-    fetched then.
+    This member may lack an election certificate for entries that it has fetched from a peer. It
+    then requests the certificate, and postpones the SEAL.
     """
     try:
         core.ending.add_seal(seal, statement_of(core.membership, seal, core.elections.verified))

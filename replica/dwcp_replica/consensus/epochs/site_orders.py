@@ -1,8 +1,22 @@
-"""Keeps the orders of sites until they take effect or expire (docs/design/sites.md).
+"""Keeps the sites' change orders until they take effect or expire (docs/design/sites.md).
 
-Members pass on complete orders, not single approvals. A hostile site could show its approval to the
-backups and a withdrawal to the leader, and get every honest leader replaced. An order can only be
-replaced by another valid one, so the leader soon has one whenever an honest backup does.
+A *site* is an organization that runs some members of a shared cluster. Sites do not trust each
+other. Their *policy* names the sites and their rights. An *order* is a signed request for one of
+two changes:
+
+- A site changes its own members or clients. Only that site signs.
+- The policy changes, for example to evict a hostile site. Enough sites must sign an *approval*.
+
+Followers replace a leader that ignores a valid order. Members therefore forward only complete
+orders, never single approvals. Otherwise a hostile site could send its approval to the followers
+but withdraw it from the leader, and so get every honest leader replaced. A complete order cannot be
+withdrawn, only replaced by another valid order. So if an honest follower has a valid order, the
+leader soon has one too.
+
+Words used here:
+
+- An *epoch* is a period with fixed members and one protocol.
+- A *learner* is a future member that copies the data and does not vote yet.
 """
 
 from __future__ import annotations
@@ -18,25 +32,28 @@ from dwcp_replica.consensus.epochs.directory import Directory
 from dwcp_runtime.wire import site_rules
 
 LEARNERS_PER_MEMBER: Final = 2
-"""In one epoch: a successor, and another in case that one fails."""
+"""How many learners a site may add per member and epoch: one replacement, and one spare."""
 _POLICY: Final = ""
-"""The place of the order that changes the policy. It sorts before the names of all sites."""
+"""The key in `SiteOrders.orders` for a change of the policy. It sorts before all site names."""
 
 
 class SiteOrders:
-    """At most one order for the policy, and one of each site. No site can push out another's.
+    """The pending orders: at most one for the policy, and one per site.
 
-    Invariant: each order was checked under the current record, so only its time can be wrong.
+    A site therefore cannot displace the order of another site.
+
+    Invariant: each order has been verified in the current epoch. Only the checks that depend on the
+    time must be repeated before the order is used.
     """
 
     def __init__(self, directory: Directory) -> None:
         self._directory = directory
         self.orders: dict[str, tuple[SitesOrder, tuple[Member, ...]]] = {}
-        """Each with the members that it leads to."""
+        """The orders by site name, each with the list of members that would result from it."""
         self._learners: dict[tuple[bytes, str], set[bytes]] = {}
 
     def on_order(self, core: Core, sender: int, order: SitesOrder) -> None:
-        """Check an order, admit its learners, and keep it."""
+        """Check and store an order, and admit its new members as learners."""
         if not self._take(core, order):
             core.out.refuse(sender, order, "switch-sites")
 
@@ -56,23 +73,31 @@ class SiteOrders:
         return True
 
     def _admit(self, core: Core, order: SitesOrder) -> None:
-        """Each site has its own limit, so one that invents learners blocks only itself."""
+        """Admit the order's new members as learners.
+
+        Each site has its own limit, so a site that invents learners cannot block other sites.
+        """
         for listed in order.lists:
             admitted = self._learners.setdefault((listed.policy, listed.site), set())
-            # The thief of a site's key can copy the proof of the learner that is to replace it, and
-            # list it with a false address.
+            # An order from a single site must not change a learner that was admitted for another
+            # site or policy. Suppose that a site's signing key is stolen, and a new policy replaces
+            # the site's member. The thief could otherwise list the replacement with a false
+            # address, and so make it unreachable.
             others = (some for some in self._learners.values() if some is not admitted)
             taken = set() if order.approvals else {key for some in others for key in some}
             for member in (m.member for m in listed.members if m.member.identity not in taken):
                 count = len(admitted - {member.identity})
                 has_room = count < LEARNERS_PER_MEMBER * len(listed.members)
-                # A member's address changes only with the record.
+                # Skip current members, because their addresses may change only with a new epoch.
                 if has_room and core.record.member_with(member.identity) is None:
                     admitted.add(member.identity)
                     self._directory.admit(member, order.expires_ms)
 
     def enter(self, core: Core) -> None:
-        """Begin an epoch. Orders that are still valid stay, so a new epoch cancels no eviction."""
+        """Begin a new epoch, and keep the orders that are still valid.
+
+        If all orders were dropped, a hostile site could cancel its eviction by starting an epoch.
+        """
         earlier, self.orders, self._learners = self.orders, {}, {}
         for order, _ in earlier.values():
             self._take(core, order)
@@ -86,8 +111,10 @@ class SiteOrders:
     def gives_way(self, core: Core, order: SitesOrder) -> bool:
         """True if a site's own change should wait a moment for a change of the policy.
 
-        A new leader must first hear that the members have caught up. An eviction needs all others
-        for that, so the hostile site's own change would nearly always be ready sooner.
+        A leader proposes an order only after a quorum of the resulting members has reported being
+        up to date. A new leader has no such reports yet. An eviction may need reports from all
+        remaining members, while the hostile site's own change needs fewer. Without this wait, that
+        site could nearly always get ahead of its eviction.
         """
         is_early = core.now_ms - core.timers.view_since_ms < 2 * core.timers.heartbeat_every_ms
         return is_early and not order.approvals and _POLICY in self.orders
@@ -99,11 +126,14 @@ class SiteOrders:
 
 
 def place_of(order: SitesOrder) -> str:
-    """The place in which an unchecked order would be kept."""
+    """The key under which an order belongs in `SiteOrders.orders`. The order may be unverified."""
     return order.lists[0].site if order.lists and not order.approvals else _POLICY
 
 
 def is_valid_for_all(core: Core, order: SitesOrder) -> bool:
-    """True if the order is valid by every honest clock, so that a leader has no excuse."""
+    """True if the order is valid on every honest member's clock, allowing for clock differences.
+
+    Only then may followers blame the leader for ignoring the order.
+    """
     times_ms = (core.stamp_ms - INHERITED_MS, core.stamp_ms + INHERITED_MS)
     return not any(site_rules.time_problem(sites_of(core.record), order, ms) for ms in times_ms)

@@ -1,19 +1,27 @@
-"""The slot: one instance of PBFT that decides the next epoch record.
+"""The *slot*: a single instance of PBFT in which the members agree on the next epoch.
 
-The members of the old epoch take part once they have sealed it. The value is a record with the
-quorum of SEALs from which it follows. Members vote on the digest of the whole record, because two
-records can have the same start.
+An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
+protocol, and the *start*: the log entry after which the epoch begins. To end an epoch, each member
+*seals* it: the member stops voting on entries, and signs a statement of its log, called a *SEAL*.
+The next record is computed from a quorum of SEALs. Different quorums can give different records, so
+the members must agree on one.
 
-    view v: proposal --quorum of PREPARE--> prepared, on disk --quorum of COMMIT--> decided
-    view v --timeout--> ask for v+1, showing the highest prepared certificate
-    asked for v --its primary shows a quorum that asked, too--> in v, with the value that was
-                 prepared in the highest view, or any valid value if there is none
+A *value* is a record together with the SEALs from which it was computed. Members vote on the
+record's digest, and take part only after they have sealed the epoch:
 
-The primary of view v is member (e + 1 + v) mod n. The timer of a view starts with its proposal, or
-when a quorum asks for this view or a later one. If f+1 members ask for a later view, the others
-join them. The last VIEW-CHANGE is repeated until the slot is decided. After a member has asked for
-view v, it signs nothing below v. See Castro and Liskov 1999, sections 4.2 to 4.4, here with a
-single sequence number. The slot's model checks these rules.
+- The primary proposes a value. In view v of epoch e, the primary is member (e + 1 + v) mod n.
+- A quorum of PREPAREs forms a *prepared certificate*. A member stores it and votes COMMIT. A quorum
+  of COMMITs decides the value.
+- After a timeout, a member sends a VIEW-CHANGE with its highest prepared certificate. From then on
+  it signs nothing in lower views, and repeats the message until a value is decided.
+- The next primary collects a quorum of VIEW-CHANGEs. It must propose the value of the highest
+  prepared certificate among them. If there is no certificate, it may propose any valid value.
+
+A view's timer starts with the proposal, or when a quorum has asked for at least that view. If f+1
+members ask for a later view, the other members join them.
+
+This is Castro and Liskov 1999, sections 4.2 to 4.4, with a single sequence number. The rules are
+model-checked in tests/packages/dwcp_model.
 """
 
 from __future__ import annotations
@@ -55,23 +63,24 @@ def primary(core: Core, view: int) -> int:
 def timeout_ms(core: Core) -> int:
     """The timeout of the current view. It doubles with each view.
 
-    It is much shorter if the primary's SEAL is missing although a quorum has sealed, because the
-    primary is probably down. In its first turn, a silent primary is skipped as in pbft/timers.py.
+    The timeout is much shorter if the primary is probably down. One sign is that its SEAL has not
+    arrived. During the first n views, missing heartbeats are another sign, as in pbft/timers.py.
     """
     view = core.ending.slot.view
     if view < core.n and core.is_silent(primary(core, view)):
         return core.timers.silent_wait_ms
     base = core.record.settings.request_timeout_ms
-    # With a fixed timeout, a network that is slower than it would end every view before it decides
-    # (Castro and Liskov 1999, section 4.5.2).
+    # If the timeout were fixed, every view could time out on a slow network (Castro and Liskov
+    # 1999, section 4.5.2).
     whole = Backoff(base, TIMEOUT_MS_MAX).wait_ms(view) + core.timers.transfer_ms
     return whole if primary(core, view) in core.ending.seals else whole // 8
 
 
 def may_sign(core: Core) -> bool:
     """True if this member takes part in the slot: its SEAL is on disk, and it can sign."""
-    # A member that signed here before sealing could still vote in the log whose end it is deciding.
-    # A mute one may have forgotten a vote in the slot (epochs.md, Switching, step 3; Damaged tail).
+    # A member must seal first, so that it cannot extend the log while it votes on where the log
+    # ends. A *mute* member has lost data, and may have forgotten a vote in the slot (epochs.md,
+    # Switching, step 3; Damaged tail).
     return core.ending.seal is not None and core.mute is None and core.phase.halted is None
 
 
@@ -88,7 +97,7 @@ def lead(core: Core) -> None:
     slot = core.ending.slot
     if not may_sign(core) or primary(core, slot.view) != core.me:
         return
-    # One proposal for each view. With two, the members' votes would split.
+    # Propose only once per view. Two proposals would split the members' votes.
     if slot.proposal is not None and slot.proposal.view >= slot.view:
         return
     changes: tuple[SlotChange, ...] = ()
@@ -118,7 +127,7 @@ def _value_to_propose(core: Core, changes: tuple[SlotChange, ...]) -> SlotValue 
 
 
 def _own_value(core: Core) -> SlotValue | None:
-    """Build a value from the SEALs here, including our own, without excluded ones."""
+    """Build a value from a quorum of usable SEALs, including this member's own SEAL."""
     ending = core.ending
     slot = core.ending.slot
     usable = [m for m in sorted(ending.seals) if m not in ending.excluded and m != core.me]
@@ -130,9 +139,10 @@ def _own_value(core: Core) -> SlotValue | None:
         case SlotValue():
             slot.stop_waiting_for_bodies()
             return outcome
-        # A liar's SEAL can show a signed entry whose body is invalid, or is never sent. If that log
-        # wins in `recover`, nobody can accept the value. Any other quorum of SEALs is just as safe,
-        # so the primary tries one without it (epochs.md, Switching, step 3).
+        # A SEAL lists only the headers of entries. A liar can list an entry whose body is invalid
+        # or unavailable. If the next epoch would include that entry, nobody can accept the value.
+        # Any quorum of SEALs is safe, so the primary tries again without the liar's SEAL
+        # (epochs.md, Switching, step 3).
         case values.Invalid(_, header) if header is not None:
             _exclude_seals_showing(core, header)
         case values.Waiting(headers) if headers:
@@ -147,7 +157,7 @@ def _own_value(core: Core) -> SlotValue | None:
 
 
 def _exclude_seals_showing(core: Core, header: object) -> None:
-    """Ignore the SEALs that show an entry which nobody can produce."""
+    """Stop using the SEALs that list this invalid or unavailable entry."""
     sometimes("a record was made without a SEAL that shows an entry nobody has")
     for member, seal in sorted(core.ending.seals.items()):
         if member != core.me and (header in seal.log or header in seal.branch):
@@ -158,8 +168,8 @@ def _exclude_seals_showing(core: Core, header: object) -> None:
 def _propose(core: Core, value: SlotValue, changes: tuple[SlotChange, ...]) -> None:
     slot = core.ending.slot
     epoch = core.record.epoch
-    # Votes name the whole record. Two records can have the same start and differ in their protocol
-    # or barred members, and both would be decided if votes named only the start.
+    # Members vote on the whole record, not just on its start. Two records can have the same start
+    # but different protocols, and only one of them may be decided.
     digest = value.record.hash()
     message = slot_signing_bytes(core.membership.scope, "slot-proposal", epoch, slot.view, digest)
     proposal = SlotProposal(epoch, slot.view, value, changes, core.me, _sign(core, message))
@@ -177,11 +187,11 @@ def highest_prepared(changes: Sequence[SlotChange]) -> SlotCertificate | None:
 
 
 def on_proposal(core: Core, sender: int, message: SlotProposal) -> None:
-    """Check a proposal, and keep it until everything that it refers to has arrived."""
+    """Check a proposal, and keep it until the data needed to verify its value has arrived."""
     slot = core.ending.slot
-    # This member's VIEW-CHANGE has told the next primary what it had prepared. A vote in a lower
-    # view would make that untrue, and two records could be decided (Castro and Liskov 1999,
-    # section 4.4).
+    # Ignore proposals for lower views. This member has listed its prepared value in a VIEW-CHANGE,
+    # and a vote in a lower view would make that message outdated. Two records could then be decided
+    # (Castro and Liskov 1999, section 4.4).
     if message.view < slot.view or message.view > slot.view + SLOT_VIEWS_MAX:
         return
     reason = proposal_fault(core, message)
@@ -198,7 +208,7 @@ def proposal_fault(core: Core, message: SlotProposal) -> str | None:
     digest = message.value.record.hash()
     if message.epoch != core.record.epoch:
         return "epoch"
-    # If anybody could propose, a liar could give each member another value in every view, and no
+    # If anybody could propose, a liar could send a different value to each member in every view. No
     # value would ever get a quorum.
     if message.member != primary(core, message.view):
         return "slot-primary"
@@ -209,9 +219,9 @@ def proposal_fault(core: Core, message: SlotProposal) -> str | None:
         return "signature"
     if message.view == 0:
         return "slot-changes" if message.changes else None
-    # A later view must prove that a quorum of different members has left the earlier ones. A lying
-    # primary could otherwise leave out everybody who prepared the decided value (Castro and Liskov
-    # 1999, section 4.4).
+    # After view 0, a proposal must include VIEW-CHANGEs from a quorum of different members. With
+    # fewer, a lying primary could omit all members that have prepared the decided value (Castro and
+    # Liskov 1999, section 4.4).
     members = [change.member for change in message.changes]
     if len(members) != membership.quorum or members != sorted(set(members)):
         return "slot-changes"
@@ -234,8 +244,8 @@ def take_waiting(core: Core) -> None:
         return
     for member in sorted(slot.waiting):
         message, sender = slot.waiting[member]
-        # One value for each view. Otherwise a lying primary could get two values prepared in the
-        # same view (Castro and Liskov 1999, section 4.2).
+        # Accept only one value per view. Otherwise a lying primary could get two values prepared in
+        # the same view (Castro and Liskov 1999, section 4.2).
         if message.view < slot.view or (slot.voted is not None and slot.voted[0] >= message.view):
             slot.drop_proposal(member)
             continue
@@ -254,12 +264,12 @@ def take_waiting(core: Core) -> None:
 
 
 def _accept(core: Core, view: int, value: SlotValue, proposed: SlotProposal | None) -> None:
-    """Enter a view with this value. The vote is on disk before any message leaves."""
+    """Enter a view, store its value on disk, and vote PREPARE."""
     slot = core.ending.slot
     digest = value.record.hash()
     slot.accept(view, value, core.now_ms)
-    # A member that forgot this in a crash could accept a second value in the same view (epochs.md,
-    # On disk first).
+    # If this member forgot the value in a crash, it could accept a second value in the same view
+    # (epochs.md, On disk first).
     core.out.persist(SlotVoteRecord(view, value, proposed))
     if proposed is not None:
         core.out.broadcast(proposed)
@@ -280,7 +290,7 @@ def vote(core: Core, phase: SlotPhase, view: int, digest: bytes) -> None:
 
 
 def on_vote(core: Core, sender: int, message: SlotVote) -> None:
-    """Count a member's vote. `decided` returns the result."""
+    """Verify and count a member's PREPARE or COMMIT."""
     if message.epoch != core.record.epoch:
         core.out.refuse(sender, message, "epoch")
         return
@@ -298,9 +308,9 @@ def on_vote(core: Core, sender: int, message: SlotVote) -> None:
 
 
 def decide_if_committed(core: Core, view: int, digest: bytes) -> None:
-    """Keep the certificate once a quorum has committed a value.
+    """If a quorum has committed a value, keep their votes as the certificate of the decision.
 
-    The votes themselves may be dropped, because only the latest few of each member are kept.
+    The certificate is built right away, because only the latest few votes of each member are kept.
     """
     slot = core.ending.slot
     if slot.outcome is None and (outcome := certificate_of(core, "slot-commit", view, digest)):
@@ -310,8 +320,9 @@ def decide_if_committed(core: Core, view: int, digest: bytes) -> None:
 def settle(core: Core) -> None:
     """If a quorum has prepared the accepted value, store the certificate and vote COMMIT."""
     slot = core.ending.slot
-    # No COMMIT in a view that this member has left. Its VIEW-CHANGE did not show this certificate,
-    # so the next view may decide another record (Castro and Liskov 1999, section 4.4).
+    # Never vote COMMIT in a view that this member has left. Its VIEW-CHANGE did not include this
+    # certificate, so the next view may decide a different record (Castro and Liskov 1999, section
+    # 4.4).
     if slot.voted is None or slot.voted[0] != slot.view or not may_sign(core):
         return
     view, digest = slot.voted
@@ -320,8 +331,9 @@ def settle(core: Core) -> None:
     certificate = certificate_of(core, "slot-prepare", view, digest)
     if certificate is not None:
         slot.set_prepared(certificate)
-        # A COMMIT promises to show the certificate in every later VIEW-CHANGE. If a crash lost it,
-        # a later view could decide a second record for the epoch (epochs.md, On disk first).
+        # With a COMMIT, this member promises to include the certificate in later VIEW-CHANGEs. If
+        # the certificate were lost in a crash, a later view could decide a second record
+        # (epochs.md, On disk first).
         core.out.persist(SlotPreparedRecord(certificate))
         vote(core, "slot-commit", view, digest)
         decide_if_committed(core, view, digest)
@@ -365,13 +377,14 @@ def start_change(core: Core, view: int) -> None:
     slot = core.ending.slot
     if not may_sign(core):
         return
-    # The prepared certificate is how a value that may be decided reaches the next view (Castro and
-    # Liskov 1999, section 4.4).
+    # Include the prepared certificate. Its value may already be decided, so the next primary must
+    # learn of it (Castro and Liskov 1999, section 4.4).
     unsigned = SlotChange(core.record.epoch, view, slot.prepared, core.me, bytes(64))
     sig = _sign(core, unsigned.signing_bytes(core.membership.scope))
     change = msgspec.structs.replace(unsigned, sig=sig)
     slot.ask_for_view(change)
-    # On disk first, or a restarted member would vote again in the view that it has given up.
+    # Store the VIEW-CHANGE before sending it. Otherwise this member could vote in the old view
+    # again after a restart.
     core.out.persist(SlotChangeRecord(change))
     core.out.broadcast(change)
     act_on_view_changes(core)
@@ -381,8 +394,8 @@ def on_change(core: Core, sender: int, message: SlotChange) -> None:
     """Keep a member's latest VIEW-CHANGE and act on it."""
     slot = core.ending.slot
     latest = slot.changes.get(message.member)
-    # Only a member's highest view is kept. That limits the memory, and a replayed VIEW-CHANGE
-    # cannot take a newer one back.
+    # Keep only each member's highest VIEW-CHANGE. That limits memory, and keeps a replayed message
+    # from replacing a newer one.
     if latest is not None and latest.view >= message.view:
         return
     reason = change_fault(core.membership, message)
@@ -400,8 +413,8 @@ def change_fault(membership: Membership, change: SlotChange) -> str | None:
     if not membership.signed(change.member, change.signing_bytes(membership.scope), change.sig):
         return "signature"
     prepared = change.prepared
-    # The highest certificate dictates the next value. A liar that could invent one would replace a
-    # value that is already decided (epochs.md, What breaks without each rule).
+    # The highest certificate determines the next proposal. With a forged certificate, a liar could
+    # replace a value that is already decided (epochs.md, What breaks without each rule).
     if prepared is not None and (
         prepared.view >= change.view or not is_valid_certificate(membership, prepared)
     ):
@@ -429,15 +442,15 @@ def act_on_view_changes(core: Core) -> None:
     if not may_sign(core):
         return
     others = [c.view for m, c in slot.changes.items() if m != core.me and c.view > slot.view]
-    # Of f+1 members one is honest, so liars alone cannot drive the views up. This member joins the
-    # highest view that f+1 have reached, without waiting for its own timer (Castro and Liskov 1999,
-    # section 4.5.2).
+    # Any f+1 members include an honest member, so liars alone cannot force a view change. This
+    # member joins the highest view that f+1 members have reached, without waiting for its own timer
+    # (Castro and Liskov 1999, section 4.5.2).
     if len(others) > core.f:
         start_change(core, sorted(others, reverse=True)[core.f])
         return
-    # The timer waits for a quorum. A member that is cut off would otherwise run ahead through the
-    # views alone, and could not vote in the one where the others are (Castro and Liskov 1999,
-    # section 4.5.2).
+    # Start the timer only when a quorum has reached the view. Otherwise an isolated member would
+    # time out again and again. It would end up in a higher view than the others, unable to vote
+    # with them (Castro and Liskov 1999, section 4.5.2).
     if slot.timer_ms is None:
         # A VIEW-CHANGE also counts for all lower views. View 0 begins with a quorum of SEALs.
         asking = sum(c.view >= slot.view for c in slot.changes.values())
@@ -492,19 +505,20 @@ def ask_value(core: Core, digest: bytes) -> None:
 def on_fetch_value(core: Core, sender: int, message: FetchValue) -> None:
     """Send a value that this member accepted."""
     value = core.ending.slot.values.get(message.value)
-    # A question of a few bytes costs a quorum of SEALs. The allowance keeps a liar from using up
-    # this member's bandwidth (engine.md, Limits).
+    # The request is tiny, but the answer contains a quorum of SEALs. A rate limit keeps a liar from
+    # using up this member's bandwidth (engine.md, Limits).
     if value is not None and core.afford(sender, size_of(value)):
         core.out.send(sender, value)
 
 
 def on_value(core: Core, sender: int, message: SlotValue) -> None:
-    """Store a requested value. Its digest identifies it."""
+    """Store a fetched value, if it matches a requested digest."""
     slot = core.ending.slot
     digest = message.record.hash()
-    # A certificate vouches for the digest, so the sender need not be trusted. The digest covers the
-    # SEALs only through `record.seals`: a liar could attach others, and honest members would then
-    # refuse this member's proposal.
+    # The requested digest comes from a certificate, so the sender need not be trusted. But the
+    # digest covers only the record, so the SEALs must be checked against `record.seals`. Otherwise
+    # a liar could attach different SEALs, and honest members would refuse the value when this
+    # member proposes it.
     if digest not in slot.wanted or message.record.seals != seals_digest(message.seals):
         core.out.refuse(sender, message, "not-asked")
         return

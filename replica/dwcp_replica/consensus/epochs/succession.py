@@ -1,11 +1,25 @@
-"""Takes a replica from one epoch to the next. Each epoch has its own `Core`.
+"""Moves a replica into the next epoch, after the members have agreed on that epoch.
 
-    core of e, sealed --record e+1--> core of e+1, waiting for the start state
-                                        --everything up to the start is here--> takes part
+An *epoch* is a period with fixed members and one protocol. Its *record* names the members, the
+protocol, and the *start*: the log entry after which the epoch begins. A replica has a separate
+`Core`, which holds its consensus data, for each epoch. The move takes three steps:
 
-Some things are carried over: the records and entries of ended epochs, the waiting requests, proofs
-that members lied, and the clock. A replica that is not a member in the new record continues as an
-outsider, which only learns.
+- `adopt_start` makes the old log end at the new epoch's start.
+- `succeed` creates the new core. It carries over the records and entries of ended epochs, the
+  waiting requests, the proofs against liars, and the clock.
+- `begin` lets the replica take part, as soon as it has all data up to the start.
+
+A replica that is not a member of the new epoch becomes an *outsider*. It can still fetch entries,
+but does not vote.
+
+Words used here:
+
+- An entry is *final* when it is safe to execute and can never be replaced.
+- The *state* is the content of the store, which results from executing the log.
+- *Catch-up* is how a lagging replica fetches final entries from other members.
+- A *status* is an unsigned progress report that each replica sends regularly.
+- To *seal* an epoch, a member stops voting on entries and signs a statement of its log. That
+  statement is its *SEAL*.
 """
 
 from __future__ import annotations
@@ -44,7 +58,7 @@ def first_setup(
     state: StateTree | None,
     pool: RequestPool,
 ) -> Setup:
-    """What the core of the first epoch is made from."""
+    """Build the `Setup` for the core of the first epoch."""
     return Setup(
         genesis=past.record,
         record=past.record,
@@ -70,9 +84,9 @@ def fault(core: Core, past: PastEpochs, certified: CertifiedRecord) -> str | Non
 
 
 def adopt_start(core: Core, certified: CertifiedRecord) -> None:
-    """Replace the end of the old log by the decided start, as far as the entries are here.
+    """Make the old log end at the new epoch's start, if the required entries are available.
 
-    Final entries never change. If the decided start does not contain them, this replica halts.
+    Final entries never change. If the new epoch would drop a final entry, this replica halts.
     """
     record = certified.record
     for entries in core.ending.slot.starts.values():
@@ -81,8 +95,8 @@ def adopt_start(core: Core, certified: CertifiedRecord) -> None:
             record.start_hash,
         ):
             keep = entries[0].header.index - 1
-            # The entries were collected earlier, and catch-up may have changed the log below them
-            # since.
+            # These entries were collected while the members were agreeing on the record. Catch-up
+            # may have changed the log in the meantime, so check that they still connect to it.
             if core.log.hash_at(keep) != entries[0].header.prev:
                 continue
             # catch-up may have made some of these entries final in the meantime
@@ -92,14 +106,14 @@ def adopt_start(core: Core, certified: CertifiedRecord) -> None:
                 core.replace_above(keep, missing)
     start_hash = core.log.hash_at(record.start_index)
     final = core.certificates.final
-    # This member may have executed these entries and answered clients. A start without them means
-    # that more than f members lied (epochs.md, Execution).
+    # This member may have executed its final entries and answered clients. If the new epoch drops
+    # any of those entries, more than f members have lied (epochs.md, Execution).
     if record.start_index < final or (
         record.start_index == final and start_hash != record.start_hash
     ):
         core.halt(f"the start of epoch {record.epoch} lacks entry {final}, which is final here")
         return
-    # Entries after the start are not part of the history, even if this member has acked them.
+    # Entries after the start are dropped, even if this member has voted for them.
     if start_hash == record.start_hash:
         core.truncate(record.start_index)
     core.save_final()
@@ -113,18 +127,19 @@ def succeed(
     keys: Keys,
     create: Callable[[Setup], Core],
 ) -> Core:
-    """Create the core of the next epoch. Its log begins when the history is complete."""
+    """Create the core of the next epoch. The replica does not vote in it until `begin` succeeds."""
     record = certified.record
     if past.chain.current.epoch < record.epoch:
-        # The record is on disk before anything is signed under it. After a crash, this member would
-        # otherwise be back in the old epoch, with votes of an epoch that it does not know
-        # (epochs.md, On disk first).
+        # Store the record before signing anything in the new epoch. Otherwise this member could
+        # restart in the old epoch after it has already voted in the new one (epochs.md, On disk
+        # first).
         core.out.persist(EpochBegun(certified))
         past.end(core, certified)
     signer, me = keys.of(record)
     mute = OUTSIDER if me is None else _mute(signer, mute_state)
-    # The next epoch that this replica learns of is not enough. It may have voted there before it
-    # lost its log, so the epoch must be above E (epochs.md, Damaged tail).
+    # A replica that has lost the end of its log is *mute*: it must not vote. A new epoch does not
+    # always end that, because the replica may have voted in this epoch before the loss.
+    # `may_sign_in` rules out that case (epochs.md, Damaged tail).
     unmuted = mute is not None and me is not None and mute_state.may_sign_in(record.epoch)
     if unmuted:
         mute_state.end()
@@ -151,9 +166,11 @@ def succeed(
 
 
 def _carry_over(old: Core, new: Core) -> None:
-    """Carry over what outlives an epoch. Requests after its last entry can be proposed again."""
+    """Copy the lasting data to the new core, and requeue the requests of dropped entries."""
     new.set_time(old.now_ms, old.clock.wall_ms)
-    # A replica that is far behind has listened to former members, of which more than f may lie.
+    # A replica adjusts its clock to the reports of the members. If it is far behind, those are
+    # former members, and more than f of them may lie by now. So limit how far the clock may be
+    # ahead of the log.
     new.clock.start(min(old.clock.ms, old.log.stamp_ms + INHERITED_MS))
     new.execution.inherit(old.execution)
     new.evidence.inherit(old.evidence, lambda member: _number_in(new, old, member))
@@ -161,7 +178,8 @@ def _carry_over(old: Core, new: Core) -> None:
         new.pool.dropped(logged.requests)
     new.timers.start(old.now_ms)
     new.peers.expect_all(old.now_ms + new.record.settings.request_timeout_ms)
-    # A member that was down still is, and its views are skipped.
+    # Remember when each member was last heard. A member that is down can then be skipped quickly
+    # when its turn to lead comes.
     for member in range(new.n):
         if member != new.view.primary and (before := _number_in(old, new, member)) is not None:
             new.peers.hear(member, old.peers.heard_ms.get(before, 0))
@@ -169,16 +187,17 @@ def _carry_over(old: Core, new: Core) -> None:
 
 
 def _expect_leader(old: Core, new: Core) -> None:
-    """Wait a shorter time for a first leader that has not sealed the old epoch.
+    """Shorten the wait for the new epoch's first leader if it has not sealed the old epoch.
 
-    It is probably down. A member that is up sends its status with every heartbeat.
+    Such a leader is probably down. If it is up after all, its next status will arrive in time.
     """
     leader = _number_in(old, new, new.view.primary)
     sealed = old.ending.seals
     if leader is None or leader in (old.me, *sealed) or len(sealed) < old.q:
         return
     heartbeat_ms = old.timers.heartbeat_every_ms
-    # Without a status, `heard_ms` only shows the patience that members get when an epoch begins.
+    # Use `heard_ms` only if the leader has sent a status. Until then, it may hold just the initial
+    # value that all members get when an epoch begins.
     last_ms = 0
     if leader in old.peers.statuses:
         last_ms = min(old.peers.heard_ms.get(leader, 0), old.now_ms)
@@ -187,9 +206,9 @@ def _expect_leader(old: Core, new: Core) -> None:
 
 
 def _number_in(new: Core, old: Core, member: int) -> int | None:
-    """A member's number in another record.
+    """Convert a member's number in `old` to its number in `new`, or to None if it has none there.
 
-    Names are never reused, so they identify it after a change of keys.
+    A member that has changed its signing key is found by its name. Names are never reused.
     """
     former = old.record.members[member]
     number = new.record.member_with(former.identity)
@@ -197,12 +216,12 @@ def _number_in(new: Core, old: Core, member: int) -> int | None:
 
 
 def begin(core: Core, past: PastEpochs) -> bool:
-    """Begin the epoch once all earlier entries and the state are here.
+    """Start to take part in the epoch, if this replica has the state and all earlier entries.
 
-    Returns True if it begins now.
+    Returns True if this call has started the epoch.
 
-    A member that voted without the state would help to commit entries that only others can execute
-    (epochs.md, Changing members).
+    A member must not vote without the state. It would help commit entries that it cannot execute
+    itself (epochs.md, Changing members).
     """
     if core.phase.waiting and core.log.base.index > core.record.start_index:
         sometimes("a checkpoint of the present epoch stood for all before it")

@@ -1,7 +1,19 @@
-"""The values that the slot decides on: a record, with the quorum of SEALs from which it follows.
+"""Computes a proposal for the next epoch, so that a member can make or verify that proposal.
 
-A value is valid only if all its SEALs are valid, if the record is the one that follows from them,
-and if this member has the bodies of all entries up to the start (epochs.md, Switching, step 3).
+An *epoch* is a period with fixed members and one protocol. When it ends, each member signs a
+statement of its log, called a *SEAL*. From a quorum of SEALs, the function `recover` chooses the
+log that the next epoch continues. This is the *recovered log*. The next epoch's *record* names the
+end of that log, the members and the protocol.
+
+A *value* is such a record together with its SEALs. The members agree on one value in slot.py. The
+proposer may lie, so each member computes the value again from the SEALs. It verifies every SEAL,
+and makes sure that it has every entry of the recovered log (epochs.md, Switching, step 3).
+
+Words used here:
+
+- An entry is *final* when it is safe to execute and can never be replaced.
+- An entry consists of a signed *header* and a *body*, which contains the requests.
+- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or members.
 """
 
 from __future__ import annotations
@@ -21,25 +33,28 @@ from dwcp_runtime.wire.switch import Switch
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """Something is still being fetched. `headers` are those of entries whose body is missing."""
+    """The result while data is still being fetched. `headers` lists the entries without a body."""
 
     headers: tuple[EntryHeader, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class Invalid:
-    """The SEALs or the record are not valid. `reason` is a fixed word."""
+    """The result if the SEALs yield no valid value. `reason` is a short error code."""
 
     reason: str
     header: EntryHeader | None = None
 
 
 def value_of(core: Core, shown: tuple[Seal, ...], ask: int) -> SlotValue | Waiting | Invalid:
-    """Compute the value that follows from a quorum of SEALs. Asks member `ask` for missing data."""
+    """Compute the value for the SEALs in `shown`.
+
+    If data is missing, it is requested from the member with the number `ask`.
+    """
     members = [seal.member for seal in shown]
-    # A quorum of different members includes an honest one from every quorum that acked or
-    # cert-acked an entry. With one SEAL fewer, all of them could lack a final entry (epochs.md,
-    # Recover).
+    # The SEALs must come from a full quorum. A quorum has voted for each final entry, and any two
+    # quorums share an honest member. So at least one of the SEALs includes that entry. With fewer
+    # SEALs, the entry could be lost (epochs.md, Recover).
     if len(members) != core.q or members != sorted(set(members)):
         return Invalid("quorum")
     statements = _statements(core, shown, ask)
@@ -51,14 +66,15 @@ def value_of(core: Core, shown: tuple[Seal, ...], ask: int) -> SlotValue | Waiti
         core.halt(str(unsafe))
         return Invalid("unsafe")
     final = core.certificates.final
-    # With at most f liars, every quorum of SEALs leads to a log with all final entries. If this one
-    # does not, signing it would undo executed writes, so the member stops (epochs.md, Execution).
+    # The recovered log contains all final entries, unless more members lie than the cluster
+    # tolerates. If a final entry is missing, accepting the value would undo executed writes. The
+    # member halts instead (epochs.md, Execution).
     if not start.contains(core.log.point(final)):
         core.halt(f"the start of the next epoch lacks entry {final}, which is final here")
         return Invalid("unsafe")
-    # SEALs show only headers. Everything up to the start becomes final, so an entry whose body
-    # nobody has would stop execution forever, and one with forged requests would be executed
-    # (epochs.md, Switching, step 3).
+    # SEALs contain only headers, so the bodies must be fetched and checked before the recovered log
+    # becomes final. A missing body would block execution forever. An unchecked body could contain
+    # forged requests (epochs.md, Switching, step 3).
     collected = adoption.collect(core, start)
     match collected:
         case adoption.MissingEntries(headers):
@@ -77,8 +93,8 @@ def _statements(
 ) -> list[Statement] | Waiting | Invalid:
     statements = []
     for seal in shown:
-        # Only the very same SEAL skips the check. A liar can send different SEALs to different
-        # members.
+        # Skip the verification only if exactly this SEAL has been verified before. A liar can sign
+        # several different SEALs.
         if core.ending.seals.get(seal.member) == seal:
             statements.append(core.ending.statements[seal.member])
             continue
@@ -94,8 +110,8 @@ def _statements(
 
 def first_switch(core: Core, start: LogBranch, collected: adoption.Collected) -> Switch | None:
     """The first valid SWITCH of the epoch in the recovered log. Later ones have no effect."""
-    # Everybody must compute the same record. A SWITCH that is only in this member's log, and not in
-    # the recovered one, therefore does not count (epochs.md, Switching, step 4).
+    # Every member must compute the same record. So ignore any SWITCH in this member's own log that
+    # is not part of the recovered log (epochs.md, Switching, step 4).
     in_log = (
         core.log.at(index) for index in core.log.switches if _is_recovered(core, start, index)
     )

@@ -1,4 +1,11 @@
-"""Raises the cluster version once all members support a higher one (docs/design/versions.md)."""
+"""Raises the cluster version when all members support a higher one (docs/design/versions.md).
+
+The *cluster version* determines which features the members use, so that old and new code can run
+together during an update. A member with newer code regularly sends a signed *offer* with the
+highest version that it supports. When all members have made an offer, the leader proposes a
+*SWITCH*: a log entry that changes the cluster's configuration. After that, the old code can no
+longer run.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +20,15 @@ from dwcp_runtime.wire.switch import VersionOffer, VersionSwitch
 TRIAL_MS: Final = 60_000
 """New code runs this long before it offers its version, so a failed update can be rolled back."""
 OFFER_MS: Final = 30_000
-"""Offers expire. Otherwise a liar could keep them until a member is rolled back, and stop it."""
+"""How long an offer is valid.
+
+If offers never expired, a lying leader could save them until a member is rolled back to old code.
+It could then raise the version, which would stop that member.
+"""
 
 
 class VersionOffers:
-    """Sends the offers of a member whose code supports the versions up to `supported`."""
+    """Sends this member's offers. `supported` is the highest version that its code can run."""
 
     def __init__(self, supported: int) -> None:
         self.supported = supported
@@ -40,7 +51,10 @@ class VersionOffers:
 
 
 def on_offer(core: Core, sender: int, message: VersionOffer) -> None:
-    """Keep a member's offer. Nobody else may send it, or a replay could replace a newer one."""
+    """Store a valid offer, but only if it comes directly from the member that signed it.
+
+    Otherwise a liar could replay an old offer, which would replace the member's newer one.
+    """
     if sender == message.member and triggers.is_valid_offer(core.membership, message):
         core.ending.add_offer(message)
     else:
@@ -48,7 +62,7 @@ def on_offer(core: Core, sender: int, message: VersionOffer) -> None:
 
 
 def offered(core: Core) -> VersionSwitch | None:
-    """The SWITCH that raises the version, if all members offer that now."""
+    """Return the SWITCH that raises the version, or None if any member lacks a valid offer."""
     offers = tuple(offer for _, offer in sorted(core.ending.offers.items()))
     switch = VersionSwitch(core.record.protocol, core.stamp_ms, offers)
     return switch if triggers.has_all_offers(core.record, switch) else None
