@@ -1,15 +1,17 @@
 """A gateway's copy of the accounts: the cluster's users and roles.
 
-The gateway checks every caller against this copy. It gets the copy in one of three ways:
+The gateway checks every caller against this copy. It talks to the cluster through a DWCP *client*,
+which has its own signing key and rights. The gateway gets the copy in one of three ways:
 
-- Usually it polls the cluster once a second. The accounts are not stored in a key, so they cannot
-  be watched. If the cluster does not answer, the copy expires, and the gateway serves no caller
-  until it has read the accounts again.
-- In a cluster that several sites run together, no client is an administrator, so nobody can change
-  the accounts. There the copy is *final*: it never expires, and the gateway stops polling.
-- A gateway with a user file takes its copy only from that file. So nothing that another gateway
-  stores can let a caller in. It also *seeds* the cluster, which means that it stores the file's
-  users there. The gateway works even if seeding is late or not allowed.
+- Usually it polls the cluster once a second. The accounts are stored outside the key space, so they
+  cannot be watched. If the cluster does not answer, the copy expires. The gateway then refuses
+  callers until it has read the accounts again.
+- Several independent hosts, called *sites*, can run a cluster together. Such a cluster has no
+  administrator, so nobody can change its accounts. The copy is then *final*: it never expires, and
+  the gateway stops polling.
+- A gateway can have a *user file*, which lists its users. The copy then comes only from that file,
+  so other gateways cannot grant access to this gateway. The gateway also *seeds* the cluster, which
+  means that it stores the file's users there. The gateway works even if seeding fails.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ _log = logging.getLogger(__name__)
 
 
 class AccountStore:
-    """The accounts by which a gateway checks its callers. `run` keeps them up to date.
+    """Holds the gateway's copy of the accounts. `run` keeps the copy up to date.
 
     - `newest`: returns the highest revision that the gateway has seen
     - `file`: the gateway's user file, if it has one
@@ -79,10 +81,10 @@ class AccountStore:
         self._file = file
         self._accounts = Accounts(revision=0) if file is None else file.accounts()
         self._problem = ""
-        """Why the users and roles are unknown, although the cluster answers. Usually empty."""
+        """The reason why the cluster's answer contained no usable accounts. Usually empty."""
         self._valid_until_s = -math.inf if file is None else math.inf
         self._is_final = False
-        # Reads are numbered, so that `refresh` can wait for one that begins after its call.
+        # Reads are numbered, so that `refresh` can tell a new read from a read in progress.
         self._reads_begun = 0
         self._last_read = 0
         self._wanted = asyncio.Event()
@@ -97,8 +99,9 @@ class AccountStore:
 
     def _secret(self) -> bytes:
         key = self._driver.key
-        # Accept no token while our key is outdated. Somebody who has stolen that key could forge a
-        # token, and the forged calls would be executed as soon as we have the new key.
+        # After a key rotation, accept no tokens until we have our new key. A thief could forge a
+        # token with the old key. The thief's calls would wait in our client, and would be executed
+        # as soon as the new key arrives.
         if key.is_rotated:
             raise errors.TimedOut(key.problem())
         return self._secret_of(key.signer)
@@ -110,12 +113,12 @@ class AccountStore:
 
     @property
     def has_file(self) -> bool:
-        """True if the accounts are those of the gateway's user file."""
+        """True if the accounts come from the gateway's user file."""
         return self._file is not None
 
     @property
     def is_known(self) -> bool:
-        """True if the accounts were read recently enough to decide with them."""
+        """True if the gateway has a copy of the accounts that has not expired."""
         return time.monotonic() < self._valid_until_s
 
     def is_disabled(self) -> bool:
@@ -123,14 +126,18 @@ class AccountStore:
         return not self._accounts.enabled and time.monotonic() < self._valid_until_s
 
     def version(self) -> object | None:
-        """An object that is replaced when the accounts change. None while they aren't known."""
+        """Return an object whose identity changes when the accounts change.
+
+        Returns None while `is_known` is false.
+        """
         self._reload_file()
         return self._accounts if self.is_known else None
 
     def current(self) -> Accounts:
         """The current accounts. Raises errors.DWCPError if they are not known."""
         if not self.is_known:
-            self._driver.start()  # if the client cannot continue, that is the reason to report
+            # This raises if the client has failed permanently. Report that cause first.
+            self._driver.start()
             raise errors.TimedOut(UNKNOWN)
         return self.last_known()
 
@@ -144,7 +151,7 @@ class AccountStore:
         self._reload_file()
         if not self.was_read:
             raise errors.TimedOut(UNKNOWN)
-        # Without the users we cannot tell who may come in, so nobody may.
+        # Without the list of users we cannot check any caller, so refuse all callers.
         if self._problem and self._accounts.enabled:
             raise errors.Refused(Code.PERMISSION_DENIED, self._problem)
         return self._accounts
@@ -196,7 +203,10 @@ class AccountStore:
             await asyncio.sleep(self._limits.accounts_read_s)
 
     async def _seed(self, users: Mapping[str, User]) -> None:
-        """Store a file's users, if our client may. Raises errors.DWCPError, also on a conflict."""
+        """Store the file's users in the cluster, if our client has the right to do so.
+
+        Raises errors.DWCPError, for example if another gateway changes the accounts meanwhile.
+        """
         _, stored = await self._driver.ask(AccountsGetRequest(), AccountsResponse, self._timeout_ms)
         before, problem = _decode(stored)
         # The file's `*` line is not a real user, and applies only to this gateway.
@@ -232,10 +242,10 @@ class AccountStore:
             await wait_at_most(until_next_s(self._limits.accounts_read_s), self._wanted.wait())
 
     async def authenticate(self, name: str, password: str, address: str, lifetime_s: int) -> str:
-        """Check a password, and return a token with the accounts' version as its suffix.
+        """Check a password, and return a token that ends with the version of the accounts.
 
-        Old accounts are safe during an outage, because a token is checked again when it is used.
-        Raises errors.DWCPError.
+        During an outage, the password is checked against the last known accounts. That is safe,
+        because the token is checked again each time it is used. Raises errors.DWCPError.
         """
         with suppress(TimeoutError, errors.TimedOut):
             async with asyncio.timeout(self._limits.login_wait_s if self.was_read else None):
@@ -263,8 +273,8 @@ class AccountStore:
             signed, _, _ = caller.token.removeprefix("Bearer ").rpartition(".")
             return self.tokens.holder(signed, may_be_expired=may_be_expired)
         user = accounts.users.get(caller.common_name)
-        # A user that another gateway has seeded cannot log in here with a certificate, because
-        # the two gateways may trust different CAs.
+        # Only users from a user file have a `client`. If that file belongs to another gateway, its
+        # users cannot log in here with a certificate: the two gateways may trust different CAs.
         if user is not None and (self._file is not None or not user.client):
             return caller.common_name
         # `*` admits everybody only in a user file. In the cluster, it is an ordinary user name.
@@ -273,7 +283,10 @@ class AccountStore:
         raise errors.Refused(Code.INVALID_ARGUMENT, NO_NAME)
 
     def client_of(self, name: str | None) -> str:
-        """The client that a user acts as, or "". Call this right after `user_of`."""
+        """Return the name of the client that a user file has assigned to this user, or "".
+
+        Call this right after `user_of`, so that both methods see the same accounts.
+        """
         return self._accounts.client_of(name)
 
     async def change(self, change: Change, by: Owner | None = None) -> int:
@@ -323,7 +336,8 @@ class AccountStore:
         self._driver.submit((self._request(serializable=True),), answer, self._timeout_ms)
         answered = await answer
         (response,) = answered.results
-        # A lying member and a disconnected one could together confirm old accounts forever.
+        # A lying member and a member that is cut off from the others could both keep returning the
+        # same old accounts. So distrust an answer if we have already seen a higher revision.
         is_recent = answered.revision >= seen
         if not (is_recent and isinstance(response, AccountsResponse) and self._accept(response)):
             await self._read_newest()
@@ -332,7 +346,8 @@ class AccountStore:
         start_index = self._driver.record.start_index
         asked = self._request(serializable=False)
         header, response = await self._driver.ask(asked, AccountsResponse, self._timeout_ms)
-        # An answer from before the current configuration could lack the last change of accounts.
+        # Before the cluster had sites, the accounts could be changed. So an answer is final only
+        # if it comes from the current configuration, which begins at `start_index` in the log.
         if self._accept(response) and header.index >= start_index:
             self._is_final = True
             self._valid_until_s = math.inf
@@ -344,7 +359,7 @@ class AccountStore:
         return header.revision
 
     def _accept(self, response: AccountsResponse) -> bool:
-        """Use an answer. Returns False if it is older than what we have."""
+        """Update our copy from an answer. Returns False if the answer is older than the copy."""
         # Going back to an older version would bring back users that were deleted.
         if response.version < self._accounts.revision:
             return False
@@ -365,7 +380,10 @@ def _token_secret(genesis_hash: bytes, signer: Signer) -> bytes:
 
 
 def _decode(response: AccountsResponse) -> tuple[Accounts, str]:
-    """Return the accounts in an answer and "", or empty accounts and the reason."""
+    """Decode an answer, and return `(accounts, problem)`.
+
+    On success, `problem` is "". Otherwise it says what went wrong, and the accounts are empty.
+    """
     if response.data is None:
         return Accounts(), NO_ADMIN
     try:
@@ -375,14 +393,17 @@ def _decode(response: AccountsResponse) -> tuple[Accounts, str]:
 
 
 async def read_accounts(client: Client, timeout_ms: int) -> tuple[Accounts, str]:
-    """Return the cluster's accounts and "", or empty ones and the reason. Raises DWCPError."""
+    """Read the cluster's accounts, and return `(accounts, problem)`. Raises DWCPError.
+
+    On success, `problem` is "". Otherwise it says what went wrong, and there are no users or roles.
+    """
     _, stored = await driver_of(client).ask(AccountsGetRequest(), AccountsResponse, timeout_ms)
     accounts, problem = _decode(stored)
     return msgspec.structs.replace(accounts, enabled=stored.enabled), problem
 
 
 async def disable_authentication(client: Client) -> None:
-    """Disable authentication as an administrator of the cluster. Raises errors.DWCPError."""
+    """Disable authentication. `client` must be an administrator. Raises errors.DWCPError."""
     _, stored = await driver_of(client).ask(AccountsGetRequest(), AccountsResponse)
     disabled = AccountsSetRequest(stored.version, enabled=False, data=stored.data or b"")
     await driver_of(client).ask(disabled, AccountsResponse)

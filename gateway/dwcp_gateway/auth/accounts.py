@@ -1,7 +1,10 @@
-"""Users, roles and permissions, as etcd's Auth API manages them.
+"""The users, roles and permissions of etcd's Auth API, together called the *accounts*.
 
-They are stored as one value in the cluster, so that all gateways agree. Changes use
-compare-and-swap. Names, rules and errors are the same as in etcd.
+The accounts are stored as one value in the cluster, so that all gateways agree on them. A gateway
+updates that value with compare-and-swap. Names, rules and errors are the same as in etcd.
+
+Users can also come from a gateway's *user file*. Instead of roles, that file gives each user a
+*client*: an identity whose rights are enforced by the cluster's replicas.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from dwcp.wire.operations import Grant, Operation
 
 ROOT: Final = "root"
 END: Final = b"\0"
-"""The range end that means all keys from the start key on."""
+"""As in etcd, this `range_end` means that the range has no upper bound."""
 _FOR_USERS: Final = (
     wire.TxnOperation
     | wire.PageRequest
@@ -34,13 +37,14 @@ _FOR_USERS: Final = (
     | wire.LeaseLeasesRequest
     | wire.StatusRequest
 )
-"""The operations that users other than root may send. rights.py also checks a lease's keys."""
+"""The operations that non-root users may send. `rights.py` has further checks for leases."""
 
 
 class User(Struct, frozen=True):
-    """A user. `password` is a hash (passwords.py). A user without one needs a certificate.
+    """A user of the gateway.
 
-    A user from a user file has a `client` instead of roles, and has exactly that client's rights.
+    `password` is a hash (see `passwords.py`). If it is empty, the user must log in with a
+    certificate. `client` is set only if the user comes from a user file.
     """
 
     password: str = ""
@@ -59,7 +63,7 @@ def _differences(kind: str, old: Mapping[str, object], new: Mapping[str, object]
 
 
 class Accounts(Struct, frozen=True):
-    """All users and roles by name. Each method that changes something returns new accounts.
+    """All users and roles, by name. The object is immutable, so a change returns a new object.
 
     Methods raise errors.Refused, with etcd's code and text.
     """
@@ -70,7 +74,7 @@ class Accounts(Struct, frozen=True):
     roles: dict[str, tuple[Grant, ...]] = {}
 
     def summary(self, before: Accounts) -> str:
-        """The users and roles that differ from earlier accounts, for the audit trail."""
+        """Describe which users and roles differ from `before`. The text goes to the audit trail."""
         users = _differences("user", before.users, self.users)
         roles = _differences("role", before.roles, self.roles)
         text = ", ".join((*roles, *users))
@@ -108,7 +112,7 @@ class Accounts(Struct, frozen=True):
         )
 
     def grant_role(self, name: str, role: str) -> Accounts:
-        """Grant a role to a user. The role must exist, unless it is root."""
+        """Grant a role to a user. Every role except `root` must have been created first."""
         user = self._changeable(name)
         if role != ROOT:
             self.role(role)  # refuses an unknown role
@@ -125,12 +129,13 @@ class Accounts(Struct, frozen=True):
 
     def seed(self, users: Mapping[str, User]) -> Accounts:
         """Replace the users that came from a user file. All other users stay as they are."""
-        # A file must not take over a name that is in use: that could lock root out.
+        # If two names clash, keep the user that was created via the API. Otherwise a file could
+        # replace `root`, and lock the administrator out.
         seeded = {**users} | {name: user for name, user in self.users.items() if not user.client}
         return self if seeded == self.users else self._changed(users=seeded)
 
     def client_of(self, name: str | None) -> str:
-        """The client that a user acts as, or "" if the user's rights come from roles."""
+        """Return the name of a user's client, or "" if the user's rights come from roles."""
         return self.users[name].client if name is not None and name in self.users else ""
 
     # --- roles -----------------------------------------------------------------------------------
@@ -179,7 +184,7 @@ class Accounts(Struct, frozen=True):
     # --- authentication --------------------------------------------------------------------------
 
     def enable(self) -> Accounts:
-        """Enable authentication. Requires the user root, who can disable it again."""
+        """Enable authentication. The user `root` must exist, so that somebody can disable it."""
         if ROOT not in self.users:
             refuse("root user does not exist")
         if ROOT not in self.users[ROOT].roles:
@@ -191,7 +196,7 @@ class Accounts(Struct, frozen=True):
         return self._changed(enabled=False) if self.enabled else self
 
     def is_root(self, name: str) -> bool:
-        """True if the user has the role root."""
+        """True if the user has the `root` role."""
         return name in self.users and ROOT in self.users[name].roles
 
     def check(self, name: str, operation: Operation) -> None:
@@ -200,7 +205,7 @@ class Accounts(Struct, frozen=True):
             refuse("permission denied", Code.PERMISSION_DENIED)
 
     def allows(self, name: str, operation: Operation) -> bool:
-        """True if the user may send an operation. Operations without a rule need root."""
+        """True if the user may send an operation. Operations outside `_FOR_USERS` need `root`."""
         if name not in self.users:
             return False
         if self.is_root(name):
@@ -216,7 +221,8 @@ class Accounts(Struct, frozen=True):
 
     def _changeable(self, name: str) -> User:
         """Return a user that may be changed through the API."""
-        # Somebody who could set the password of a file's user would gain its client's rights.
+        # Users from a user file are read-only. Otherwise somebody could set such a user's password,
+        # log in, and gain the rights of that user's client.
         if self.user(name).client:
             refuse(f"user {name} comes from a user file: change that file, or delete the user")
         return self.users[name]

@@ -1,10 +1,12 @@
-"""Stores passwords as salted scrypt hashes (RFC 7914).
+"""Hashes and checks the passwords of the gateway's users, with salted scrypt (RFC 7914).
 
-    scrypt$16384$8$1$SALT$HASH      n, r, p, then base64 without padding
+A stored hash looks like `scrypt$16384$8$1$SALT$HASH`. The numbers are scrypt's parameters n, r and
+p. SALT and HASH are in base64 without padding.
 
-The parameters are those that Percival recommends for logins: each attempt takes 16 MiB and about
-0.1 s, also for an attacker. They cannot be higher, because etcd's clients allow two seconds for a
-login, even on a busy machine. Each hash includes its parameters, so they can be raised later.
+scrypt's author recommends these parameters for logins. Each attempt takes 16 MiB and about 0.1 s,
+which slows down an attacker who guesses passwords. Higher values would risk timeouts on a busy
+machine, because etcd's clients allow only two seconds for a login. Each hash includes its
+parameters, so existing hashes stay valid if we change the defaults.
 """
 
 from __future__ import annotations

@@ -1,10 +1,15 @@
-"""The one place that decides what a caller may do, over gRPC, JSON, WebSocket and in the console.
+"""Decides what a caller of the gateway may do, over gRPC, JSON, WebSocket and in the console.
 
-There are two checks. A method without a rule is refused, and an operation without one needs root.
+There are two checks:
 
-- Each call names a method. `NEEDS` says who may call it.
-- Each operation that a call sends to the cluster, and each event that a watch delivers, is checked
-  against the caller's rights at that moment. So a revoked right also ends for open streams.
+- The first check is for the method that is called. `NEEDS` says who may call each method. A method
+  that is not listed there is refused.
+- The second check runs each time the call sends an operation to the cluster or delivers a watch
+  event. It uses the caller's current rights, so a revocation also affects open streams. Operations
+  without a specific rule are allowed only for root.
+
+The gateway sends operations through a DWCP *client*, which has rights of its own in the cluster.
+The replicas check the client's rights separately.
 
 As in etcd, a running watch continues after its token has expired. But a stream with an expired
 token cannot create watches or renew leases.
@@ -41,7 +46,7 @@ from dwcp_gateway.auth.tokens import INVALID_TOKEN, Caller
 from dwcp_gateway.auth.user_file import ANYBODY
 
 LISTED_LEASES_MAX: Final = 1000
-"""To list leases for a user other than root, the gateway has to read the keys of each."""
+"""Limits the leases that a non-root user can list, because each lease costs an extra read."""
 TOO_MANY_LISTED: Final = f"only root can list more than {LISTED_LEASES_MAX} leases"
 
 _Result = TypeVar("_Result")
@@ -52,13 +57,13 @@ class Need(Enum):
 
     ANYONE = auto()
     LAST_KNOWN_USER = auto()
-    """Like USER, but outdated accounts suffice. Pages that explain an outage need this."""
+    """Like USER, but the list of users may be outdated. Status pages need this in an outage."""
     USER = auto()
     ROOT = auto()
 
 
 def _methods(need: Need, **services: str) -> dict[str, Need]:
-    """Give methods the same need. Each keyword is a service, with its methods in one string."""
+    """Map each method to `need`. `KV="Range Put"` stands for `KV.Range` and `KV.Put`."""
     return {
         f"{service}.{method}": need
         for service, methods in services.items()
@@ -113,24 +118,28 @@ class Rights:
 
     The replicas still limit what the server's own client may do.
 
-    All methods raise errors.Refused, and errors.TimedOut if they cannot decide.
+    The methods raise errors.Refused to deny access. They raise errors.TimedOut if they cannot get
+    the information for a decision.
     """
 
     caller = Caller()
     owner: Owner | None = None
-    """The user or address under which the caller's operations wait in the client's fair queue."""
+    """The caller's user name or address. Operations of different owners take turns."""
     client_name = ""
-    """The client that the caller acts as, if the caller is a user from a user file."""
+    """The name of the client that the gateway's user file assigns to the caller, or ""."""
 
     def user(self) -> str | None:
         """The caller's name, or None if callers needn't authenticate."""
         return None
 
     def use_token(self) -> None:
-        """Extend the token, or refuse it if it has expired. Streams call this for each request."""
+        """Extend the token's lifetime, or raise if it has expired. Used for each stream request."""
 
     def version(self) -> object | None:
-        """An object that is replaced whenever users or roles change. None if they are unknown."""
+        """Return an object whose identity changes whenever users or roles change.
+
+        Returns None while the gateway has no recent copy of the users and roles.
+        """
         return self
 
     async def is_root(self) -> bool:
@@ -175,10 +184,11 @@ class Rights:
 class AccountRights(Rights):
     """The rights of a caller on a server that has users and roles.
 
-    `client` sends the caller's operations. A user from a user file has no roles. That user acts as
-    the client `client_name`, whose rights the replicas enforce.
+    `client` sends the caller's operations. Users who are defined in the gateway's user file have no
+    roles. Each of them has the rights of a client instead, and `client_name` names that client.
 
-    As in etcd, no user owns a lease: any user who may write all its keys may use it.
+    As in etcd, leases have no owner. To use a lease, a user needs write access to all keys that are
+    attached to the lease.
     """
 
     def __init__(
@@ -202,11 +212,13 @@ class AccountRights(Rights):
         """See Rights."""
         accounts = self._store.current()
         if accounts.enabled and self._has_outdated_token:
-            # After this error, unlike after a refusal, etcd's clients log in and resume streams.
+            # This error makes etcd's clients log in again and resume their streams. They would not
+            # do that after errors.Refused.
             raise errors.NotExecuted("the gateway's key was rotated: log in again")
         if accounts is not self._accounts:
             user = self._store.user_of(self.caller, may_be_expired=True)
-            # If the user now maps to another client, an open stream must not keep the old one.
+            # The user may have been assigned a different client. An open stream must not keep the
+            # rights of the old client.
             if user is not None and self._store.client_of(user) != self.client_name:
                 raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
             self._user = user
@@ -224,7 +236,7 @@ class AccountRights(Rights):
         return None if self._has_outdated_token else self._store.version()
 
     async def is_root(self) -> bool:
-        """See Rights. A user from a user file is root if its client is an administrator."""
+        """See Rights. A caller is also root if its assigned client is an administrator."""
         if not self.client_name:
             return self._limited_user() is None
         self.user()
@@ -247,7 +259,8 @@ class AccountRights(Rights):
         await self._wait_for_users()
         if self.permits_now(operation):
             return
-        # Revoking a lease deletes its keys, and renewing it or attaching a key affects them too.
+        # Revoking a lease deletes its keys, so the caller needs write access to all of them. The
+        # same rule applies to renewing the lease, and to attaching another key.
         for lease in set(_leases_of(operation)) - {0}:
             for key in await self._keys_of(lease):
                 self._check(DeleteRangeRequest(key))
@@ -294,7 +307,7 @@ class AccountRights(Rights):
 
 
 class WatchRights:
-    """Checks the permission for a running watch again whenever users or roles have changed."""
+    """Rechecks the permission for a running watch whenever users or roles have changed."""
 
     def __init__(self, rights: Rights, watched: RangeRequest) -> None:
         self._rights = rights
@@ -315,7 +328,7 @@ class WatchRights:
 
 
 def _leases_of(operation: Operation) -> Iterator[int]:
-    """The leases that an operation renews, ends, or adds a key to. 0 is no lease."""
+    """Yield the ids of the leases that an operation affects. The id 0 means "no lease"."""
     if isinstance(operation, PutRequest):
         yield operation.lease
     elif isinstance(operation, LeaseKeepAliveRequest | LeaseRevokeRequest):

@@ -1,11 +1,12 @@
 """Authenticates callers: checks passwords, and issues signed tokens.
 
-Tokens are signed, not stored, so all gateways with the same key accept them. A token expires when
-that key or its user's password changes, or when it has not been used for TOKEN_S. As in etcd, using
-a token extends it only in the process that has seen the use.
+Tokens are signed instead of stored, so all gateways with the same signing key accept them. A token
+becomes invalid when the signing key or the user's password changes. It also expires after `TOKEN_S`
+seconds without use. As in etcd, processes do not tell each other when a token is used. So a token
+can expire on one gateway while it is still in use on another.
 
-Expiry uses the "agreed time", a clock that the cluster's members maintain together. Wall clocks
-would not do, because they can jump, and differ between gateways.
+Expiry is measured in *agreed time*, a clock that the cluster's members maintain together. Wall
+clocks are unsuitable, because they can jump and can differ between gateways.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from dwcp_runtime.addresses import source_of
 T = TypeVar("T")
 
 TOKEN_S: Final = 420
-"""etcd's five minutes, and two more because the agreed time advances in steps."""
+"""A token's lifetime: etcd's five minutes, plus two minutes because the agreed time is coarse."""
 SESSION_S: Final = 3600
 """How long a person stays signed in to the console."""
 EXTENDED_MAX: Final = 16_384
@@ -38,12 +39,15 @@ EXTENDED_MAX: Final = 16_384
 TOO_MANY_REQUESTS: Final = "etcdserver: too many requests"
 TOO_MANY_LOGINS: Final = "too many logins are waiting: try again, or use client certificates"
 WAITING_MAX: Final = 64
-"""The limit for one address's queued password checks. They are expensive, and open to anyone."""
-WAITING_SHARED: Final = 1024
-"""WAITING_MAX applies only once this many checks are queued in total.
+"""The maximum number of queued password checks from one IP address.
 
-Clients behind a proxy share an address, and all of them log in at once when another gateway fails.
-etcd's Go client gives up its watches if that login is refused.
+A check is expensive, and anyone can trigger it by trying to log in.
+"""
+WAITING_SHARED: Final = 1024
+"""`WAITING_MAX` is enforced only while at least this many checks are queued in total.
+
+Clients behind a proxy share an address, and they all log in at the same time when another gateway
+fails. We avoid refusing those logins, because etcd's Go client would give up its watches.
 """
 ADDRESSES_MAX: Final = 256
 THREADS: Final = 2
@@ -56,9 +60,10 @@ INVALID_TOKEN: Final = "etcdserver: invalid auth token"  # noqa: S105 - a messag
 
 
 class Caller(Struct, frozen=True):
-    """A caller's token, its certificate's common name, and its IP address. Empty if missing.
+    """The facts that identify a caller. A field is empty if its value is unknown.
 
-    `dialed` is the host and port to which the caller says that it has connected.
+    `common_name` comes from the caller's TLS certificate, and `address` is the caller's IP address.
+    `dialed` is the gateway's host and port, according to the caller's request headers.
     """
 
     token: str = ""
@@ -82,9 +87,13 @@ def caller_of(token: str, transport: asyncio.BaseTransport | None, dialed: str =
 class Tokens:
     """Issues and verifies tokens.
 
-    `stored` returns the hash of a user's password, or "" if there is no user or no password.
-    `secret` returns the secret that signs tokens, and `now_s` the agreed time. Both raise
-    errors.DWCPError if the value is unknown.
+    The constructor takes three functions:
+
+    - `stored` returns the hash of a user's password, or "" if there is no user or no password.
+    - `secret` returns the secret that signs tokens.
+    - `now_s` returns the agreed time.
+
+    `secret` and `now_s` raise errors.DWCPError while their value is unknown.
     """
 
     def __init__(
@@ -100,11 +109,11 @@ class Tokens:
         self._extended_to_s: OrderedDict[str, float] = OrderedDict()
 
     async def authenticate(self, name: str, password: str, address: str, lifetime_s: int) -> str:
-        """A token for a user's password. Raises errors.Refused, with etcd's text."""
+        """Check a user's password, and return a token. Raises errors.Refused, with etcd's text."""
         if not name:
             raise errors.Refused(Code.INVALID_ARGUMENT, NO_NAME)
         stored = self._stored(name)
-        # An unknown user takes as long as a known one, so that timing reveals no names.
+        # Hash the password even for an unknown user, so that timing doesn't show which users exist.
         is_correct = await self._run(address, matches, password, stored or self._dummy_hash)
         if not is_correct or not stored:
             raise errors.Refused(Code.INVALID_ARGUMENT, WRONG_PASSWORD)
@@ -117,7 +126,8 @@ class Tokens:
     def holder(self, token: str, *, may_be_expired: bool = False) -> str:
         """The name of the user that a token belongs to. Raises errors.Refused.
 
-        This counts as a use of the token, unless it `may_be_expired`.
+        Normally this also extends the token's lifetime. If `may_be_expired` is true, the lifetime
+        is neither checked nor extended.
         """
         encoded_name, _, rest = token.partition(".")
         expires, _, _ = rest.partition(".")
@@ -128,7 +138,7 @@ class Tokens:
             raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN) from None
         stored = self._stored(name)
         expected = self._token(name, stored, expires_s).encode()
-        # Constant time, so that a signature cannot be guessed byte by byte.
+        # Compare in constant time, so that a signature cannot be guessed byte by byte.
         equal = hmac.compare_digest(expected, token.encode(errors="replace"))
         if not stored or not equal:
             raise errors.Refused(Code.UNAUTHENTICATED, INVALID_TOKEN)
@@ -150,7 +160,7 @@ class Tokens:
         self._threads.shutdown(wait=False, cancel_futures=True)
 
     async def _run(self, address: str, work: Callable[..., T], *arguments: str) -> T:
-        """Run `work` in a thread. Addresses take turns, so that a flood locks nobody else out."""
+        """Run `work` in a thread. IP addresses take turns, so one address cannot block the rest."""
         lines = self._waiting.lines
         is_full = address not in lines and len(lines) >= ADDRESSES_MAX
         has_share = len(lines.get(address, ())) >= WAITING_MAX
@@ -177,7 +187,8 @@ class Tokens:
 
     def _token(self, name: str, stored: str, expires_s: int) -> str:
         encoded_name = base64.urlsafe_b64encode(name.encode()).decode()
-        # Signing the hash ends all tokens when the password changes or the user is recreated.
+        # The signature covers the salted password hash. So the token becomes invalid when the
+        # password changes or the user is recreated.
         signed = f"{encoded_name}.{expires_s}.{stored}".encode()
         signature = hmac.digest(self._secret(), signed, "sha256")
         return f"{encoded_name}.{expires_s}.{signature.hex()}"

@@ -1,6 +1,8 @@
 """Reads the file of `dwcp gateway --users`, which lists who may use the gateway.
 
-Each user acts as one of the cluster's clients, and the replicas enforce that client's rights.
+The cluster's replicas do not know about users. They know only *clients*, each with its own signing
+key and rights. The file assigns a client to each user, and the user gets that client's rights.
+
 A line has the form NAME:CLIENT:PASSWORD_HASH. These examples show how each user logs in:
 
     ann:web:scrypt$16384$8$1$...    by password, or by a certificate whose common name is ann
@@ -38,7 +40,10 @@ def user_line(name: str, client: str, password_hash: str) -> str:
 
 
 def read_users(text: str, clients: Collection[str]) -> dict[str, User]:
-    """Users by name. Each acts as one of `clients`. Raises BadUsersError."""
+    """Parse a user file, and return its users by name. Raises BadUsersError.
+
+    `clients` contains the client names that the file may use.
+    """
     users: dict[str, User] = {}
     for number, line in enumerate(text.splitlines(), 1):
         if not line.strip() or line.startswith("#"):
@@ -74,8 +79,8 @@ def _problem(name: str, user: User, clients: Collection[str]) -> str | None:
 class UserFile:
     """A user file that is read again when it changes.
 
-    `clients` are the names of the clients whose keys the gateway holds. Raises BadUsersError,
-    OSError.
+    `clients` contains the client names that the file may use. The gateway must hold a signing key
+    for each of those clients. The constructor raises BadUsersError or OSError.
     """
 
     def __init__(self, path: Path, clients: Collection[str]) -> None:
@@ -95,6 +100,6 @@ class UserFile:
         return self._accounts
 
     def _read(self) -> Accounts:
-        # Always enabled: an empty file must lock everybody out, not let everybody in.
+        # Always enable authentication: an empty file must lock everybody out, not let everybody in.
         users = read_users(self._path.read_text("utf-8"), self._clients)
         return Accounts(enabled=True, users=users)
