@@ -1,10 +1,11 @@
 """Frames and compresses the gateway's gRPC messages, and parses the deadline of a call.
 
-A message is a flag (compressed or not), its length in 4 bytes, and protobuf. The errors have the
-codes and texts of Go's gRPC, which etcd uses.
+A message has three parts: a byte that says whether it is compressed, a 4-byte length, and the
+protobuf data. Errors have the same codes and texts as in Go's gRPC library, which etcd uses.
 
-gzip is expensive, and all connections share one event loop. So it waits for the connection's turn
-(`port.turn`), and reports the time that it took (`port.charge`).
+gzip is expensive, and all connections share one event loop, so the connections take turns. The
+`port` argument represents one connection. Before a function runs gzip, it waits for that
+connection's turn with `port.turn`. Afterwards it reports the time spent with `port.charge`.
 """
 
 from __future__ import annotations
@@ -48,7 +49,10 @@ def check_encoding(header: bytes) -> None:
 
 
 def message_end(body: bytearray, bytes_max: int = REQUEST_BYTES_MAX) -> int | None:
-    """Where the first buffered message ends, if it is complete. Raises errors.Refused."""
+    """Return the end offset of the first message, or None if that message is incomplete.
+
+    Raises errors.Refused.
+    """
     if len(body) < PREFIX.size:
         return None
     flag, size = PREFIX.unpack_from(body)
@@ -66,7 +70,7 @@ def framed(answer: Message) -> bytes:
 
 
 def prefix_of(size_bytes: int) -> bytes:
-    """The bytes before an answer of this size. Raises errors.Refused."""
+    """Return the flag and length bytes for an answer of this size. Raises errors.Refused."""
     if size_bytes > ANSWER_BYTES_MAX:
         text = f"grpc: trying to send message larger than max ({size_bytes} vs. {ANSWER_BYTES_MAX})"
         raise errors.Refused(Code.RESOURCE_EXHAUSTED, text)
@@ -94,12 +98,12 @@ async def compressed(message: bytes, port: Accepted) -> bytes:
 
 
 def compression_bytes(message: bytes) -> int:
-    """Estimate the memory that `compressed` holds while it works on a message."""
+    """Estimate how much memory the function `compressed` needs for this message."""
     return len(message) + (_COMPRESSOR_BYTES if len(message) > _SLICE_BYTES else 0)
 
 
 def plain_size(data: bytes, bytes_max: int) -> int:
-    """The size that gzip data announces in its last bytes (RFC 1952). Raises errors.Refused."""
+    """Read the uncompressed size from the end of gzip data (RFC 1952). Raises errors.Refused."""
     size_bytes = int.from_bytes(data[-4:], "little")
     if size_bytes > bytes_max:
         text = f"grpc: received message after decompression larger than max {bytes_max}"
@@ -108,7 +112,10 @@ def plain_size(data: bytes, bytes_max: int) -> int:
 
 
 async def decompressed(data: bytes, size_bytes: int, port: Accepted) -> bytes:
-    """Decompress at most the announced size, in the connection's turn. Raises errors.Refused."""
+    """Wait for the connection's turn, and decompress a message. Raises errors.Refused.
+
+    `size_bytes` is the result of `plain_size`. Decompression stops if the output exceeds that size.
+    """
     await port.turn(max(size_bytes, len(data)))
     decompressor = zlib.decompressobj(_GZIP)
     began_s = port.clock()

@@ -1,4 +1,4 @@
-"""gRPC's standard health service.
+"""gRPC's standard health service, which tells probes and proxies whether the gateway is ready.
 
 As in etcd, it needs no login. It accepts only the empty service name, which means the whole server.
 """
@@ -22,18 +22,19 @@ CHECK, WATCH = methods(DESCRIPTOR)
 
 
 async def check(health: Health, request: Any) -> Message:
-    """Health.Check."""
+    """Health.Check: returns the current status."""
     if request.service:
         raise errors.Refused(Code.NOT_FOUND, "unknown service")
     return _response(is_ready=await health.is_ready())
 
 
 async def watch(health: Health, requests: AsyncIterator[Any]) -> AsyncGenerator[Message, None]:
-    """Health.Watch: the status, and then each change."""
+    """Health.Watch: yields the current status, and then the new status after each change."""
     async for request in requests:
         if request.service:
             yield HealthCheckResponse(status=HealthCheckResponse.SERVICE_UNKNOWN)
-            await asyncio.Event().wait()  # the protocol keeps the call open
+            # The protocol requires that the call stays open, so wait until the caller cancels it.
+            await asyncio.Event().wait()
         async with aclosing(health.changes()) as changes:
             async for is_ready in changes:
                 yield _response(is_ready=is_ready)

@@ -1,8 +1,9 @@
-"""The server's side of an HTTP/2 connection, as much of it as gRPC needs (RFC 9113).
+"""Implements the server side of HTTP/2 (RFC 9113), limited to the parts that gRPC needs.
 
-A connection carries many streams at once; each is one call. A stream's request arrives as a header
-block and data, its answer leaves as headers, data and trailers. Both sides limit how much data the
-other may send before the next window update (flow control), per stream and per connection.
+A connection carries many streams at once, and each stream is one call. A request consists of
+headers and data. An answer consists of headers, data and trailers. For flow control, each side
+gives the other a *window*: the number of bytes that the other side may send. Each stream has a
+window, and so does the whole connection.
 
 Streams with unsent data take turns, one frame each. The buffers of TLS and the kernel are kept
 small, because data leaves them strictly in order. With large buffers, the answer to a lease renewal
@@ -16,8 +17,9 @@ We parse frames ourselves, because no library fits:
 - nghttp2 ignores some invalid frames, and visits all streams for each SETTINGS frame. We use it
   only to decode headers.
 
-The port (dwcp_runtime.listener) limits a connection's processor time and memory. To make that work,
-the connection reports the memory that it holds, and no frame takes longer with more streams.
+The listener (`dwcp_runtime.listener`) limits each connection's processor time and memory. This
+module supports those limits in two ways. A connection reports how much memory it holds, and the
+time to handle a frame does not grow with the number of open streams.
 """
 
 from __future__ import annotations
@@ -74,16 +76,16 @@ ENHANCE_YOUR_CALM: Final = 11
 FRAME_BYTES_MAX: Final = 16_384
 """The maximum payload of a frame, in both directions. Every client accepts this size."""
 STREAMS_MAX: Final = 32_768
-"""Concurrent streams per connection. etcd has no limit, and some clients use one per watch."""
+"""The limit for a connection's open streams. It is high, because each watch may have a stream."""
 STREAM_WINDOW: Final = 4 * 1024 * 1024
-"""Bytes that a client may send on a stream before we read them: more than the largest request."""
+"""How many unread bytes a client may send on a stream. The largest request fits into this."""
 CONNECTION_WINDOW: Final = 32 * 1024 * 1024
 DEFAULT_WINDOW: Final = 65_535
 WINDOW_MAX: Final = 2**31 - 1
 UNSENT_BYTES_MAX: Final = 1024 * 1024
 """`Stream.wait_for_room` waits while a stream has more unsent bytes than this."""
 PING_GAP_S: Final = 0.5
-"""The pause between our answers to a client that pings again as soon as it has an answer."""
+"""After answering a ping, we wait this long before we answer the next. See `_PingAnswers`."""
 NO_TRAILERS: Final = b"\0"
 """Pass this as `tail` to end a stream without trailers. It is not a valid header block."""
 _BUFFER_BYTES: Final = 4 * FRAME_BYTES_MAX
@@ -129,21 +131,22 @@ class Stream:
     missing_bytes: int = -1
     """The bytes of the body that are still to come. Negative if the client announced no length."""
     ended: bool = False
-    """The client has sent everything."""
+    """True if the client has sent its whole request."""
     body: bytearray = field(default_factory=bytearray)
     begun: bool = False
-    """The answer's headers are sent."""
+    """True if the answer's headers have been sent."""
     on_ready: Callable[[], object] | None = None
-    """Called once when the request is complete, or has more than `ready_bytes`."""
+    """Called one time, as soon as the request is complete or its body exceeds `ready_bytes`."""
     ready_bytes: int = STREAM_WINDOW
     work: Work | None = None
     """Cancelled when the client cancels the call."""
     deadline: asyncio.TimerHandle | None = None
     """Cancelled when the stream ends."""
     credit: int = 0
-    """Add this to the connection's `stream_window` to get the bytes that we may still send.
+    """The difference between this stream's send window and `connection.stream_window`.
 
-    Only the difference is stored, because the client can change the initial window of all streams.
+    We store only the difference, because the client can resize the windows of all streams at once.
+    Such a change then updates just one number.
     """
     unsent: list[memoryview] = field(default_factory=list)
     unsent_bytes: int = 0
@@ -158,12 +161,12 @@ class Stream:
         self.connection.answer(self, head, data, tail)
 
     async def wait_for_data(self) -> None:
-        """Wait until more of the request has arrived, or its end."""
+        """Wait until more data has arrived or the request has ended."""
         self._more = asyncio.get_running_loop().create_future()
         await self._more
 
     def take(self, count: int) -> bytes:
-        """Remove the first bytes of the body, and extend the client's window by as many."""
+        """Remove and return the first `count` bytes of the body, so the client can send more."""
         data = bytes(self.body[:count])
         del self.body[:count]
         self._taken += count
@@ -185,7 +188,7 @@ class Stream:
         return b"".join(parts)
 
     def reserve(self, size_bytes: int) -> None:
-        """Count memory against the connection, until the stream ends."""
+        """Add `size_bytes` to the connection's memory use, until the stream ends."""
         if self.held_bytes:
             self.held_bytes += size_bytes
             self.connection.requests_bytes += size_bytes
@@ -222,8 +225,9 @@ class Stream:
 class _PingAnswers:
     """Answers a connection's pings, with a pause of `PING_GAP_S` after each answer.
 
-    To estimate bandwidth, Go's gRPC pings after each reply unless a ping is still unanswered.
-    Answering all of them at once doubles the packets of a client that makes one call at a time.
+    Go's gRPC client uses pings to estimate bandwidth. It sends a ping after each response, but only
+    if its previous ping has been answered. So a delayed answer means fewer pings. Without the
+    delay, a client that makes one call at a time would cause twice as many packets.
     """
 
     def __init__(self) -> None:
@@ -235,7 +239,7 @@ class _PingAnswers:
     def answer(self, payload: bytes, send: Callable[[bytes], None]) -> None:
         """Call `send` with the answer, now or at the end of the pause.
 
-        Storing `send` here would form a reference cycle with the connection.
+        `send` is an argument, because storing it would form a reference cycle with the connection.
         """
         # A second ping ends the pause, so answers cannot pile up.
         wait_s = 0.0 if self._unsent else self._due_s - self._loop.time()
@@ -292,20 +296,21 @@ class _PartialBlock:
 
 
 class Http2Connection(asyncio.Protocol):
-    """Reads frames and sends answers. `accept` gets each new stream."""
+    """Reads frames and sends answers. The callback `accept` is called with each new stream."""
 
     def __init__(self, accept: Callable[[Stream], None], *, is_client: bool = False) -> None:
         self.limits = GatewayLimits()
         self._accept = accept
         self.hold: Callable[[int], None] = lambda _size_bytes: None
-        """Called with the memory that the connection holds, whenever it may have changed."""
+        """Called with the connection's memory use in bytes, whenever that may have changed."""
         self.on_refusal: Callable[[Limit], None] = lambda _limit: None
         """Called when a call is refused because of a limit on open calls or on headers."""
         self._streams: dict[int, Stream] = {}
         self._turns: OrderedDict[int, Stream] = OrderedDict()
         """The streams that wait for a turn to send data, in round-robin order.
 
-        A FairQueue would starve long answers, because each new call would go before them.
+        The project's `FairQueue` is unsuitable here. It would put each new call first, so a long
+        answer might never finish.
         """
         self._have_windows_changed = False
         self._resets = _RecentResets()
@@ -329,7 +334,7 @@ class Http2Connection(asyncio.Protocol):
         self._pushed_bytes = 0
         self._pings = _PingAnswers()
         self.full = False
-        """The client reads more slowly than we write."""
+        """True while the write buffer is full, because the client reads too slowly."""
         self.transport: asyncio.Transport
         self.loop = asyncio.get_running_loop()
 
@@ -397,14 +402,15 @@ class Http2Connection(asyncio.Protocol):
         self._cancel_some()
 
     def pause_writing(self) -> None:
-        """Let the streams wait. Their requests are still read."""
+        """Stop sending the streams' data. We still read their requests."""
         self.full = True
 
     def resume_writing(self) -> None:
         """Resume, because the client is reading again."""
         self.full = False
         self.transport.resume_reading()
-        self.loop.call_soon(self._push)  # a transport must not be written to in this call
+        # Send later, because writing to the transport from inside this callback is not allowed.
+        self.loop.call_soon(self._push)
 
     # --- the servers' interface ------------------------------------------------------------------
 
@@ -444,7 +450,7 @@ class Http2Connection(asyncio.Protocol):
             self._cancel(stream)
 
     def admit(self, stream: Stream, size_bytes: int) -> bool:
-        """Reserve memory for a request that grows after its arrival. False if there is no room."""
+        """Reserve memory to decompress a request. Returns False if that would exceed the limit."""
         if self.requests_bytes + size_bytes > self.limits.requests_bytes_max:
             return False
         stream.reserve(size_bytes)
@@ -585,7 +591,8 @@ class Http2Connection(asyncio.Protocol):
             elif self.requests_bytes + held_bytes > self.limits.requests_bytes_max:
                 self.reset(number, ENHANCE_YOUR_CALM)
             else:
-                # Only zeros can precede the last 20 digits, and `int` refuses very long numbers.
+                # `int` refuses very long strings, so parse only the last 20 digits. The decoder has
+                # checked the number, so any digits before those are leading zeros.
                 length = int(headers.get(b"content-length", b"-1")[-20:])
                 opened = Stream(self, number, headers, held_bytes, length, ended)
                 self._streams[number] = opened
@@ -659,12 +666,14 @@ class Http2Connection(asyncio.Protocol):
             stream.wake()
             self._pushed_bytes += size
             if self._pushed_bytes >= _BUFFER_BYTES:
-                self._flush()  # only a write shows whether the client still reads
+                # Write now, to find out whether the transport's buffer is full.
+                self._flush()
 
     def _requeue_streams(self) -> None:
         """Give each stream with unsent data a turn, because the client has changed all windows.
 
-        This visits all streams, so it runs once for each read instead of for each SETTINGS frame.
+        This loops over all streams. So it runs only once per `data_received` call, even if the data
+        contains many SETTINGS frames.
         """
         self._have_windows_changed = False
         for number, stream in self._streams.items():
@@ -677,7 +686,7 @@ class Http2Connection(asyncio.Protocol):
         self._answers_bytes += min(stream.unsent_bytes, ANSWER_BYTES_MAX) - before
 
     def _report(self) -> None:
-        """Tell the port how much memory this connection holds."""
+        """Tell the listener how much memory this connection holds."""
         unread = len(self._rest) + (HEADERS_BYTES_MAX if self._partial_block else 0)
         self.hold(self.requests_bytes + self._answers_bytes + unread + _DECODER_BYTES)
 
@@ -715,7 +724,8 @@ class Http2Connection(asyncio.Protocol):
         stream.held_bytes = 0
         if stream.deadline is not None:
             stream.deadline.cancel()
-        # Both refer back to the stream. Break the cycles, so that its memory is freed at once.
+        # `work` and `on_ready` refer back to the stream. Break these reference cycles, so that the
+        # stream's memory is freed at once.
         stream.work = None
         stream.on_ready = None
         if self._drained is not None and not self._streams and not self._drained.done():

@@ -1,4 +1,8 @@
-"""Encodes HTTP/2 frames, and converts header fields to and from HPACK blocks (RFC 7541)."""
+"""Encodes HTTP/2 frames, and converts header fields to and from HPACK blocks (RFC 7541).
+
+HPACK is the compressed format of HTTP/2 headers. The gateway has its own HTTP/2 server
+(`http2.py`), but uses the C library nghttp2 to decode headers.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ import ngh2
 
 FIELDS_MAX: Final = 128
 HEADERS_BYTES_MAX: Final = 80 * 1024
-"""A URL of the web console can contain two keys of 16 KiB, in hexadecimal digits."""
+"""This limit is high, because a URL of the web console can contain two 16 KiB keys in hex."""
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 """The first bytes that a client sends."""
 
@@ -30,22 +34,22 @@ PADDED: Final = 0x8
 PRIORITY: Final = 0x20
 
 FRAME: Final = struct.Struct(">HBBBL")
-"""A frame's header: the high 16 and low 8 bits of its length, its type, flags and stream."""
+"""A frame's header: length (split into 16 high and 8 low bits), type, flags, stream number."""
 _CONFIGURATION: Final = ngh2.Configuration(
     max_inbound_header_list_size=HEADERS_BYTES_MAX,
     max_inbound_header_count=FIELDS_MAX,
-    # Turn off nghttp2's flood protection. HeaderDecoder itself resets every stream, and the
-    # listener already limits a connection's processor time.
+    # Turn off nghttp2's flood protection. HeaderDecoder resets every stream, which would look like
+    # an attack. The gateway already limits each connection's processor time.
     stream_reset_rate_limit=(2**32, 0),
     glitch_rate_limit=(2**32, 0),
 )
 _REPAIRED_BYTES_MAX: Final = 8192
-"""A larger block could keep `hpack` busy for too long."""
+"""The largest block that we pass to the slow `hpack` library. See `HeaderDecoder`."""
 _REQUEST: Final = ((b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/"), (b"host", b"x"))
 
 
 class Http2Error(Exception):
-    """The client violated the protocol. `code` is the error code to send to it."""
+    """The client violated the protocol. `code` is the HTTP/2 error code for our reply."""
 
     def __init__(self, code: int, message: str) -> None:
         super().__init__(message)
@@ -53,15 +57,16 @@ class Http2Error(Exception):
 
 
 class HeaderDecoder:
-    """Decompresses and checks the header blocks that one connection receives, with nghttp2.
+    """Uses nghttp2 to decompress and check the incoming header blocks of one connection.
 
     nghttp2's API takes whole frames, not bare blocks. So we keep a private nghttp2 session, which
-    is not connected to the network. We pass it each block as the HEADERS frame of a new stream,
-    and reset that stream at once.
+    is not connected to the network. For each block, we make up a new stream in that session, feed
+    in the block as a HEADERS frame, and reset the stream at once.
 
-    nghttp2 refuses an empty or invalid `:authority`, which some of etcd's clients send (etcd's
-    issue 13192). If a connection's first block is refused, all its blocks are first repaired with
-    the slower library `hpack`.
+    Some of etcd's clients send an empty or invalid `:authority` (etcd issue 13192), which nghttp2
+    refuses. So if nghttp2 refuses the first block of a connection, we switch to a slower path for
+    that connection: the `hpack` library decodes each block, we replace the `:authority`, and
+    nghttp2 checks the result.
     """
 
     def __init__(self, *, is_client: bool) -> None:
@@ -78,7 +83,7 @@ class HeaderDecoder:
         session.events()
 
     def decode(self, block: bytes, *, is_trailers: bool) -> dict[bytes, bytes] | None:
-        """The fields by name, or None if HTTP forbids them. Raises Http2Error."""
+        """Return the fields by name, or None if they break HTTP's rules. Raises Http2Error."""
         session = self._session
         flags = END_HEADERS
         pack = FRAME.pack
@@ -112,7 +117,8 @@ class HeaderDecoder:
         session.data_to_send()  # nghttp2 reports a fatal error only after it has sent its GOAWAY
         if any(type(event) is ngh2.ConnectionClosed for event in session.events()):
             raise Http2Error(ngh2.ErrorCode.COMPRESSION_ERROR, "the headers cannot be decoded")
-        # `hpack` can take over only at the first block, which needs no earlier compression state.
+        # We can switch to `hpack` only at the first block. Later blocks depend on the compression
+        # table, and `hpack` has not seen the blocks that built that table.
         if number == 1 and not self._is_client:
             self._lenient = hpack.Decoder(_REPAIRED_BYTES_MAX)
             return self.decode(block, is_trailers=is_trailers)
@@ -120,7 +126,7 @@ class HeaderDecoder:
 
 
 def _repaired(block: bytes, decoder: hpack.Decoder) -> bytes:
-    """The same fields with a valid authority, and without compression. Raises Http2Error."""
+    """Re-encode a block without compression, and with a valid `:authority`. Raises Http2Error."""
     with suppress(hpack.HPACKError):
         if len(block) <= _REPAIRED_BYTES_MAX:
             fields: Any = decoder.decode(block, raw=True)
@@ -137,7 +143,7 @@ def frame(kind: int, flags: int, number: int, payload: bytes | memoryview = b"")
 
 
 def header_block(*fields: tuple[bytes, bytes]) -> bytes:
-    """Encode fields without compression, so any connection can send them (RFC 7541, 6.2.2)."""
+    """Encode fields without compression (RFC 7541, 6.2.2). The block is valid on any connection."""
     block = bytearray()
     for field in fields:
         block.append(0)

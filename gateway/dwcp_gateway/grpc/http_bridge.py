@@ -1,7 +1,11 @@
 """Serves the HTTP/2 requests that are not gRPC: JSON, health checks, metrics and the console.
 
-aiohttp speaks only HTTP/1. So each such stream becomes the transport of an HTTP/1.0 connection with
-one request. In that version an answer has no chunks, and ends when the transport is closed.
+aiohttp handles these requests, but it speaks only HTTP/1. So the bridge makes each HTTP/2 stream
+look like an HTTP/1.0 connection that carries one request. HTTP/1.0 answers are easy to convert
+back: the body is not chunked, and it ends when aiohttp closes the connection.
+
+The gateway's *listener* accepts connections, and limits their memory and processor time. `port` is
+the listener's object for the real HTTP/2 connection.
 """
 
 from __future__ import annotations
@@ -22,7 +26,7 @@ _HANDLER_S: Final = 0.0002
 
 
 class HttpBridge(asyncio.Transport):
-    """Passes a stream's request to aiohttp, and sends its answer."""
+    """Passes a stream's request to aiohttp, and sends aiohttp's answer back on the stream."""
 
     def __init__(self, stream: Stream, port: Accepted, http1: Http1) -> None:
         super().__init__()
@@ -30,8 +34,8 @@ class HttpBridge(asyncio.Transport):
         self._port = port
         self._is_paused = False
         stream.reserve(_HANDLER_BYTES + 2 * stream.held_bytes)  # aiohttp copies the headers
-        # Refuse this request before an unauthenticated connection reaches the port's memory limit.
-        # The client can repeat the request, whereas the port would close the whole connection.
+        # If an unauthenticated connection uses too much memory, the listener closes the whole
+        # connection. Refuse this one request well before that happens. The client can retry it.
         if not port.is_trusted and stream.connection.requests_bytes > STRANGERS.held_bytes // 8:
             stream.connection.reset(stream.number, REFUSED_STREAM)
             return
@@ -87,11 +91,11 @@ class HttpBridge(asyncio.Transport):
         return self._task.cancelling() > 0
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """See asyncio.Transport. The caller's address and certificate are the connection's."""
+        """See asyncio.Transport. The caller's address and certificate come from `port`."""
         return self._port.get_extra_info(name, default)
 
     def pause_reading(self) -> None:
-        """Do nothing: the whole body counts against the connection's memory."""
+        """Do nothing. The connection's memory limit already bounds the size of the body."""
 
     resume_reading = pause_reading
 

@@ -1,15 +1,18 @@
-"""gRPC for the gateway: etcd's services under etcd's names, so that its clients work unchanged.
+"""The gateway's gRPC server. It offers etcd's services, so that etcd's clients work unchanged.
 
 Each HTTP/2 stream is one call. Its answer ends with trailers that hold a status code and, for an
 error, a text. (See "gRPC over HTTP2" of the gRPC project.) A call takes one of three paths:
 
-- A *direct* call, such as a Put, is a single operation. It is handed straight to the cluster's
-  client, and answered from a callback.
-- Any other unary call runs its handler in a task. So does a direct call that has to wait first.
-- A streaming call runs in a task that passes requests to its handler, and sends the answers.
+- A *direct* call, such as a Put, needs only one operation in the cluster. The operation goes
+  straight to DWCP's client library, and a callback sends the answer.
+- Any other unary call runs its handler in an asyncio task. A direct call falls back to this path if
+  it has to wait, for example for a permission check.
+- A streaming call also runs in a task. The task feeds requests to the handler, and sends the
+  handler's answers.
 
-The `port` of a stream is its connection's handle in the listener, which shares processor time and
-memory among all connections. It gives a connection wider limits after `trust`.
+The listener shares processor time and memory among all connections. In this module, `port` is the
+listener's object for one connection. After a caller has authenticated, we call `port.trust()` to
+raise that connection's limits.
 """
 
 from __future__ import annotations
@@ -69,15 +72,17 @@ _MESSAGE_SAFE: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 _CALL_BYTES: Final = 8192
 """The estimated memory of the tasks and queues of a streaming call."""
 _LARGE_BYTES: Final = 48 * 1024
-"""Larger messages are not joined into one buffer, and are dropped on a closing connection.
+"""The size above which a message counts as large.
 
-The parts of a snapshot must be smaller. If they were dropped, their stream would never wait, and
-so could not be cancelled.
+`send_list` sends a large message in parts. `_send` drops it if the connection is closing.
+
+The chunks of a snapshot must stay below this size. If `_send` dropped them, the snapshot's task
+would never pause for buffer space. A task that never pauses cannot be cancelled.
 """
 _TASK_S: Final = 0.0001
 """The estimated processor time for a call's task, or for one message of a stream."""
 _AFTER_DEADLINE_MS: Final = 20
-"""Added to an operation's timeout, so that a coarse clock cannot end it before the deadline."""
+"""A margin for an operation's timeout. A coarse timer could otherwise fire before the deadline."""
 
 _Work = Callable[[], Coroutine[Any, Any, None]]
 
@@ -92,7 +97,8 @@ class RpcServer:
     def __init__(self, backends: Backends, metrics: GatewayMetrics) -> None:
         self._backends = backends
         self._presence = backends.presence
-        # Behind a Service or a proxy, only a new connection gets a client to another gateway.
+        # When this gateway loses contact with the cluster, ask the clients to reconnect. Behind a
+        # Kubernetes Service or a proxy, they need a new connection to reach another gateway.
         self._presence.on_lost = self._go_away
         self.metrics = metrics
         self.limits = backends.limits
@@ -101,7 +107,7 @@ class RpcServer:
         self._connections: set[_RpcConnection] = set()
 
     def connection(self, http1: Http1) -> Http2Connection:
-        """Create the protocol object for a new connection. `http1` serves all other requests."""
+        """Create the protocol object for a new connection. `http1` serves its non-gRPC requests."""
         connection = _RpcConnection(partial(self._accept, http1), self._connections)
         connection.limits = self.limits
         connection.on_refusal = self.metrics.refusals.count
@@ -150,7 +156,11 @@ class RpcServer:
             stream.on_ready = partial(self._call, stream, method, call)
 
     def _call(self, stream: Stream, method: Method, call: _Call) -> None:
-        """Start a unary call. A large request may be incomplete, so its caller is checked early."""
+        """Start a unary call.
+
+        For a large request, this runs before the whole body has arrived. That way, we can refuse an
+        unknown caller without buffering the rest.
+        """
         try:
             if not (stream.ended and self._call_directly(stream, method, call)):
                 call.start(partial(self._unary, stream, method, call))
@@ -158,7 +168,7 @@ class RpcServer:
             call.set_exception(error)
 
     def _call_directly(self, stream: Stream, method: Method, call: _Call) -> bool:
-        """Start a call without a task. Returns False if it needs one."""
+        """Try to start a direct call. Returns False if the call has to go through `_unary`."""
         direct = self.direct.get(method.name)
         if direct is None or stream.body[:1] != b"\0" or _uses_gzip(stream):
             return False
@@ -226,11 +236,11 @@ class RpcServer:
 
 
 class _Call:
-    """One call, from its headers to its status.
+    """The state of one gRPC call.
 
     `start` runs the call in a task. A direct call uses `submit` instead, because a task and a timer
-    would cost more than the rest of its work. The cluster's client then enforces the deadline, and
-    treats this object like a future: it calls `set_result` or `set_exception`.
+    would cost more than the call itself. DWCP's client library then enforces the deadline. The
+    library treats this object like a future, and calls `set_result` or `set_exception` on it.
     """
 
     def __init__(self, metrics: GatewayMetrics, stream: Stream, method: Method) -> None:
@@ -284,7 +294,7 @@ class _Call:
             self.set_exception(error)
 
     def cancel(self, code: int = Code.CANCELLED) -> None:
-        """Stop working, because the caller does not wait any longer."""
+        """Stop working on the call, because the caller is no longer waiting."""
         stop = self._stop
         self._stop = None  # breaks the reference cycle between the call and its task
         if stop is not None:
@@ -304,7 +314,7 @@ class _Call:
             self._metrics.calls[self._method].handled(code, self._began_s)
 
     def done(self) -> bool:
-        """Always False, because `cancel` withdraws the operation from the client at once."""
+        """Return False. The client library never holds a cancelled call: `cancel` withdraws it."""
         return False
 
     def set_result(self, answered: Answered) -> None:
@@ -349,7 +359,10 @@ class _Call:
         await _send(self._stream, self.encode(answer), _OK)
 
     async def send_list(self, backend: Backend, asked: RangeRequest) -> None:
-        """Answer with the encoded pages as they are, without copying them into one message."""
+        """Read a range of keys in pages, and send the answer.
+
+        The pages are already encoded. A large answer is sent page by page, to avoid a copy.
+        """
         stream = self._stream
         parts = await read_list(backend, asked)
         size_bytes = sum(map(len, parts))
@@ -402,7 +415,8 @@ def _bytes_max(method: Method) -> int:
 async def _requests(stream: Stream, method: Method, call: _Call) -> AsyncGenerator[Message, None]:
     """Yield the client's messages until it ends the stream.
 
-    A handler keeps each message until it gets the next, so the message's memory counts that long.
+    A handler keeps each message until the next message arrives. So a message's memory stays
+    reserved until then.
     """
     port = _port(stream)
     data = b""
@@ -438,7 +452,7 @@ async def _decompress(stream: Stream, method: Method, data: bytes) -> bytes:
         text = "grpc: compressed flag set with identity or empty encoding"
         raise errors.Refused(Code.INTERNAL, text)
     size_bytes = plain_size(data, _bytes_max(method))
-    # A few KiB on the wire can take 2 MiB for as long as the call waits.
+    # A few KiB of gzip data can expand to 2 MiB, which stay in memory while the call waits.
     if not stream.connection.admit(stream, size_bytes):
         text = "a connection has too many large calls open"
         raise errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY_REQUESTS, text)
@@ -446,10 +460,14 @@ async def _decompress(stream: Stream, method: Method, data: bytes) -> bytes:
 
 
 async def _send(stream: Stream, message: bytes, trailers: bytes) -> None:
-    """Send an answer, compressed if the request was. If more follows, wait for buffer space."""
+    """Send an answer. Compress it if the request was compressed.
+
+    Empty `trailers` mean that more answers will follow. In that case, wait for buffer space.
+    """
     connection = stream.connection
-    # One event can wake thousands of streams at once. If the port closes the connection to free
-    # memory, they all still run before they are cancelled, and must not queue more data.
+    # One event can wake the tasks of thousands of streams. Their answers may use so much memory
+    # that the listener closes the connection. The remaining tasks still run before they are
+    # cancelled, so keep them from queuing more data.
     if len(message) > _LARGE_BYTES and connection.transport.is_closing():
         return
     if not _uses_gzip(stream):
@@ -472,12 +490,13 @@ def _refuse(stream: Stream, code: int, message: str) -> None:
 
 
 def _caller(stream: Stream) -> Caller:
-    """Identify the caller. etcd's clients use `token`; others may use `authorization`."""
+    """Identify the caller. The token is in etcd's `token` header, or in `authorization`."""
     headers = stream.headers
     token = headers.get(b"token") or headers.get(b"authorization", b"")
     assert isinstance(stream.connection, _RpcConnection), "it was accepted here"
-    # Callers behind a proxy share a connection. So the cached caller is reused only for the same
-    # `:authority`. Otherwise one caller could choose the address that is advertised to the others.
+    # Reuse the connection's cached `Caller` only if `:authority` is the same. The gateway may
+    # advertise that value as its own address, and callers behind a proxy share a connection.
+    # Without this check, one caller could choose the address that the other callers get.
     dialed = headers.get(b":authority", b"").decode("utf-8", "replace")
     peer = stream.connection.without_token
     if peer is None or peer.dialed != dialed:
