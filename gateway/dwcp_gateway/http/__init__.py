@@ -1,1 +1,1 @@
-"""etcd's JSON API over HTTP/1.1, health checks and metrics."""
+"""The gateway's HTTP endpoints: etcd's JSON API, health checks and metrics."""

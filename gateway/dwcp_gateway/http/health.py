@@ -1,11 +1,12 @@
 """The gateway's health checks and metrics endpoint.
 
-    GET /livez    the process runs: 200
-    GET /readyz   the certificates are valid, and enough replicas answer a read: 200, else 503
+    GET /livez    200 as long as the process runs
+    GET /readyz   200 if the certificates are valid and enough replicas answer a read, otherwise 503
     GET /metrics  Prometheus metrics
 
-These probes have their own plain HTTP port, because a kubelet has no client certificate. The main
-port has etcd's /health, /livez and /readyz.
+These three paths are served on a separate plain HTTP port, because a kubelet has no client
+certificate. This module also answers /health, /livez and /readyz on the gateway's main port, where
+they use etcd's format.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ CHECKS: Final = {
 
 
 async def why_unhealthy(health: Health, request: web.Request) -> str | None:
-    """The reason that etcd's /health gives, or None."""
+    """Return the `reason` for etcd's /health response, or None if the gateway is healthy."""
     is_serializable = request.query.get("serializable") == "true"
     check = health.serializable if is_serializable else health.ordered
     checked = await check.result()
@@ -80,7 +81,7 @@ async def show_metrics(backend: Backend, health: Health, metrics: GatewayMetrics
 def probes_runner(
     backend: Backend, metrics: GatewayMetrics, kubelet: KubeletProbes
 ) -> web.AppRunner:
-    """The aiohttp runner for the probes, for an `HttpServer`."""
+    """Create the aiohttp runner that serves the separate port for probes and metrics."""
     health = Health(partial(check_backend, backend))
 
     async def livez(_request: web.Request) -> web.Response:

@@ -1,4 +1,7 @@
-"""Generates the OpenAPI document of the gateway's JSON API from the protobuf descriptors."""
+"""Generates the OpenAPI document of the gateway's JSON API from the protobuf descriptors.
+
+The gateway serves the document at /openapi.json, so that tools can discover the API.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ _ERROR: Final[Json] = {
 
 @cache
 def document() -> Json:
-    """The document in OpenAPI 3.0. For a streaming method, it shows one request and one answer."""
+    """Build the OpenAPI 3.0 document. A streaming method is shown with one request and answer."""
     schemas: Json = {"Error": _ERROR}
     paths: Json = {
         path: {"post": _operation(path, name, schemas)} for path, name in sorted(PATHS.items())
@@ -73,9 +76,13 @@ def _answer(schema: Json) -> Json:
 
 
 def _add_schema(message: Any, schemas: Json) -> Json:
-    """Add a message's schema and all schemas that it uses, and return a reference to it."""
+    """Add a message's schema to `schemas`, and return a `$ref` to that schema.
+
+    The schemas of nested messages are added too.
+    """
     if message.name not in schemas:
-        schemas[message.name] = {}  # ends the recursion, because transactions can be nested
+        # A transaction can contain transactions. This placeholder prevents an endless recursion.
+        schemas[message.name] = {}
         properties = {field.name: _field(field, schemas) for field in message.fields}
         schemas[message.name] = {"type": "object", "properties": properties}
     return _reference(message.name)

@@ -1,13 +1,13 @@
-"""HTTP for the gateway: etcd's paths, its errors and codes, health and metrics.
+"""The gateway's HTTP server, which serves etcd's JSON API, health checks and metrics.
 
     POST /v3/kv/range, /v3/watch, ...                     etcd's JSON: see services/methods.py
-    GET  the paths of methods that stream                 the same over a WebSocket
+    GET  /v3/watch and the other streaming methods        the same JSON over a WebSocket
     GET  /health, /livez, /readyz, /version, /metrics, /openapi.json
 
 The handlers are the same as for gRPC. This module converts their requests and answers to JSON.
 
-Web pages from other origins are refused, and no CORS header is sent: otherwise any page could write
-here on behalf of the person who opens it.
+Requests from web pages of other origins are refused, and no CORS header is sent. Otherwise any
+website could use a visitor's browser to write to the store.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ HTTP_STATUS: Final[dict[int, int]] = {
     Code.DATA_LOSS: 500,
     Code.UNAUTHENTICATED: 401,
 }
-"""HTTP's status for each gRPC code, as etcd's gateway maps them."""
+"""The HTTP status for each gRPC code. etcd uses the same mapping."""
 _PATHS: Final = PATHS | {path.replace("/v3/", "/v3beta/"): name for path, name in PATHS.items()}
 """The method of each path. Clients that were written for etcd 3.3 use /v3beta/."""
 
@@ -90,8 +90,8 @@ _CODE: Final = web.ResponseKey("code", int)
 class JsonServer:
     """Serves etcd's JSON API, health checks and metrics.
 
-    `mounts` are further applications by path prefix, such as the web console. They must check
-    origins and rights themselves. `/` leads to the first one.
+    `mounts` maps path prefixes to other applications, such as the web console. Those applications
+    must check origins and rights themselves. The path `/` redirects to the first application.
     """
 
     unary = UNARY
@@ -137,7 +137,8 @@ class JsonServer:
     async def _call(self, request: web.Request) -> web.Response:
         """Handle a unary method."""
         name = _PATHS[request.path]
-        await self._choose(request)  # authenticate first, so that strangers cannot fill our memory
+        # Authenticate before reading the body, so that unknown callers cannot fill our memory.
+        await self._choose(request)
         if name in PUBLIC_METHODS:
             request = request.clone(client_max_size=SMALL_REQUEST_BYTES_MAX)
         body = await request.read()
@@ -215,7 +216,7 @@ class JsonServer:
 
     @web.middleware
     async def _middleware(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Count and time calls, and convert errors to etcd's format."""
+        """Record the number and duration of calls, and convert errors to etcd's format."""
         if any(request.path.startswith(f"{prefix}/") for prefix in self._mounts):
             return await handler(request)
         if _is_cross_origin(request):
@@ -278,7 +279,7 @@ def _is_cross_origin(request: web.Request) -> bool:
 
 
 def _request_of(request: web.Request, data: bytes) -> Message:
-    """Decode a request, with gRPC's limit. Raises BadMessageError, errors.Refused."""
+    """Decode a request, and apply gRPC's size limit. Raises BadMessageError, errors.Refused."""
     message = message_of(method_of(request).request, decode_json(data))
     size_bytes = message.ByteSize()
     check_size(size_bytes)
@@ -287,7 +288,7 @@ def _request_of(request: web.Request, data: bytes) -> Message:
 
 
 async def _messages(request: web.Request) -> AsyncGenerator[Message, None]:
-    """The requests in a body, each as soon as it has arrived. Raises BadMessageError."""
+    """Yield each request in the body as soon as it has arrived. Raises BadMessageError."""
     objects = ObjectSplitter()
     empty = True
     while part := await request.content.read(_PART_BYTES):
@@ -306,7 +307,10 @@ async def _messages(request: web.Request) -> AsyncGenerator[Message, None]:
 async def _socket_requests(
     request: web.Request, socket: web.WebSocketResponse
 ) -> AsyncGenerator[Message, None]:
-    """The requests on a WebSocket. Raises BadMessageError, and ConnectionResetError at its end."""
+    """Yield the requests that arrive on a WebSocket.
+
+    Raises BadMessageError for an invalid request, and ConnectionResetError when the socket closes.
+    """
     async for message in socket:
         if message.type not in (web.WSMsgType.TEXT, web.WSMsgType.BINARY):
             break
@@ -320,7 +324,7 @@ async def _socket_requests(
 async def _lines(
     request: web.Request, answers: AsyncGenerator[Message, None], response: web.StreamResponse
 ) -> AsyncIterator[bytes]:
-    """One line for each answer. An error ends the stream."""
+    """Yield one JSON line for each answer. An error ends the stream."""
     try:
         async for answer in answers:
             yield _result(request, answer)
