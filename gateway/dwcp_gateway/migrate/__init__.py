@@ -6,12 +6,12 @@ swaps them again. Clients connect to a proxy in front of both stores.
 
 | module | what it does |
 |---|---|
-| `endpoints`, `channel`, `stores` | where the two stores are; gRPC calls; one interface for both |
-| `authentication` | refuses steps that would drop authentication |
+| `endpoints`, `channel`, `stores` | connect to the two stores, and give both the same interface |
+| `authentication` | refuses to move protected keys to a store that requires no login |
 | `key_copy`, `leases` | make the follower's keys and leases equal to the leader's |
 | `follower` | applies the leader's changes to the follower, with or without a proxy |
 | `proxy`, `roles` | serve etcd's API in front of both stores, and change their roles |
-| `reads` | reads that DWCP answers before it leads |
-| `revisions`, `watches` | revisions and watches that continue when the roles change |
-| `server` | the proxy's two ports |
+| `reads` | sends some reads to DWCP before the cut-over |
+| `revisions`, `watches` | keep revisions increasing and watches running when the roles change |
+| `server` | opens the proxy's client port and control port |
 """

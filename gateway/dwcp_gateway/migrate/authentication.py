@@ -1,8 +1,8 @@
-"""Keeps a migration between etcd and DWCP from dropping authentication.
+"""Keeps a migration between etcd and DWCP from exposing keys that were protected by a login.
 
-Users cannot be copied, because neither store reveals its passwords. So before keys or clients move
-from the store in use (the leader) to the other store (the follower), the migration checks that the
-follower also requires a login.
+A migration copies keys from the store in use (the *leader*) to the other store (the *follower*). It
+cannot copy users, because neither store reveals its passwords. So if the leader requires a login,
+the migration checks that an administrator has set up authentication in the follower too.
 """
 
 from __future__ import annotations
@@ -44,8 +44,12 @@ async def check_protected(leader: EtcdApi, follower: EtcdApi) -> None:
 
 
 async def check_cut_over(etcd: EtcdApi, dwcp: EtcdApi) -> None:
-    """Refuse unless DWCP lets in the same users as etcd. Raises MigrationError, DWCPError."""
-    in_dwcp = await _users(dwcp)  # this comes first, because it refreshes a gateway's cached users
+    """Check that both stores admit the same users, before clients switch from etcd to DWCP.
+
+    Raises MigrationError, DWCPError.
+    """
+    # List the users first, because that makes DWCP's gateway refresh its authentication settings.
+    in_dwcp = await _users(dwcp)
     await check_protected(etcd, dwcp)
     if not await _needs_login(dwcp):
         return
@@ -68,22 +72,22 @@ async def check_cut_over(etcd: EtcdApi, dwcp: EtcdApi) -> None:
 async def _needs_login(store: EtcdApi) -> bool:
     """True if the store refuses a read without a token.
 
-    Auth.AuthStatus would not do. It needs root, and it reports authentication as enabled even if a
-    gateway's user file admits everybody.
+    Auth.AuthStatus is unsuitable for this test. Only root can call it, and it reports "enabled"
+    even for a DWCP gateway that is configured to admit anonymous callers.
     """
     try:
         await store.call("KV.Range", pb.RangeRequest(key=FIRST_KEY, count_only=True), "")
     except errors.Refused as refused:
         if refused.code in (Code.INVALID_ARGUMENT, Code.UNAUTHENTICATED):
             return True
-        # PERMISSION_DENIED means that the caller was admitted, but may read only other keys.
+        # PERMISSION_DENIED means that we got in without a login, but may not read this key.
         if refused.code != Code.PERMISSION_DENIED:
             raise
     return False
 
 
 async def _users(store: EtcdApi) -> set[str] | None:
-    """The names of a store's users, or None if the migration may not list them."""
+    """Return the names of a store's users, or None if the store refuses to list them."""
     try:
         answer = await store.call("Auth.UserList", pb.AuthUserListRequest())
     except errors.Refused:

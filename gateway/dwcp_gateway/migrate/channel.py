@@ -1,8 +1,8 @@
-"""A small gRPC client, with which `dwcp migrate` calls etcd or a DWCP gateway.
+"""A small gRPC client that `dwcp migrate` uses to call etcd or a DWCP gateway.
 
-It reuses the frames, flow control and header compression of the gateway's HTTP/2 server. With
-grpcio, the migration's proxy cannot keep up with 1,000 writes a second
-(docs/design/dependencies.md).
+It reuses the frames, flow control and header compression of the gateway's HTTP/2 server. We don't
+use grpcio, because it is too slow: the migration's proxy could not keep up with 1,000 writes a
+second (docs/design/dependencies.md).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from dwcp_gateway.services.methods import METHODS
 
 CONNECT_S: Final = 2.0
 CALLS_MAX: Final = 2**29
-"""The number of calls before a new connection is opened, because stream ids are limited."""
+"""Open a new connection when the stream ids reach this number, so that they never run out."""
 INVALID_TOKEN: Final = "nobody"  # noqa: S105 no store accepts it
 """A token that fails authentication. A store without authentication ignores it."""
 
@@ -83,7 +83,8 @@ class Call(Stream):
         if code == Code.OK:
             return
         text = unquote(self.headers.get(b"grpc-message", b"no status was sent").decode())
-        if text == TOO_MANY_REQUESTS:  # unlike other refusals, it is worth another try
+        # Unlike other refusals, this error is temporary, so the caller may retry.
+        if text == TOO_MANY_REQUESTS:
             raise errors.Busy(text)
         if code in (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE):
             raise errors.Indeterminate(text)
@@ -117,7 +118,7 @@ class ClientConnection(Http2Connection):
         super().connection_lost(exc)
 
     def abort(self) -> None:
-        """Close at once. TLS would wait for the server to close its side."""
+        """Close at once. A normal TLS shutdown would wait for the server to close its side."""
         if self._is_connected:
             abort_transport(self.transport)
 
@@ -139,7 +140,7 @@ class ClientConnection(Http2Connection):
         self.answer(call, b"", data, NO_TRAILERS if last else b"")
 
     def close_call(self, call: Call) -> None:
-        """Forget a call, and tell the server if it's still working on it."""
+        """Forget a call. If the call is unfinished, tell the server to cancel it."""
         if call.number in self._streams:
             self.reset(call.number, CANCEL)
 
@@ -166,10 +167,10 @@ class ClientConnection(Http2Connection):
 
 
 class GrpcChannel:
-    """Sends calls to the first of several endpoints that can be reached.
+    """Sends calls to the first reachable endpoint in a list.
 
-    `endpoints` are URLs or HOST:PORT. `timeout_s` limits a call with one answer. `tls` is called
-    for each connection, so that renewed files take effect.
+    Each endpoint is a URL or HOST:PORT. `timeout_s` is the timeout for unary calls. `tls` is called
+    for each new connection, so that renewed certificates take effect.
     """
 
     def __init__(
@@ -193,7 +194,7 @@ class GrpcChannel:
     async def call(
         self, name: str, request: Message, token: str = "", *, limited: bool = True
     ) -> Any:
-        """The answer of a method (Service.Method). Raises errors.DWCPError."""
+        """Call a unary method, such as `KV.Put`, and return its answer. Raises errors.DWCPError."""
         connection = await self._connected()
         method = METHODS[name]
         call = connection.open(_head(method.path, token))
@@ -211,7 +212,7 @@ class GrpcChannel:
     async def stream(
         self, name: str, requests: AsyncIterator[Message], token: str = ""
     ) -> AsyncGenerator[Any, None]:
-        """The answers of a method that streams. Raises errors.DWCPError."""
+        """Call a streaming method, and yield its answers. Raises errors.DWCPError."""
         connection = await self._connected()
         method = METHODS[name]
         call = connection.open(_head(method.path, token))
@@ -274,7 +275,7 @@ def _head(path: str, token: str) -> bytes:
         (b"content-type", b"application/grpc"),
     ]
     if token:
-        # The proxy's callers choose the token, and gRPC allows only printable ASCII in metadata.
+        # The token may come from an untrusted caller, and gRPC allows only printable ASCII here.
         is_valid = token.isascii() and token.isprintable()
         fields.append((b"token", (token if is_valid else INVALID_TOKEN).encode()))
     return header_block(*fields)

@@ -1,6 +1,8 @@
-"""The addresses of a migration's two stores, and the client for its proxy's control port.
+"""Describes how to reach the two stores of a migration, and sends commands to its proxy.
 
-The commands of `dwcp migrate` import this module when they start, so it avoids slow imports.
+During a migration from etcd to DWCP, clients connect to a proxy in front of both stores. The
+`dwcp migrate` commands control that proxy over HTTP. They import this module at startup, so the
+module avoids slow imports.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ TIMEOUT_S: Final = 600.0
 
 @dataclass(frozen=True, slots=True)
 class Endpoint:
-    """How to reach etcd or a gateway, as with etcdctl's options. `user` is (name, password)."""
+    """The connection settings for etcd or a DWCP gateway.
+
+    The fields correspond to etcdctl's options. `user` is `(name, password)`.
+    """
 
     urls: tuple[str, ...]
     cacert: Path | None = None
@@ -30,14 +35,17 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class Sides:
-    """The two stores of a migration. `target` is None for the cluster in `data_dir`."""
+    """The two stores of a migration: `source` is etcd, and `target` is a DWCP gateway.
+
+    If `target` is None, the migration connects directly to the DWCP cluster in `data_dir`.
+    """
 
     source: Endpoint
     target: Endpoint | None
     data_dir: Path
 
     def certificates(self) -> dict[str, Path]:
-        """The files with certificates, by their name in metrics."""
+        """Map a metrics label, such as `from-client`, to the path of each certificate file."""
         files: dict[str, Path | None] = {}
         for side, endpoint in (("from", self.source), ("to", self.target)):
             if endpoint is not None:
@@ -50,11 +58,14 @@ class NoProxyError(Exception):
 
 
 class StepRefusedError(Exception):
-    """The proxy has refused a step. The message says why."""
+    """The proxy has refused a step of the migration. The message says why."""
 
 
 def ask_proxy(address: tuple[str, int], method: str, path: str) -> dict[str, Any]:
-    """The proxy's answer to an HTTP request. Raises NoProxyError, StepRefusedError."""
+    """Send an HTTP request to the proxy, and return the decoded JSON answer.
+
+    Raises NoProxyError, StepRefusedError.
+    """
     from dwcp.net.dial import connect_blocking  # asyncio is slow to import
 
     connection = http.client.HTTPConnection(*address)

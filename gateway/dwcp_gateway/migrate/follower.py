@@ -1,14 +1,15 @@
-"""Keeps one store of a migration (the follower) equal to the store in use (the leader).
+"""Keeps a live copy of a store during a migration between etcd and DWCP.
 
-It first copies all keys at one revision. Then it watches the leader, and applies each change in
-order.
+The store in use is the *leader*, and the store that holds the copy is the *follower*. This module
+first copies all keys at one revision. Then it watches the leader, and applies each change in order.
 
-A key in the follower, POSITION, holds the leader's revision up to which the follower has all
-changes. After any crash, copying continues from there. The key is written in the same transaction
-as the changes. A separate file could end up older or newer than the data.
+The *position* is the last revision of the leader that has been copied completely. After a crash,
+copying continues from there. The position is stored in the follower, under the key `POSITION`, in
+the same transaction as the changes. A separate file could end up older or newer than the data.
 
-Nobody else may change the follower. Its revision shows if that has happened anyway, for example
-because a lease expired while this program was stopped. All keys are then compared and corrected.
+Nobody else may change the follower. It can happen anyway, for example if a lease expires while this
+program is stopped. We notice such a change because the follower's revision is higher than expected.
+We then compare all keys, and correct the differences.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from dwcp_gateway.proto.kv_pb2 import Event
 POSITION: Final = OWN_KEYS + b"position"
 RETRY_S: Final = 0.5
 HISTORY_S: Final = 300.0
-"""How long the follower's history is kept. Running comparisons and reads still need it."""
+"""How long to keep the follower's old revisions. A comparison or read may still be using them."""
 BYTES_WAITING_MAX: Final = 16 * 1024 * 1024
 _PERMANENT: Final = (Code.INVALID_ARGUMENT, Code.PERMISSION_DENIED, Code.UNAUTHENTICATED)
 _log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ _Changes = ResponseQueue[pb.WatchResponse | Exception]
 
 
 class Position(msgspec.Struct, frozen=True):
-    """The leader's cluster id, and its last copied revision (0 until all keys are copied)."""
+    """The leader's cluster id and last copied revision. `revision` is 0 during the first copy."""
 
     cluster: int
     revision: int = 0
@@ -67,7 +68,9 @@ class _ChangedError(Exception):
 
 
 async def prepare(leader: EtcdApi, follower: EtcdApi) -> None:
-    """Check that the follower is empty, or already follows this leader, and create POSITION.
+    """Check that the follower can be used, and create the `POSITION` key if it is missing.
+
+    The follower must either be empty or hold an earlier copy of the same leader.
 
     Raises MigrationError, errors.DWCPError.
     """
@@ -89,10 +92,12 @@ async def prepare(leader: EtcdApi, follower: EtcdApi) -> None:
 
 
 class Follower:
-    """Keeps one store equal to another one.
+    """Keeps the follower's keys and leases equal to the leader's.
 
-    revision: the leader's revision that the follower has reached; 0 while keys are copied
-    own_revision: the follower's revision with the same keys
+    Each store numbers its revisions independently, so two numbers describe the latest copied state:
+
+    - `revision` is the leader's number for that state. It is 0 while a full copy is running.
+    - `own_revision` is the follower's number for the same state.
     """
 
     def __init__(self, leader: EtcdApi, follower: EtcdApi) -> None:
@@ -101,7 +106,7 @@ class Follower:
         self.revision = 0
         self.own_revision = 0
         self.problem = ""
-        """Why copying has stopped. Empty while it works."""
+        """The reason why copying has stopped, or "" while copying works."""
         self._leader = leader
         self._follower = follower
         self._cluster = 0
@@ -113,13 +118,13 @@ class Follower:
         self._reading: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
-        """Follow until cancelled. Raises MigrationError if retrying cannot help."""
+        """Keep copying until cancelled. Raises MigrationError if retrying cannot help."""
         tasks = [asyncio.create_task(work) for work in (self.leases.run(), self._compact())]
         try:
             while True:
                 try:
                     if self._reading is None:
-                        # Keys must never be copied to a store that anybody can read.
+                        # Keys that are protected by a login must not be copied to an open store.
                         await check_protected(self._leader, self._follower)
                         if not await self._resume():
                             await self._copy()
@@ -133,7 +138,10 @@ class Follower:
                 task.cancel()
 
     def listen(self, revision: int) -> None:
-        """Collect the leader's changes after a revision. Call it before `run` to save time."""
+        """Start to collect the leader's changes after `revision`.
+
+        `run` does this when needed. Calling `listen` in advance lets `run` start faster.
+        """
         self._waiting = ResponseQueue(BYTES_WAITING_MAX)
         self._reading = asyncio.create_task(self._read(self._waiting, revision + 1))
 
@@ -144,7 +152,7 @@ class Follower:
             self._reading = None
 
     def start_at(self, position: Position, written_at: int) -> None:
-        """Follow from a position that was written at this revision of the follower."""
+        """Start from `position`, which was stored at the follower's revision `written_at`."""
         self._cluster = position.cluster
         self._advance(position.revision, written_at)
 
@@ -155,7 +163,7 @@ class Follower:
             await advanced.wait()
 
     async def _compact(self) -> None:
-        """Delete the follower's old history, which nobody reads and which would fill it."""
+        """Compact the follower regularly, so that old revisions don't fill up its storage."""
         while True:
             revision = self.own_revision
             await asyncio.sleep(HISTORY_S)
@@ -183,7 +191,7 @@ class Follower:
         self._advanced = asyncio.Event()
 
     async def _resume(self) -> bool:
-        """Read where to continue. False if all keys have to be compared first."""
+        """Load the stored position. Returns False if all keys have to be compared first."""
         self._cluster = (await header_of(self._leader)).cluster_id
         stored = await self._follower.call("KV.Range", pb.RangeRequest(key=POSITION))
         if not stored.kvs:
@@ -233,7 +241,7 @@ class Follower:
             self.stop_listening()
 
     async def _read(self, waiting: _Changes, start: int) -> None:
-        """Queue the leader's changes, and the error that ended them."""
+        """Put the leader's changes into the queue. If the watch fails, queue the error too."""
         try:
             async with aclosing(self._changes(start)) as changes:
                 async for answer in changes:
@@ -256,13 +264,14 @@ class Follower:
             async for answer in answers:
                 if answer.canceled:
                     raise errors.Compacted(answer.compact_revision)
-                # The confirmation of the watch has the newest revision, but not yet its events.
+                # Skip the "created" response. Its header has the leader's newest revision, although
+                # the events up to that revision are still to come.
                 if not answer.created:
                     yield answer
         raise errors.Indeterminate(f"{self._leader.name} ended the watch")
 
     async def _apply(self, events: Sequence[Event]) -> None:
-        """Write the newest state of each key that changed, and the new position with it."""
+        """Write the newest state of each changed key, together with the new position."""
         newest = {event.kv.key: event for event in events}
         changes = [
             await self._change(event)
@@ -273,7 +282,8 @@ class Follower:
         *parts, last = key_copy.split([*changes, self._position(revision)])
         await asyncio.gather(*(self._write(part) for part in parts))
         own_revision = await self._write(last)
-        # Each of our transactions adds one revision. More means that somebody else has written.
+        # Each of our transactions raises the revision by at most one. A larger increase means that
+        # somebody else has written to the follower.
         if own_revision > self.own_revision + len(parts) + 1:
             raise _ChangedError(f"{self._follower.name} was changed by somebody else")
         self._advance(revision, own_revision)
@@ -288,9 +298,11 @@ class Follower:
         return Position(self._cluster, revision).operation()
 
     async def _write(self, operations: Sequence[pb.RequestOp]) -> int:
-        """Write if nobody else has moved the position. Returns the follower's revision.
+        """Write to the follower, and return its new revision.
 
-        The check also stops our own earlier write, if that arrives late after a timeout.
+        The write fails if the position has changed since we last stored or loaded it. This guards
+        against a second copying process. It also guards against our own old writes, which may still
+        arrive after they have timed out.
         """
         unmoved = pb.Compare(key=POSITION, target=pb.Compare.MOD, mod_revision=self._written_at)
         request = pb.TxnRequest(compare=[unmoved], success=operations)
@@ -307,9 +319,12 @@ async def copy_once(
     report_every_s: float,
     comparing: AbstractContextManager[None],
 ) -> tuple[key_copy.Digest, int]:
-    """Make DWCP equal to etcd. Returns the digest of etcd's keys, and the number of leases.
+    """Copy etcd's keys and leases to DWCP, and then compare the two stores.
 
-    `report` gets the progress of the copy as text. The comparison runs inside `comparing`. Raises
+    `report` is called with progress messages. `comparing` is a context manager that is entered for
+    the duration of the comparison.
+
+    Returns `(digest, lease_count)`, where `digest` is the hash of etcd's keys. Raises
     MigrationError, errors.DWCPError.
     """
     async with open_stores(sides) as (etcd, dwcp):
@@ -324,7 +339,8 @@ async def copy_once(
             await asyncio.wait((following, reaching), return_when=asyncio.FIRST_COMPLETED)
             if following.done():
                 following.result()  # raises the task's error
-            # If no key has changed since an earlier run, new leases may not have been copied yet.
+            # If no key has changed since an earlier run, the wait above ends at once. New leases
+            # may then still be missing.
             await follower.leases.copy_new()
             with comparing:
                 source, target = await asyncio.gather(

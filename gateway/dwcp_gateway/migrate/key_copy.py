@@ -1,6 +1,7 @@
-"""Copies all keys of a migration's source (the leader) to its target (the follower).
+"""Copies all keys from one store to another, for a migration between etcd and DWCP.
 
-A hash of each store's keys then shows whether they are equal. The keys under OWN_KEYS hold the
+The source is called the *leader*, and the target is called the *follower*. After a copy, `digest`
+hashes each store to show whether the two are equal. The keys with the prefix `OWN_KEYS` hold the
 migration's own state, and are neither copied nor hashed.
 
 Only differences are written, so an interrupted copy catches up quickly after a restart.
@@ -24,7 +25,7 @@ from dwcp_gateway.proto import rpc_pb2 as pb
 from dwcp_gateway.proto.kv_pb2 import KeyValue
 
 OPERATIONS_MAX: Final = 120
-"""The maximum per transaction. etcd and DWCP allow 128."""
+"""The maximum number of operations in one of our transactions. etcd and DWCP allow 128."""
 TRANSACTION_BYTES: Final = 1024 * 1024
 """The size limit for one transaction. A larger operation is sent alone."""
 _LENGTHS: Final = struct.Struct(">LLq")
@@ -52,14 +53,16 @@ class CopyProgress:
 async def copy_keys(
     leader: EtcdApi, follower: EtcdApi, leases: LeaseCopier, progress: CopyProgress
 ) -> int:
-    """Make the follower's keys equal to the leader's at one revision, which is returned.
+    """Make the follower's keys match the leader's current revision, and return that revision.
 
-    Raises errors.DWCPError. Its code is OUT_OF_RANGE if the leader has compacted that revision.
+    Raises errors.DWCPError. The error code is OUT_OF_RANGE if the leader compacts that revision
+    during the copy.
     """
     revision = (await header_of(leader)).revision
     begin = FIRST_KEY
     async for page in pages(leader, revision):
-        if not progress.total:  # only the first page counts all keys
+        # Take the total from the first page. On later pages, `count` omits the keys already read.
+        if not progress.total:
             progress.total = page.count
         end = page.kvs[-1].key + b"\0" if page.more else ALL_AFTER
         current = [
@@ -122,7 +125,7 @@ def split(operations: Sequence[pb.RequestOp]) -> Iterator[list[pb.RequestOp]]:
 
 @dataclass(frozen=True, slots=True)
 class Digest:
-    """The keys, values and leases of a store at one revision, as SHA-256."""
+    """A SHA-256 hash of a store's keys, values and lease ids at one revision."""
 
     revision: int
     keys: int
@@ -142,7 +145,7 @@ async def digest(store: EtcdApi, revision: int = 0) -> Digest:
         for kv in page.kvs:
             if not kv.key.startswith(OWN_KEYS):
                 keys += 1
-                # With the lengths, (ab, c) and (a, bc) have different hashes.
+                # Hash the lengths too. Otherwise the pairs (ab, c) and (a, bc) would collide.
                 sha256.update(_LENGTHS.pack(len(kv.key), len(kv.value), kv.lease))
                 sha256.update(kv.key)
                 sha256.update(kv.value)

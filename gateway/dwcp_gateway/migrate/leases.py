@@ -1,12 +1,14 @@
-"""Copies leases during a migration, from the store in use (the leader) to the other (the follower).
+"""Copies leases during a migration between etcd and DWCP.
 
-A lease has the same id in both stores, and only the leader decides when it ends. Leases cannot be
-watched, so this module polls them. It renews the follower's copy so that the copy never expires
-first, which would delete keys that still exist in the leader.
+The store in use is the *leader*, and the other store is the *follower*. Each lease in the leader
+gets a copy with the same id in the follower. Leases cannot be watched, so this module polls them.
 
-When the stores swap roles, each copy has at least the time that the original had left, and usually
-only a few seconds more. A lease that was granted long before it was copied may get its full TTL
-again, as it would after an election in etcd.
+A copy must never expire before its original, because the follower would delete keys that still
+exist in the leader. So this module renews each copy as needed, until the original has ended.
+
+When clients switch to the follower, no lease loses any of its remaining time. Most leases gain a
+few seconds. A lease can gain more if it was already old when it was copied, because a copy starts
+with the full TTL. etcd also resets leases to their full TTL after an election.
 """
 
 from __future__ import annotations
@@ -38,11 +40,14 @@ class _Copy:
     ends_s: float
     check_s: float
     gone_at: int = 0
-    """The leader's revision at which the lease had ended, or 0."""
+    """The leader's revision when we noticed that the original had ended. 0 until then."""
 
 
 class LeaseCopier:
-    """Copies the leader's leases. `reached` says whether the follower has reached a revision."""
+    """Copies the leader's leases to the follower.
+
+    `reached(revision)` returns True if the leader's changes up to that revision have been copied.
+    """
 
     def __init__(self, leader: EtcdApi, follower: EtcdApi, reached: Callable[[int], bool]) -> None:
         self._leader = leader
@@ -55,7 +60,7 @@ class LeaseCopier:
         return len(self._copies)
 
     async def run(self) -> None:
-        """Follow the leader's leases until cancelled."""
+        """Keep the copies up to date until this task is cancelled."""
         while True:
             try:
                 await self.copy_new()
@@ -63,7 +68,8 @@ class LeaseCopier:
                 due = [lease_id for lease_id, copy in self._copies.items() if copy.check_s <= now_s]
                 await self._each(self._check, due)
             except errors.DWCPError:
-                pass  # copying the keys fails too, and reports the problem
+                # The task that copies the keys will hit the same problem, and will report it.
+                pass
             await asyncio.sleep(ROUND_S)
 
     async def copy_new(self) -> None:
@@ -73,11 +79,12 @@ class LeaseCopier:
         await self._each(self.ensure, new)
 
     async def ensure(self, lease_id: int) -> int:
-        """Grant the lease in the follower if needed. Returns its id, or 0 if it has ended."""
+        """Copy a lease if it has no copy yet. Returns the lease id, or 0 if the lease has ended."""
         if lease_id == 0 or lease_id in self._copies:
             return lease_id
         lease = await self._time_to_live(self._leader, lease_id)
-        # This means that the lease is gone. `TTL` cannot tell: it is 0 in the last second, too.
+        # A `grantedTTL` of 0 means that the lease is gone. We cannot use the `TTL` field for this
+        # test, because it is already 0 during the last second of a lease.
         if lease.grantedTTL == 0:
             return 0
         ttl_s = lease.grantedTTL
@@ -98,7 +105,8 @@ class LeaseCopier:
         """Renew a copy if the original was renewed. Revoke it if the original has ended."""
         copy = self._copies[lease_id]
         if copy.gone_at:
-            # Wait until the deletion of its keys has been copied, so that revoking deletes no key.
+            # The leader has deleted the lease's keys. Wait until those deletions have been copied.
+            # If we revoked the copy earlier, the follower would delete the keys out of order.
             if self._reached(copy.gone_at):
                 del self._copies[lease_id]
                 await self._revoke(lease_id)

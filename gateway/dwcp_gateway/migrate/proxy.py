@@ -1,16 +1,19 @@
-"""The proxy of `dwcp migrate`: serves etcd's API in front of etcd and DWCP, and switches over.
+"""The proxy of `dwcp migrate`, which moves running clients from etcd to DWCP.
 
-One store, the leader, executes all writes. The other, the follower, gets them through a watch.
+The proxy serves etcd's API in front of both stores. The stores have two *roles*: the *leader*
+executes all writes, and the *follower* gets a copy of each write through a watch.
 
     etcd leads  -- cut_over -->  DWCP leads  -- finish -->  etcd is no longer updated
                 <-- roll_back --
 
-While etcd leads, clients don't depend on DWCP. While DWCP leads, a write is answered only when etcd
-has it too. So a roll-back loses nothing, even if DWCP has failed. If etcd fails, writes continue
-without it, and a roll-back is refused until etcd has caught up.
+While etcd leads, clients don't depend on DWCP. While DWCP leads, the proxy acknowledges a write
+only after it has been copied to etcd. So a roll-back loses nothing, even if DWCP has failed. If
+etcd fails instead, the proxy stops waiting for the copies. It then refuses a roll-back until etcd
+has caught up.
 
-To swap the roles, writes pause until both stores are equal. Then the new roles are written into
-etcd. That write is the commit point: a restarted proxy continues with the roles that it finds.
+To swap the roles, the proxy pauses writes until both stores are equal. Then it stores the new roles
+in etcd. From that moment the swap is committed, because a restarted proxy reads the roles from
+etcd.
 """
 
 from __future__ import annotations
@@ -40,21 +43,22 @@ from dwcp_gateway.services.methods import WRITES
 from dwcp_gateway.services.pipeline import pipelined
 
 CATCH_UP_S: Final = 10.0
-"""How long the follower may take to catch up before writes pause."""
+"""How long a cut-over or a comparison waits for the follower to catch up. Writes keep running."""
 PAUSE_S: Final = 0.9
-"""If the stores aren't equal after this time, a cut-over is given up."""
+"""A cut-over is aborted if the stores still differ after writes have been paused for this long."""
 ROLL_BACK_S: Final = 2.0
-"""If DWCP doesn't answer within this time, etcd continues without it."""
+"""If DWCP doesn't answer within this time, a roll-back proceeds without DWCP."""
 CATCH_UP_BEFORE_S: Final = 1.0
-"""How long a roll-back waits before it pauses writes."""
+"""How long a roll-back lets etcd catch up before writes are paused."""
 FOLLOW_S: Final = 5.0
-"""If etcd doesn't have a write after this time, it counts as failed."""
+"""If copying a write to etcd takes longer than this, the proxy assumes that etcd has failed."""
 RETRY_S: Final = 0.1
 RESTART_S: Final = 5.0
 UNSEEN_REVISIONS: Final = 100_000
 """How many revisions a roll-back skips if DWCP has failed.
 
-Watches may have shown DWCP's later revisions to clients, and revisions must never go back.
+Through their watches, clients may have seen revisions of DWCP that never reached etcd. Skipping
+ahead keeps those clients from seeing the revision decrease.
 """
 BLOCKING: Final = {"Lock.Lock", "Election.Campaign"}
 """These methods can block as long as another client holds a lock."""
@@ -66,7 +70,7 @@ _log = logging.getLogger(__name__)
 
 
 class Proxy:
-    """The two stores, their roles, and the calls of clients. Use it inside `async with`.
+    """Forwards clients' calls to the leader, and swaps the roles. Use it with `async with`.
 
     `address` is the URL at which clients reach the proxy.
     """
@@ -78,7 +82,7 @@ class Proxy:
         self.follower = Follower(etcd, dwcp)
         self.reads = MovedReads()
         self.pause_s = 0.0
-        """How long writes waited at the last change of the roles."""
+        """How long writes were paused during the last cut-over or roll-back."""
         self.finished = False
         self._etcd = etcd
         self._dwcp = dwcp
@@ -92,10 +96,10 @@ class Proxy:
         self._answered = 0
         """DWCP's highest revision that was acknowledged to a client."""
         self._follower_is_late = False
-        """The follower didn't keep up, so writes don't wait for it."""
+        """True if the follower has fallen behind, so that writes no longer wait for it."""
 
     async def __aenter__(self) -> Self:
-        """Continue in the roles that etcd has recorded. Raises MigrationError, errors.DWCPError."""
+        """Load the roles from etcd, and start copying. Raises MigrationError, errors.DWCPError."""
         stored = await self._etcd.call("KV.Range", pb.RangeRequest(key=LEADER))
         record = LeaderRecord()
         if stored.kvs:
@@ -111,11 +115,11 @@ class Proxy:
 
     @property
     def dwcp_leads(self) -> bool:
-        """True from the cut-over on, unless it was rolled back."""
+        """True if DWCP is the leader."""
         return self.roles.leader is self._dwcp
 
     async def check_leader(self) -> None:
-        """Ask the leading store each second whether it has a leader, until cancelled."""
+        """Check once a second that the leading store has a quorum, until this task is cancelled."""
 
         async def ask() -> None:
             with suppress(errors.DWCPError):
@@ -150,7 +154,8 @@ class Proxy:
                     answer = await _unless_roles_change(roles, moved)
             if answer is None:
                 answer = await roles.leader.call(method, asked, token)
-            if roles is self.roles:  # otherwise the answer may be stale: ask the new leader
+            # If the roles have changed meanwhile, the answer may be stale. Then ask the new leader.
+            if roles is self.roles:
                 break
         if method == "Cluster.MemberList":
             # Advertise only the proxy. Otherwise clients that discover endpoints would bypass it.
@@ -172,7 +177,8 @@ class Proxy:
                 answer = await first(self.roles.leader, "Lease.LeaseKeepAlive", request, token)
             return self.roles.revisions.for_client(answer)
 
-        return pipelined(requests, renew, Rights())  # only the stores know the callers' names
+        # The proxy doesn't know who a caller is, so it leaves permission checks to the stores.
+        return pipelined(requests, renew, Rights())
 
     def watch(
         self, requests: AsyncIterator[pb.WatchRequest], token: str = ""
@@ -183,7 +189,7 @@ class Proxy:
     async def stream(
         self, method: str, requests: AsyncIterator[Message], token: str = ""
     ) -> AsyncGenerator[Message, None]:
-        """Any other method that streams. It ends when the roles change."""
+        """Forward any other streaming call. The stream ends when the roles change."""
         roles = self.roles
         async with aclosing(roles.leader.stream(method, requests, token)) as answers:
             while (answer := await _unless_roles_change(roles, _next(answers))) is not None:
@@ -209,7 +215,7 @@ class Proxy:
         return roles.revisions.for_client(answer)
 
     async def _wait_for_etcd(self, follower: Follower, answer: Any) -> None:
-        """Wait until etcd has what DWCP has answered, unless etcd has failed."""
+        """Wait until a write has been copied from DWCP to etcd. Don't wait if etcd has failed."""
         revision = answer.header.revision
         if self._follower_is_late and follower.revision < revision:
             return
@@ -228,7 +234,10 @@ class Proxy:
     # --- changes of the roles --------------------------------------------------------------------
 
     async def cut_over(self) -> None:
-        """Let DWCP lead. Raises MigrationError or errors.DWCPError; then etcd still leads."""
+        """Make DWCP the leader.
+
+        Raises MigrationError or errors.DWCPError. After an error, etcd is still the leader.
+        """
         async with self._changing:
             if self.dwcp_leads:
                 return
@@ -259,13 +268,17 @@ class Proxy:
                     follower.stop_listening()
 
     async def _cut_over(self, last: int, cluster: int, follower: Follower) -> None:
-        """Record that DWCP leads, and switch. `last` is etcd's revision, `cluster` is DWCP's id."""
+        """Record that DWCP leads, and swap the roles.
+
+        `last` is etcd's last copied revision, and `cluster` is DWCP's cluster id.
+        """
         floor = self.follower.own_revision
         revisions = self.roles.revisions
         record = LeaderRecord("DWCP", revisions.offset + last, floor)
         position = Position(cluster, floor)
         recorded = await self._record(record, position)
-        # Any other write to etcd since the stores were equal would be missing in DWCP.
+        # We expect our write to get the next revision. Otherwise somebody else has just written to
+        # etcd, and DWCP may lack that change.
         if recorded != last + 1:
             old = LeaderRecord("etcd", revisions.offset, revisions.floor)
             await self._record(old, Position(0))
@@ -277,9 +290,9 @@ class Proxy:
         await self._change(record, last, follower=follower)
 
     async def roll_back(self) -> None:
-        """Let etcd lead again, without DWCP's help if it has failed.
+        """Make etcd the leader again. This works even if DWCP has failed.
 
-        Raises MigrationError if that would lose a write. Then nothing has changed.
+        Raises MigrationError if an acknowledged write would be lost. DWCP then stays the leader.
         """
         self.reads.percent = 0
         async with self._changing:
@@ -308,7 +321,10 @@ class Proxy:
                 await self._roll_back(last)
 
     async def _roll_back(self, last: int) -> None:
-        """Record that etcd leads, and switch. `last` is DWCP's revision, or 0 if it has failed."""
+        """Record that etcd leads, and swap the roles.
+
+        `last` is DWCP's last revision, or 0 if DWCP has failed.
+        """
         highest_known = max(self.follower.revision, self._answered)
         seen = last or highest_known + UNSEEN_REVISIONS
         offset = self.roles.revisions.offset + seen
@@ -316,8 +332,9 @@ class Proxy:
         await self._stop_following()
         recorded = 0
         record = LeaderRecord()
-        # The record must contain the revision of its own write. A late write of the stopped
-        # follower can take that revision, so repeat until they match.
+        # `record.floor` must be the revision at which the record is written, so we predict that
+        # revision. The prediction is wrong if a delayed write from the copying task reaches etcd
+        # first. In that case, try again.
         while recorded != record.floor or not recorded:
             header = await _until_answered(header_of, self._etcd)
             record = LeaderRecord("etcd", offset, header.revision + 1)
@@ -368,7 +385,7 @@ class Proxy:
         return last
 
     async def _record(self, record: LeaderRecord, position: Position) -> int:
-        """Write the roles into etcd, however long it takes. Returns the revision."""
+        """Store the roles in etcd, retrying until it answers. Returns the write's revision."""
         write = pb.TxnRequest(
             success=[key_copy.put(LEADER, msgspec.json.encode(record)), position.operation()]
         )
@@ -397,7 +414,10 @@ class Proxy:
         position: Position | None = None,
         follower: Follower | None = None,
     ) -> None:
-        """Start these roles. `position` is where the new follower equals the leader, if known."""
+        """Put the roles in `record` into effect, and start copying to the new follower.
+
+        `position` is optional. It names a revision of the leader that the follower already has.
+        """
         stores = (self._dwcp, self._etcd) if record.leader == "DWCP" else (self._etcd, self._dwcp)
         self.roles = Roles(*stores, Revisions(record.offset, record.floor))
         self.reads.percent = 0
@@ -429,10 +449,11 @@ class Proxy:
 
 
 async def _compact(store: EtcdApi, revision: int) -> pb.ResponseHeader:
-    """Compact the future leader, and return its newest header.
+    """Compact the store that is about to become the leader, and return its newest header.
 
-    Its history has other revision numbers than clients have seen. After the compaction, a request
-    for an old revision fails instead of returning wrong data (see revisions.py).
+    This store's old revisions are numbered differently from the revisions that clients have seen.
+    After the compaction, a request for an old revision fails instead of returning wrong data (see
+    revisions.py).
     """
     request = pb.CompactionRequest(revision=revision)
     try:
@@ -462,7 +483,7 @@ async def _next(answers: AsyncIterator[_T]) -> _T | None:
 
 
 async def _unless_roles_change(roles: Roles, work: Coroutine[Any, Any, _T]) -> _T:
-    """Return the work's result, unless the roles change first. Raises errors.Indeterminate."""
+    """Run `work` and return its result. Raises errors.Indeterminate if the roles change first."""
     task = asyncio.create_task(work)
     moved = asyncio.create_task(roles.moved.wait())
     try:

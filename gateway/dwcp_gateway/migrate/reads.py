@@ -1,10 +1,14 @@
 """Sends a share of the reads to DWCP during a migration, while etcd still executes all writes.
 
-At this stage etcd is the leader, and DWCP is the follower that holds a copy. Clients use etcd's
-revisions in their transactions, so a read takes the keys and revisions from etcd, and only the
-values from DWCP. If DWCP is late or has different keys, etcd answers alone.
+This lets an administrator try DWCP with real traffic before switching to it. At this stage etcd is
+called the *leader*, and DWCP is the *follower*, which holds a copy of the keys.
 
-Such a read is never stale: it first asks for etcd's newest revision, and waits until DWCP has it.
+DWCP numbers its revisions differently, but clients need etcd's revisions for their transactions. So
+each of these reads takes the keys and revisions from etcd, and only the values from DWCP. If DWCP
+lags behind or has different keys, the whole answer comes from etcd.
+
+These reads are never stale. Each one first gets etcd's newest revision, and then waits until that
+revision has been copied to DWCP.
 """
 
 from __future__ import annotations
@@ -51,7 +55,10 @@ class MovedReads:
     async def read(
         self, roles: Roles, follower: Follower, request: pb.RangeRequest, token: str
     ) -> pb.RangeResponse | None:
-        """The answer, or None if etcd has to answer. Raises errors.DWCPError, as etcd does."""
+        """Read the values from DWCP. Returns None if the read must go to etcd instead.
+
+        Errors from etcd are raised as errors.DWCPError.
+        """
         try:
             async with asyncio.timeout(WAIT_S):
                 await follower.reached(await self._newest(roles.leader))
@@ -81,12 +88,14 @@ class MovedReads:
             return None
         for kv, other in zip(answer.kvs, copied.kvs, strict=True):
             kv.value = other.value
-        answer.header.revision = revision  # a watch that starts here must not miss anything
+        # Report the revision that we have read, even if etcd has moved on. A client may start a
+        # watch from this revision, and must not miss any event.
+        answer.header.revision = revision
         self.moved += 1
         return answer  # type: ignore[no-any-return]
 
     async def _newest(self, leader: EtcdApi) -> int:
-        """The leader's revision now. Reads that begin at the same time share one request."""
+        """Return etcd's current revision. Reads that begin at the same time share one request."""
         if self._next is None:
             self._next = asyncio.create_task(self._ask(leader, self._last))
         return await asyncio.shield(self._next)
@@ -94,7 +103,8 @@ class MovedReads:
     async def _ask(self, leader: EtcdApi, before: asyncio.Task[int] | None) -> int:
         if before is not None:
             await asyncio.wait([before])
-        # From here on, new reads need a new request: this one's answer could be too old for them.
+        # We are about to send the request. Reads that begin later need a new request, because
+        # etcd may have reached a higher revision by then.
         self._last = self._next
         self._next = None
         header = await header_of(leader)
@@ -102,7 +112,11 @@ class MovedReads:
 
 
 def _is_plain(request: pb.RangeRequest) -> bool:
-    """True for a read of the newest values in key order, unless it spans the migration's state."""
+    """True for a simple read: the newest values, sorted by key, without filters.
+
+    The range must not include `OWN_KEYS`, where the migration keeps its state. Those keys differ
+    between the stores.
+    """
     ends_after_own_keys = request.range_end == ALL_AFTER or request.range_end > OWN_KEYS
     spans_own_keys = request.key <= OWN_KEYS and ends_after_own_keys
     return not (

@@ -1,18 +1,22 @@
-"""Translates revisions after a migration has moved clients to another store, the new leader.
+"""Translates revisions after a migration has switched clients between etcd and DWCP.
 
-Each store counts its own revisions. But clients must never see the revision go back, and an old
-revision must never match a key that has changed since. Two numbers are fixed at the change:
+The store that serves the clients is called the *leader*. Each store numbers its revisions
+independently, but clients must never see the revision decrease. Also, a revision from the old
+leader must never be mistaken for a revision of the new leader. So two numbers are recorded at the
+switch:
 
 - `offset` is the last revision that clients have seen. It is added to the new leader's revisions.
-- `floor` is the new leader's own revision. Its older history is compacted.
+- `floor` is the new leader's own revision at the switch. Earlier revisions are compacted.
 
-For example, if etcd is at 500 and DWCP at 40, clients see DWCP's next write as revision 541.
+For example, if etcd is at revision 500 and DWCP is at 40, then `offset` is 500 and `floor` is 40.
+DWCP's next write gets revision 41, which clients see as 541.
 
-To a client it looks as if the store had been compacted at the moment of the change. etcd does the
-same when it restores a snapshot with --bump-revision and --mark-compacted:
+To a client, the store looks as if it had been compacted at the switch:
 
-- a watch or a range from an old revision ends with etcd's "required revision has been compacted"
-- a comparison with an old revision finds that the key has changed
+- A watch or a read at an old revision fails with "required revision has been compacted".
+- A transaction that compares a key with an old revision finds that the key has changed.
+
+etcd behaves similarly after a snapshot is restored with `--bump-revision` and `--mark-compacted`.
 """
 
 from __future__ import annotations
@@ -40,23 +44,23 @@ _FIELDS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Revisions:
-    """Translates between the revisions that clients see and the leader's own."""
+    """Translates between the clients' revision numbers and the leader's revision numbers."""
 
     offset: int = 0
     floor: int = 0
 
     def for_client(self, answer: Any) -> Any:
-        """The answer, with the revisions that clients see."""
+        """Translate the revisions in an answer for the client. The answer is changed in place."""
         if self.offset:
             _add(answer, self.offset)
         return answer
 
     def start(self, revision: int) -> int:
-        """The leader's revision at which a client's watch starts."""
+        """Translate the start revision of a client's watch for the leader."""
         return self.state(revision - 1) + 1 if revision > 0 else revision
 
     def state(self, revision: int) -> int:
-        """The leader's revision that has the same state as a client's revision."""
+        """Translate a client's revision into the leader's number for the same state of the keys."""
         if revision <= 0 or not self.offset:
             return revision
         if revision == self.offset:
@@ -66,7 +70,7 @@ class Revisions:
         return revision - self.offset
 
     def for_leader(self, request: Message) -> Message:
-        """The request, with the leader's revisions. Raises errors.Refused."""
+        """Translate the revisions in a request for the leader. Raises errors.Refused."""
         if not self.offset:
             return request
         original = request
@@ -90,7 +94,9 @@ class Revisions:
         for name in ("max_mod_revision", "max_create_revision"):
             asked = getattr(request, name)
             if 0 < asked <= self.offset:
-                # Lock waiters use this to find older waiters. An empty answer would be wrong.
+                # All keys now look newer than this revision, so the answer would be empty. But a
+                # client that waits for a lock uses this filter to find the waiters ahead of it. An
+                # empty answer would make that client think that it holds the lock.
                 raise errors.Refused(Code.OUT_OF_RANGE, COMPACTED)
             setattr(request, name, max(asked - self.offset, 0))
 
@@ -113,8 +119,8 @@ class Revisions:
             return asked
         if asked > self.offset:
             return asked - self.offset
-        # The revision is from before the change, so every existing key must count as newer. In the
-        # leader, a missing key has revision 0, and an existing key has at least 2.
+        # The revision is from before the switch, so every existing key must count as newer. In the
+        # leader, a missing key has revision 0, and an existing key has revision 2 or higher.
         if result == pb.Compare.LESS:
             return 1  # true only if the key doesn't exist
         if result == pb.Compare.GREATER:

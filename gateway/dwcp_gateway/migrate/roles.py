@@ -1,7 +1,8 @@
-"""Records which store of a migration executes writes (the leader), and which holds a copy.
+"""Records the roles of the two stores during a migration from etcd to DWCP.
 
-The record is kept in etcd, under the key LEADER, because a roll-back must work even if DWCP has
-failed. If the key is missing, etcd leads, and the roles have never changed.
+The *leader* executes all writes, and the *follower* holds a copy. The roles are stored in etcd,
+under the key `LEADER`, because switching back to etcd must work even if DWCP has failed. If the key
+is missing, the roles have never changed, so etcd is the leader.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ Name = Literal["etcd", "DWCP"]
 class LeaderRecord(msgspec.Struct, frozen=True):
     """The value of the key LEADER.
 
-    `offset` and `floor` translate the leader's revisions for clients (see `Revisions`). Once the
-    migration is `finished`, writes are no longer copied to etcd.
+    The stores number their revisions differently. `Revisions` uses `offset` and `floor` to hide
+    that difference from clients. If `finished` is true, writes are no longer copied to etcd.
     """
 
     leader: Name = "etcd"
@@ -40,10 +41,10 @@ class Roles:
     follower: EtcdApi
     revisions: Revisions
     moved: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when the roles have changed, and `next` has replaced this object."""
+    """This event is set when the roles change. The new roles are then in `next`."""
     last: int = 0
-    """The leader's last revision in this role; 0 if unknown after a failure."""
+    """The last revision of `leader` before the roles changed, or 0 if that revision is unknown."""
     next: Roles | None = None
-    """The next roles, once these have changed."""
+    """The object that has replaced this one, or None while these roles are current."""
     abandoned: bool = False
-    """The leader has failed, and its late answers are ignored."""
+    """True if `leader` was replaced after it failed. Its late answers to writes are ignored."""

@@ -1,14 +1,17 @@
-"""Runs the proxy of `dwcp migrate`, which stands between clients and the stores etcd and DWCP.
+"""Runs the proxy of `dwcp migrate`, which moves running clients from etcd to DWCP.
 
-One port serves etcd's API. It reuses the gateway's servers, with handlers that call the proxy.
-A second port lets the commands of `dwcp migrate` control the migration:
+The proxy sends writes to one store, the *leader*, and copies them to the other store. A *cut-over*
+makes DWCP the leader, and a *roll-back* makes etcd the leader again.
+
+The proxy has two ports. The first serves etcd's API to clients, and reuses the gRPC and JSON
+servers of DWCP's gateway. The second is the control port for the `dwcp migrate` commands:
 
     GET  /status
     POST /reads?percent=N   let DWCP answer a part of the reads
     POST /compare           compare all keys of both stores by hash
     POST /cut-over, /roll-back, /finish
 
-A refused step is answered with 409 and the reason.
+If the proxy refuses a command, it answers with HTTP status 409 and the reason.
 """
 
 from __future__ import annotations
@@ -44,7 +47,7 @@ STATUS_S: Final = 1.0
 
 
 class _Clients(Backends):
-    """Admits every caller with its token. The stores check the token."""
+    """Admits every caller. The proxy forwards the caller's token, and the stores check it."""
 
     def __init__(self, proxy: Proxy) -> None:
         self._proxy = proxy
@@ -60,7 +63,7 @@ class _Clients(Backends):
         return Checked()
 
     async def choose(self, method: str, caller: Caller) -> Any:  # noqa: ARG002 all methods are alike
-        """Return the caller, which takes the place of a gateway's Backend."""
+        """Return `caller`. The proxy's handlers take a `Caller` instead of a `Backend`."""
         return caller
 
 
@@ -104,13 +107,16 @@ def servers(proxy: Proxy) -> tuple[web.AppRunner, RpcServer]:
 class MigrationStatus(msgspec.Struct, frozen=True):
     """The status of a migration.
 
-    leader: the store that answers writes, `etcd` or `DWCP`
-    following: the other store has all keys, and gets changes as they happen
-    lag: the number of revisions that the other store doesn't have yet
-    progress: how far the first copy of all keys has come
-    problem: why copying has stopped, or that the leader doesn't answer
-    reads_*: the share of reads that DWCP answers before it leads, and how they ended
-    pause_ms: how long writes waited at the last cut-over or roll-back
+    - `leader`: the store that executes writes, either `etcd` or `DWCP`
+    - `following`: true if the other store has all keys, and gets changes as they happen
+    - `lag`: the number of revisions that the other store doesn't have yet
+    - `progress`: the progress of the initial copy of all keys
+    - `problem`: an error message if copying has stopped or the leader doesn't answer
+    - `reads_percent`: the share of reads that go to DWCP while etcd is still the leader
+    - `reads_moved`: how many of those reads DWCP has answered
+    - `reads_late`: how many fell back to etcd because DWCP lagged or failed
+    - `reads_different`: how many fell back to etcd because DWCP had different keys
+    - `pause_ms`: how long writes were paused during the last cut-over or roll-back
     """
 
     leader: str
@@ -191,8 +197,9 @@ def _control_runner(proxy: Proxy) -> web.AppRunner:
 
 
 async def _control(proxy: Proxy, request: web.Request) -> web.Response:
-    """Answer in JSON, with 409 if the step is refused."""
-    # The control port has no login, so any web page could reach it through a local browser.
+    """Handle a request to the control port. The status is 409 if the command is refused."""
+    # Refuse requests from browsers. The control port has no login, so any web page could otherwise
+    # control the migration through a browser on this machine.
     if "Origin" in request.headers:
         raise web.HTTPForbidden(text="web pages can't control a migration")
     try:

@@ -1,7 +1,10 @@
-"""Gives a migration one interface, `EtcdApi`, to both of its stores: etcd and DWCP.
+"""Defines `EtcdApi`, the interface through which a migration talks to both etcd and DWCP.
+
+With one interface, the same code can copy keys in either direction. The migration's proxy also uses
+the interface to forward the calls of etcd's clients.
 
 `RemoteStore` calls etcd or a DWCP gateway over gRPC. `LocalStore` runs the gateway's handlers in
-this process. The helpers at the end work with both.
+this process. The helper functions at the end of this module work with either class.
 """
 
 from __future__ import annotations
@@ -26,17 +29,20 @@ from dwcp_gateway.services.methods import STREAMS, UNARY
 
 FIRST_KEY: Final = b"\0"
 ALL_AFTER: Final = b"\0"
-"""As `range_end`: all keys from `key` on."""
+"""This `range_end` means that the range has no upper bound."""
 OWN_KEYS: Final = b"dwcp-migrate/"
-"""Keys in which a migration keeps its state. They are never copied."""
+"""The prefix of the keys that hold the migration's own state. These keys are never copied."""
 TIMEOUT_MS: Final = 7000
 PAGE_KEYS: Final = 1000
 PROGRESS_NOTIFY_MS: Final = 2000
-"""How often an idle watch reports the revision. A compaction can add a revision without events."""
+"""How often an idle watch on DWCP reports the current revision.
+
+The migration needs these reports, because a compaction can raise the revision without any event.
+"""
 PAGE_BYTES: Final = 4 * 1024 * 1024
 
 OBJECT_BYTES: Final = 16 * 1024
-"""Each queued item counts as at least this large, which also limits the number of items."""
+"""The minimum size that `ResponseQueue` counts for an item. This limits the number of items."""
 
 _Item = TypeVar("_Item")
 
@@ -50,10 +56,14 @@ class BadTlsFilesError(Exception):
 
 
 class EtcdApi(Protocol):
-    """Answers etcd's methods, named Service.Method. Both functions raise errors.DWCPError.
+    """A store that answers etcd's methods, such as `KV.Put`. Failed calls raise errors.DWCPError.
 
-    `token` is the token of the proxy's caller, or "" if it has none. The migration's own calls pass
-    None. With `limited=False`, a call has no timeout.
+    `token` says who makes a call:
+
+    - If the proxy forwards the call, `token` is the caller's token, or "" for an anonymous caller.
+    - If the migration itself makes the call, `token` is None.
+
+    With `limited=False`, a call has no timeout.
     """
 
     name: str
@@ -66,14 +76,17 @@ class EtcdApi(Protocol):
     def stream(
         self, method: str, requests: AsyncIterator[Message], token: str | None = None
     ) -> AsyncGenerator[Any, None]:
-        """The answers of a method that streams."""
+        """Call a streaming method, and yield its answers."""
 
 
 class RemoteStore:
-    """A store that is reached over gRPC. The migration logs in as `user`: (name, password).
+    """A store that is reached over gRPC.
 
-    With `has_certificate`, a call without a token would have the rights of the certificate's user.
-    So a caller without a token gets an invalid one.
+    `user` is the name and password with which the migration logs in.
+
+    `has_certificate` says that the connection uses a TLS client certificate. The store would give
+    that certificate's rights to any call without a token. Anonymous callers of the proxy must not
+    get those rights, so we forward their calls with a deliberately invalid token.
     """
 
     def __init__(
@@ -133,7 +146,7 @@ class RemoteStore:
 
 
 class LocalStore:
-    """A DWCP cluster, through a client in this process."""
+    """A DWCP cluster that this process reaches directly, with DWCP's client library."""
 
     def __init__(self, backends: Backends) -> None:
         self.name = "DWCP"
@@ -142,7 +155,7 @@ class LocalStore:
     async def call(
         self, method: str, request: Message, token: str | None = None, *, limited: bool = True
     ) -> Any:
-        """See EtcdApi. The client has its own time limit."""
+        """See EtcdApi. `limited` is ignored, because the client library has its own timeout."""
         del limited
         handler, _ = UNARY[method]
         backend = await self._backend(method, token)
@@ -189,12 +202,12 @@ async def open_stores(sides: Sides) -> AsyncIterator[tuple[EtcdApi, EtcdApi]]:
 
 
 async def single_request(request: Message) -> AsyncGenerator[Message, None]:
-    """A stream of requests that contains only this one."""
+    """Turn one request into a stream of requests."""
     yield request
 
 
 async def first(store: EtcdApi, method: str, request: Message, token: str | None = None) -> Any:
-    """The first answer of a method that streams. Raises errors.DWCPError."""
+    """Call a streaming method, and return its first answer. Raises errors.DWCPError."""
     async with aclosing(store.stream(method, single_request(request), token)) as answers:
         async for answer in answers:
             return answer
@@ -211,7 +224,10 @@ async def header_of(store: EtcdApi) -> pb.ResponseHeader:
 async def pages(
     store: EtcdApi, revision: int = 0, key: bytes = FIRST_KEY, end: bytes = ALL_AFTER
 ) -> AsyncGenerator[pb.RangeResponse, None]:
-    """Yield an interval's keys in pages, at one revision. A page's `count` includes later pages."""
+    """Yield the keys of a range in pages, all at the same revision.
+
+    A page's `count` is the number of keys in that page and in all later pages.
+    """
     limit = PAGE_KEYS
     while True:
         page = await store.call(
@@ -228,7 +244,10 @@ async def pages(
 
 
 class ResponseQueue(Generic[_Item]):
-    """A queue that is full when its items reach `bytes_max`. Queued items must not be changed."""
+    """A queue that is full when the total size of its items reaches `bytes_max`.
+
+    Don't change an item while it is queued, because `get` measures its size again.
+    """
 
     def __init__(self, bytes_max: int) -> None:
         self._items = asyncio.Queue[_Item]()
@@ -253,5 +272,5 @@ class ResponseQueue(Generic[_Item]):
 
 
 def size_bytes(item: object) -> int:
-    """How much an item counts against a limit."""
+    """Return an item's encoded size, but at least `OBJECT_BYTES`."""
     return max(item.ByteSize() if isinstance(item, Message) else 0, OBJECT_BYTES)

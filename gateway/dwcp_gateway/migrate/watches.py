@@ -1,11 +1,12 @@
 """Keeps clients' watches running when a migration's proxy switches between etcd and DWCP.
 
-The proxy relays each watch stream to the leader, which is the store that executes writes. When the
-leader changes, the old leader first delivers all events up to the change. Then each watch is
-created again in the new leader. Clients notice only a jump in revisions, with two exceptions:
+The proxy relays each watch stream to the *leader*, which is the store that executes writes. When
+the stores swap roles, the old leader first delivers all events up to the swap. Then the proxy
+creates each watch again in the new leader. Usually clients notice only a jump in the revisions.
+There are two exceptions:
 
-- If the old leader fails to deliver everything, the watches are cancelled as compacted.
-- A client that has logged in has to connect again, because only the old leader knows its token.
+- If the old leader fails to deliver all events, the watches end with etcd's "compacted" error.
+- A client that has logged in must reconnect, because its token is valid only in the old leader.
 """
 
 from __future__ import annotations
@@ -49,7 +50,11 @@ async def watch(
 
 
 class _Relay:
-    """Relays one client's stream. It stores requests with the client's revisions, untranslated."""
+    """Relays one client's watch stream to the current leader.
+
+    Clients and stores number revisions differently. The relay keeps each create request with the
+    client's numbers, so that it can translate the request again for the next leader.
+    """
 
     def __init__(self, roles: Roles, token: str) -> None:
         self._roles = roles
@@ -62,15 +67,16 @@ class _Relay:
         self._requests: asyncio.Queue[pb.WatchRequest] = asyncio.Queue()
         self._answers: _Answers = ResponseQueue(BYTES_WAITING_MAX)
         self._complete = True
-        """The old leader has delivered everything."""
+        """False if the old leader has failed to deliver all its events."""
         self._progressed = asyncio.Event()
-        """Set when the leader has taken or answered a request."""
+        """Set whenever a request is sent to the leader, or the leader answers a create request."""
 
     async def read(self, requests: AsyncIterator[pb.WatchRequest]) -> None:
-        """Handle the client's requests. During a role change, they wait for the new leader."""
+        """Forward the client's requests. During a swap, new watches wait for the new leader."""
         try:
             async for request in requests:
-                while self._is_full():  # flow control then stops the client
+                # While we don't read, flow control keeps the client from sending too much.
+                while self._is_full():
                     self._progressed.clear()
                     await self._progressed.wait()
                 if request.HasField("create_request"):
@@ -86,7 +92,7 @@ class _Relay:
             await self._answers.put(error)
 
     async def answers(self) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Yield the leader's answers. After a change of roles, end with its last event."""
+        """Yield the leader's answers. After a swap, stop at the old leader's last event."""
         tasks = [asyncio.create_task(work) for work in (self._pump(), self._drain())]
         try:
             while (answer := await self._answers.get()) is not None:
@@ -105,7 +111,7 @@ class _Relay:
             await asyncio.wait(tasks)
 
     async def move(self) -> AsyncGenerator[pb.WatchResponse, None]:
-        """Create the watches again in the next leader, or cancel them if something is missing."""
+        """Create the watches again in the new leader. Cancel the watches if events were lost."""
         roles = self._roles.next
         assert roles is not None, "the roles have moved"
         self._roles = roles
@@ -115,11 +121,13 @@ class _Relay:
         self._answers = ResponseQueue(BYTES_WAITING_MAX)
         first = roles.revisions.floor + 1
         if complete and self._token:
-            # The new leader doesn't know the token. The client logs in, and continues from here.
+            # The new leader doesn't know the token, so the stream ends below. First tell the client
+            # the revision from which it can resume after it has logged in again.
             header = pb.ResponseHeader(revision=roles.revisions.offset + roles.revisions.floor)
             yield pb.WatchResponse(header=header, watch_id=EVERY_WATCH)
         elif complete:
-            # The id 0 lets the server choose. That watch goes first, so that it gets 0 again.
+            # We cannot ask for the watch id 0, because 0 means "choose an id for me". But a store
+            # starts its ids at 0, so watch 0 keeps its id if we create it first.
             for number, create in sorted(self._watches.items()):
                 again = pb.WatchCreateRequest()
                 again.CopyFrom(create)
@@ -145,7 +153,7 @@ class _Relay:
         self._progressed.set()
 
     def _is_full(self) -> bool:
-        """True while the leader hasn't taken all requests, or too many lack an answer."""
+        """True if a request is still unsent, or if too many new watches await confirmation."""
         return (
             not self._requests.empty()
             or sum(map(size_bytes, self._unanswered)) >= BYTES_WAITING_MAX
@@ -166,7 +174,7 @@ class _Relay:
         self._requests.put_nowait(request)
 
     async def _pump(self) -> None:
-        """Queue the leader's answers, and the error that ended them."""
+        """Put the leader's answers into the queue. When the stream ends, queue an error."""
         answers = self._answers
         token = self._token
         try:
@@ -179,7 +187,7 @@ class _Relay:
             await answers.put(error)
 
     async def _drain(self) -> None:
-        """After a change of roles, keep asking the old leader how far its watches have come."""
+        """After a swap, send progress requests to learn when the old leader has sent all events."""
         await self._roles.moved.wait()
         with suppress(TimeoutError):
             async with asyncio.timeout(DRAIN_S if self._roles.last else 0):
@@ -191,7 +199,7 @@ class _Relay:
         await self._answers.put(None)
 
     def _is_last(self, answer: pb.WatchResponse) -> bool:
-        """True for the progress report that shows that the old leader has delivered everything."""
+        """True if `answer` is a progress report that covers the old leader's last revision."""
         return (
             self._roles.moved.is_set()
             and answer.watch_id == EVERY_WATCH
@@ -220,7 +228,8 @@ class _Relay:
                 return None
             self._progress_asked = False
         if self._roles.moved.is_set() and answer.header.revision > self._roles.last:
-            # Later events are only copies of the new leader's writes, which it delivers itself.
+            # Drop the old leader's events from after the swap. They are copies of the new leader's
+            # writes, and the client will get those from the new leader.
             old = [event for event in answer.events if event.kv.mod_revision <= self._roles.last]
             if not old and not answer.created and not answer.canceled:
                 return None
