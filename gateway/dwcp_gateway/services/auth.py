@@ -1,4 +1,11 @@
-"""etcd's Auth service. All gateways of a cluster share users, roles and the enabled flag."""
+"""The gateway's handlers for etcd's Auth service.
+
+They read and change the *accounts*: the users, the roles, and the flag that enables authentication.
+The accounts are stored in the cluster, so all gateways share them.
+
+Users can also come from a gateway's *user file*. Instead of roles, that file gives each user a
+*client*: an identity whose rights are enforced by the cluster's replicas.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +39,12 @@ async def _change(backend: Backend, change: Change) -> int:
     """Apply a change to the newest accounts, if the caller is still root. Returns the revision."""
 
     def checked(newest: Accounts) -> Accounts:
-        # The call was admitted with accounts that may be old by now. Without this check, a former
-        # root could make itself root again.
+        # The first permission check used accounts that may be outdated by now. Without this second
+        # check, a user who has just lost the root role could take that role back.
         user = backend.rights.user()
         if user is None or newest.is_root(user):
             return change(newest)
-        # A user from a user file has no roles. The replicas check that its client may write.
+        # A user from a user file has no roles. The replicas check the rights of the user's client.
         client = backend.rights.client_name
         if not client or newest.client_of(user) != client:
             deny()
@@ -49,7 +56,10 @@ async def _change(backend: Backend, change: Change) -> int:
 def _changing(
     answer: Callable[..., Message], change: Callable[..., Accounts], *fields: str
 ) -> Callable[[Backend, Message], Awaitable[Message]]:
-    """Create a handler that calls `change` with the accounts and these fields of its request."""
+    """Create a handler that calls `change(accounts, *values)`.
+
+    The values come from the request. `fields` lists their field names.
+    """
 
     async def handle(backend: Backend, request: Message) -> Message:
         values = [getattr(request, name) for name in fields]
@@ -86,16 +96,17 @@ async def status(backend: Backend, _request: pb.AuthStatusRequest) -> pb.AuthSta
 async def authenticate(
     backend: Backend, request: pb.AuthenticateRequest
 ) -> pb.AuthenticateResponse:
-    """Auth.Authenticate: a token for a name and its password."""
-    # A gateway that has lost the cluster has an outdated cluster time, which jumps forward when it
-    # reconnects. A longer lifetime keeps the token from expiring in that jump.
+    """Auth.Authenticate: checks a user's password, and returns a token."""
+    # Tokens expire by the cluster's clock. While the gateway is cut off from the cluster, its copy
+    # of that clock falls behind. The copy jumps forward when the gateway reconnects. A longer
+    # lifetime keeps the token from expiring in that jump.
     lifetime_s = SESSION_S if backend.presence.is_lost else TOKEN_S
     token = await log_in(backend, request.name, request.password, lifetime_s)
     return pb.AuthenticateResponse(header=backend.header(backend.newest), token=token)
 
 
 async def log_in(backend: Backend, name: str, password: str, lifetime_s: int) -> str:
-    """Return a token that expires after `lifetime_s`, unless it is used. Raises DWCPError."""
+    """Return a token that is valid for `lifetime_s`. Each use renews it. Raises DWCPError."""
     address = backend.rights.caller.address
     if backend.accounts is None:
         refuse(NOT_ENABLED)
@@ -127,7 +138,7 @@ async def user_get(backend: Backend, request: pb.AuthUserGetRequest) -> pb.AuthU
 async def user_list(backend: Backend, _request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
     """Auth.UserList."""
     users = (await _store(backend).read()).users
-    # The `*` line of a user file is not a user.
+    # In a user file, the name `*` stands for "everybody else". It is not a real user.
     names = sorted(name for name, user in users.items() if name != ANYBODY or not user.client)
     return pb.AuthUserListResponse(header=backend.header(backend.newest), users=names)
 
@@ -136,7 +147,7 @@ async def user_password(
     backend: Backend, request: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
     """Auth.UserChangePassword."""
-    # As in etcd, an empty password removes the old one, and does not let anyone log in.
+    # As in etcd, an empty password disables this user's login by password.
     is_given = request.password or request.hashedPassword
     password = await _hash(backend, request.password, request.hashedPassword) if is_given else ""
     revision = await _change(
@@ -146,7 +157,7 @@ async def user_password(
 
 
 async def _hash(backend: Backend, password: str, hashed: str) -> str:
-    """The hash to store. As in etcd, a password takes precedence over a bcrypt hash."""
+    """Return the hash to store. As in etcd, `hashed` is ignored if `password` is given."""
     if hashed and not password:
         raise Unsupported("hashed passwords aren't supported: send the password")
     return await _store(backend).tokens.hash(password)

@@ -1,4 +1,4 @@
-"""Writes a bbolt database, etcd's storage format, from sorted key-value pairs.
+"""Writes sorted key-value pairs to a bbolt database. bbolt is etcd's storage format.
 
 The gateway needs this for snapshots that etcd can restore. The file consists of 4096-byte pages:
 
@@ -28,7 +28,7 @@ _META: Final = 0x04
 _FREE_LIST: Final = 0x10
 
 _BUCKET: Final = 0x01
-"""Flag of a leaf's element whose value is a bucket."""
+"""This flag marks a leaf element that points to a bucket."""
 _HEADER: Final = struct.Struct("<QHHI")
 _LEAF_ELEMENT: Final = struct.Struct("<IIII")
 _BRANCH_ELEMENT: Final = struct.Struct("<IIQ")
@@ -41,14 +41,17 @@ Pair = tuple[bytes, bytes]
 
 
 class _Child(NamedTuple):
-    """A written page, as its parent refers to it."""
+    """A parent's reference to a page that has already been written."""
 
     first_key: bytes
     page: int
 
 
 def write_database(file: IO[bytes], buckets: Sequence[tuple[bytes, Iterable[Pair]]]) -> None:
-    """Write the buckets. They must be sorted by name, and their keys sorted and unique."""
+    """Write a database with these buckets.
+
+    The buckets must be sorted by name. Within each bucket, the keys must be sorted and unique.
+    """
     tree = _Writer(file)
     roots = [
         (name, _BUCKET_BODY.pack(tree.write_tree(pairs, flags=0), 0)) for name, pairs in buckets
@@ -57,7 +60,7 @@ def write_database(file: IO[bytes], buckets: Sequence[tuple[bytes, Iterable[Pair
 
 
 class _Writer:
-    """Writes pages in order. The first three are written last."""
+    """Writes the pages in order, starting at page 3. `finish` then fills in pages 0 to 2."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -71,7 +74,8 @@ class _Writer:
             first_key, _ = leaf[0] if leaf else (b"", b"")
             level.append(_Child(first_key, self._leaf(leaf, flags)))
         while len(level) > 1:
-            # With one child per branch, the tree would grow forever.
+            # Put at least two children into a branch, even if their keys are long. Otherwise a
+            # level could be as wide as the level below, and this loop would never end.
             branches = _by_page(level, lambda child: len(child.first_key), count_min=2)
             level = [_Child(children[0].first_key, self._branch(children)) for children in branches]
         return level[0].page
@@ -101,7 +105,8 @@ class _Writer:
         elements = bytearray()
         data = bytearray()
         for at, (key, value) in enumerate(pairs):
-            # The data follows all elements. An offset counts from the start of its own element.
+            # A page has all its fixed-size elements first, and then the keys and values. `offset`
+            # is the distance from an element to its key.
             offset = (len(pairs) - at) * _ELEMENT_BYTES + len(data)
             elements += _LEAF_ELEMENT.pack(flags, offset, len(key), len(value))
             data += key + value
@@ -128,7 +133,7 @@ class _Writer:
 def _by_page(
     elements: Iterable[_T], size: Callable[[_T], int], count_min: int
 ) -> Iterator[list[_T]]:
-    """Split elements into as few pages as possible. Without any, there is one empty page."""
+    """Split elements into as few pages as possible. An empty input yields one empty page."""
     page: list[_T] = []
     used = _HEADER.size
     for element in elements:

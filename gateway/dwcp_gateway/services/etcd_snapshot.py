@@ -1,8 +1,11 @@
 """Exports the cluster's keys as a snapshot that etcd can restore.
 
-It contains all keys at one revision. They are read in pages, which are verified like any other
-answer. The history is not included: etcd sees a store that is compacted at this revision, and
-continues with the next one.
+The gateway uses this to answer `etcdctl snapshot save`. The snapshot contains all keys at one
+revision. The keys are fetched with ordinary range reads, so the replicas' answers are verified as
+usual.
+
+Older revisions are not included. After a restore, etcd sees a store that was compacted at the
+snapshot's revision, and its first write gets the next revision.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ async def snapshot_file(backend: Backend) -> IO[bytes]:
     leases: dict[bytes, bytes] = {}
     for number in sorted({kv.lease for kv in kvs if kv.lease}):
         _, lifetime = await backend.ask(LeaseTimeToLiveRequest(number), LeaseTimeToLiveResponse)
-        # For etcd, a remaining time of 0 means the full TTL.
+        # Store at least 1 second, because etcd would treat a remaining time of 0 as the full TTL.
         lease = Lease(ID=number, TTL=lifetime.granted_ttl, RemainingTTL=max(lifetime.ttl, 1))
         leases[number.to_bytes(8, "big", signed=True)] = lease.SerializeToString()
     file = tempfile.SpooledTemporaryFile(MEMORY_BYTES_MAX)  # noqa: SIM115
@@ -72,7 +75,10 @@ async def snapshot_file(backend: Backend) -> IO[bytes]:
 
 
 def _history(kvs: Sequence[KeyValue]) -> Iterator[tuple[bytes, bytes]]:
-    """The entries of etcd's bucket "key", by revision. `sub` numbers the keys of one revision."""
+    """Yield the entries of etcd's "key" bucket, sorted by revision.
+
+    Keys that were written in the same revision get the sub-revisions 0, 1, 2, and so on.
+    """
     last = 0
     sub = 0
     for kv in sorted(kvs, key=lambda kv: (kv.mod_revision, kv.key)):

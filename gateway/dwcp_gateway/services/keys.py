@@ -1,7 +1,7 @@
 """The gateway's handlers for etcd's KV and Lease services.
 
-Each handler converts a protobuf request to an operation, has the cluster execute it, and converts
-the result back.
+Each handler converts a protobuf request to a DWCP operation, sends the operation to the cluster,
+and converts the result back to protobuf.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from dwcp_gateway.services.pipeline import pipelined
 from dwcp_gateway.services.ranges import is_list, read_list, read_range
 
 WAITS_PER_TTL: Final = 40
-"""A lease renewal may be delayed by its TTL divided by this number (see `keep_alive`)."""
+"""A renewal is delayed by at most the lease's TTL divided by this number (see `keep_alive`)."""
 REMEMBERED_LEASES_MAX: Final = 131_072
 
 
@@ -77,7 +77,11 @@ async def compact(backend: Backend, request: pb.CompactionRequest) -> pb.Compact
 
 
 def random_lease_id() -> int:
-    """An id that other users cannot guess. A lease without keys is protected only by its id."""
+    """Return a lease id that other users cannot guess.
+
+    Access to a lease depends on the keys attached to it. While it has no keys, any user who knows
+    its id can revoke it.
+    """
     return 1 + secrets.randbelow(2**63 - 1)
 
 
@@ -86,8 +90,9 @@ async def grant(backend: Backend, request: pb.LeaseGrantRequest) -> pb.LeaseGran
     now_s = time.monotonic()
     operation = LeaseGrantRequest(request.TTL, request.ID or random_lease_id())
     header, result = await backend.ask(operation, LeaseGrantResponse)
-    # The stream that sends the first renewal does not know this TTL. So that renewal may be delayed
-    # only if the TTL allows even the longest delay.
+    # `keep_alive` limits its delay to a fraction of the TTL, but it learns the TTL only from the
+    # first renewal. That first renewal could therefore get the maximum delay. If the TTL is too
+    # short for that, record a TTL of 0, which turns the delay off.
     is_long = result.ttl / WAITS_PER_TTL >= backend.limits.renewal_wait_s_max
     _note_renewal(backend, result.id, now_s, result.ttl if is_long else 0)
     return pb.LeaseGrantResponse(
@@ -104,16 +109,19 @@ async def revoke(backend: Backend, request: pb.LeaseRevokeRequest) -> pb.LeaseRe
 def keep_alive(
     backend: Backend, requests: AsyncIterator[pb.LeaseKeepAliveRequest]
 ) -> AsyncGenerator[pb.LeaseKeepAliveResponse, None]:
-    """Lease.LeaseKeepAlive: an answer for each request. Clients renew all leases on one stream.
+    """Lease.LeaseKeepAlive: renews a lease for each request. One stream can renew many leases.
 
-    A log entry costs as much as dozens of renewals, so a renewal may be delayed to share an entry
-    with others. The delay has three limits:
+    Committing a log entry costs as much as executing dozens of renewals. So a renewal may be
+    delayed, to let several renewals share one entry. Besides a fixed maximum, there are three
+    limits:
 
-    - It ends when half of the lease's TTL is used up. If that time is unknown, there is no delay.
-    - It is no longer than the caller has paused since its last answer. So a caller is not slowed
-      down if it renews one lease after another, or opens a new stream for each renewal.
-    - It is a small fraction of the shortest TTL on the stream, because the caller may be waiting
-      to renew the lease with that TTL next.
+    - The delay ends when half of the lease's TTL is used up. If the gateway does not know when that
+      will be, there is no delay.
+    - The delay is at most the time since the stream's previous answer, and the first request of a
+      stream is never delayed. So a caller is not slowed down if it renews one lease after another,
+      or if it opens a new stream for each renewal.
+    - The delay is at most a small fraction of the shortest TTL seen on the stream. The caller may
+      be waiting for this answer before it renews its most urgent lease.
     """
     answered_s = inf
     shortest_ttl_s = inf

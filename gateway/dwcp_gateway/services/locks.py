@@ -1,8 +1,9 @@
 """The gateway's handlers for etcd's Lock and Election services.
 
-Both work as a queue. Each caller creates a key under the lock's name, attached to its lease. The
-caller with the oldest key holds the lock or leads the election. Every other caller watches the key
-just before its own. DWCP's Python client uses the same queue (dwcp.recipes.lock_queue).
+Locks and elections both work like a queue. Each caller creates a key under the lock's name, and
+attaches that key to a lease. The caller with the oldest key holds the lock or leads the election.
+The other callers wait, and each of them watches the key just ahead of its own. DWCP's Python client
+uses the same queue (`dwcp.recipes.lock_queue`).
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ NO_LEADER: Final = "election: no leader"
 NO_LEADER_KEY: Final = '"leader" field must be provided'
 SESSION_EXPIRED: Final = "mutex: session is expired"
 SESSION_TTL_S: Final = 60
-"""As in etcd, a caller that names no lease gets a new one with this TTL. It is never renewed."""
+"""As in etcd, a caller without a lease gets a new lease with this TTL. Nothing renews it."""
 
 _In = TypeVar("_In")
 _Out = TypeVar("_Out")
@@ -48,9 +49,12 @@ _Handler = Callable[[Backend, _In], Coroutine[Any, Any, _Out]]
 def join_wait_ms(backend: Backend, operation: Operation, timeout_ms: int) -> int:
     """How long an operation may be delayed, so that it shares a log entry with a lock's release.
 
-    Only the transaction with which etcd's `Mutex` joins a queue is delayed, and only if another
-    caller of this gateway already waits for that lock. The newcomer then has to wait for a release
-    anyway. Batching the two halves the log entries of a busy lock.
+    The `Mutex` of etcd's Go client joins the queue with a transaction of a known shape. We delay
+    that transaction if another caller of this gateway is already waiting for the lock. The newcomer
+    has to wait for a release anyway. When each such transaction is batched with a
+    release, a busy lock needs only half as many log entries.
+
+    Returns 0 for all other operations.
     """
     if type(operation) is not TxnRequest:
         return 0
@@ -78,7 +82,7 @@ def _with_unknown_code(handler: _Handler[_In, _Out]) -> _Handler[_In, _Out]:
 
 @_with_unknown_code
 async def acquire(backend: Backend, request: lock.LockRequest) -> lock.LockResponse:
-    """Lock.Lock: waits until this lease holds the lock."""
+    """Lock.Lock: waits until the caller holds the lock."""
     lease = request.lease or await _new_lease(backend)
     key, _, revision = await _acquire(backend, request.name, lease, b"")
     return lock.LockResponse(header=backend.header(revision), key=key)
@@ -95,7 +99,7 @@ async def release(backend: Backend, request: lock.UnlockRequest) -> lock.UnlockR
 async def campaign(
     backend: Backend, request: election.CampaignRequest
 ) -> election.CampaignResponse:
-    """Election.Campaign: waits until this lease's candidate is elected."""
+    """Election.Campaign: waits until the caller is elected."""
     lease = request.lease or await _new_lease(backend)
     key, created, revision = await _acquire(backend, request.name, lease, request.value)
     leader = election.LeaderKey(name=request.name, key=key, rev=created, lease=lease)
@@ -137,7 +141,7 @@ async def leader(backend: Backend, request: election.LeaderRequest) -> election.
 async def observe(
     backend: Backend, requests: AsyncIterator[election.LeaderRequest]
 ) -> AsyncGenerator[election.LeaderResponse, None]:
-    """Election.Observe: streams changes of the leader and its value."""
+    """Election.Observe: sends an answer whenever the leader or the leader's value changes."""
     async for request in requests:
         async for revision, oldest in lock_queue.observe(backend, request.name):
             if oldest is not None:
@@ -157,7 +161,11 @@ async def _if_leader(
 
 
 async def _new_lease(backend: Backend) -> int:
-    """Create a lease for a caller. Callers without leases would all share one key in the queue."""
+    """Create a lease for a caller that has none.
+
+    A caller's key in the queue is named after its lease id. With the id 0, all such callers would
+    share one key.
+    """
     request = LeaseGrantRequest(SESSION_TTL_S, random_lease_id())
     _, granted = await backend.ask(request, LeaseGrantResponse)
     return granted.id
@@ -166,9 +174,9 @@ async def _new_lease(backend: Backend) -> int:
 async def _acquire(
     backend: Backend, name: bytes, lease: int, value: bytes
 ) -> tuple[bytes, int, int]:
-    """Wait until the lease's key is the oldest.
+    """Join the queue, and wait until the caller's key is the oldest.
 
-    Returns the key, its create revision, and the store's revision.
+    Returns `(key, create_revision, store_revision)`.
     """
     own = await lock_queue.join(backend, name, lease, value)
     try:
@@ -180,6 +188,7 @@ async def _acquire(
                 return own.key, own.create_revision, revision
             await lock_queue.wait_for_change(backend, before.key, after=revision)
     except asyncio.CancelledError:
-        # the caller has left: its key must not block the others until its lease expires
+        # The caller has given up. Delete its key, which would otherwise block the queue until the
+        # lease expires.
         await backend.ask(DeleteRangeRequest(own.key), DeleteRangeResponse)
         raise

@@ -34,14 +34,14 @@ _ACTIONS: Final[tuple[Literal["GET", "ACTIVATE", "DEACTIVATE"], ...]] = (
 )
 _ALARMS: Final[tuple[Literal["NONE", "NOSPACE", "CORRUPT"], ...]] = ("NONE", "NOSPACE", "CORRUPT")
 DB_BYTES_MIN: Final = 20_480
-"""The size that etcd reports for an empty store. Its clients divide by this number."""
+"""The size of an empty etcd store. We never report less, because clients divide by the size."""
 NEVER_COMPACTED: Final = -1
 POLL_S: Final = 0.1
 BAD_TARGET: Final = "etcdserver: bad leader transferee"
 NOT_MOVED: Final = "etcdserver: request timed out, leader transfer took too long"
 BLOB_BYTES: Final = 32 * 1024
 CHECKSUM_BYTES: Final = 32
-"""As in etcd, a snapshot's checksum follows in a message of its own."""
+"""The size of a snapshot's checksum. As in etcd, the checksum is sent in a separate message."""
 
 
 async def status(backend: Backend, _request: pb.StatusRequest) -> pb.StatusResponse:
@@ -66,7 +66,7 @@ async def status(backend: Backend, _request: pb.StatusRequest) -> pb.StatusRespo
 
 
 async def alarm(backend: Backend, request: pb.AlarmRequest) -> pb.AlarmResponse:
-    """Maintenance.Alarm: alarms belong to the store, not to a member."""
+    """Maintenance.Alarm: lists, sets or clears alarms. In DWCP, they apply to the whole store."""
     asked = AlarmRequest(
         enum_name(_ACTIONS, request.action, "action"), enum_name(_ALARMS, request.alarm, "alarm")
     )
@@ -85,7 +85,7 @@ async def alarm(backend: Backend, request: pb.AlarmRequest) -> pb.AlarmResponse:
 
 
 async def wait_for_status(backend: Backend, is_done: Callable[[StatusResponse], bool]) -> None:
-    """Poll the store's status until `is_done` accepts it. The status cannot be watched."""
+    """Poll the store's status until `is_done` returns True. The status cannot be watched."""
     while True:
         _, current = await backend.ask(StatusRequest(), StatusResponse)
         if is_done(current):
@@ -94,7 +94,7 @@ async def wait_for_status(backend: Backend, is_done: Callable[[StatusResponse], 
 
 
 async def defragment(backend: Backend, _request: pb.DefragmentRequest) -> pb.DefragmentResponse:
-    """Maintenance.Defragment: waits until a quorum of the members has given unused space back.
+    """Maintenance.Defragment: waits until a quorum of the members has freed unused disk space.
 
     As in etcd, the answer has no header.
     """
@@ -125,7 +125,8 @@ async def snapshot(
 ) -> AsyncGenerator[pb.SnapshotResponse, None]:
     """Maintenance.Snapshot: all keys of one revision, in a file that etcd can restore."""
     async for _ in requests:
-        await backend.rights.permit_method("Maintenance.Snapshot")  # root may have lost its role
+        # Check again, because the caller may have lost the root role since it opened the stream.
+        await backend.rights.permit_method("Maintenance.Snapshot")
         with await snapshot_file(backend) as file:
             left = file.seek(0, 2) - CHECKSUM_BYTES
             file.seek(0)
@@ -136,7 +137,10 @@ async def snapshot(
 
 
 async def move_leader(backend: Backend, request: pb.MoveLeaderRequest) -> pb.MoveLeaderResponse:
-    """Maintenance.MoveLeader: waits until the member leads. As in etcd, it returns no header."""
+    """Maintenance.MoveLeader: transfers the leadership, and waits until the target is leader.
+
+    As in etcd, the answer has no header.
+    """
     await backend.ask(StatusRequest(), StatusResponse)  # the replies tell us the current leader
     if _leader_id(backend) == request.targetID:
         return pb.MoveLeaderResponse()
@@ -162,13 +166,15 @@ async def refuse_downgrade(
 
 
 async def members(backend: Backend, request: pb.MemberListRequest) -> pb.MemberListResponse:
-    """Cluster.MemberList: lists the members, with the gateways' URLs as the leader's client URLs.
+    """Cluster.MemberList: lists the members of the cluster.
 
-    etcd's clients cannot talk to members, so they get the URLs of gateways. Only the leader lists
-    those URLs. Otherwise a tool that visits every endpoint would see each gateway several times.
+    etcd's clients cannot talk to DWCP's members directly, so `clientURLs` holds the URLs of the
+    gateways instead. We fill in that field only in the leader's row. Otherwise a tool that visits
+    every endpoint would see each gateway several times.
     """
     if request.linearizable:
-        # Ask the members for their lists of gateways. Those arrive before the status does.
+        # `introduce` makes the members send their current lists of gateways. The status request
+        # makes us wait for those lists, because the members send them before they answer it.
         backend.presence.introduce()
         await backend.ask(StatusRequest(), StatusResponse)
     answer = pb.MemberListResponse(header=backend.header(0))  # without a revision, as in etcd

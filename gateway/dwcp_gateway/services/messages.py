@@ -1,4 +1,8 @@
-"""Converts etcd's protobuf requests to DWCP's operations, and their results back to protobuf."""
+"""Converts etcd's protobuf requests to DWCP's operations, and converts the results back.
+
+The gateway needs this because its callers speak etcd's protocol, while the replicas have their own
+message format.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ _RESULTS: Final[tuple[_Result, ...]] = get_args(_Result)
 _TARGETS: Final[tuple[_Target, ...]] = get_args(_Target)
 _T = TypeVar("_T")
 ITEMS_MAX: Final = 20_000
-"""The limit for the comparisons and operations of one transaction, including nested ones."""
+"""The limit for the comparisons and operations in a transaction and all its nested transactions."""
 
 
 def enum_name(names: tuple[_T, ...], number: int, where: str) -> _T:
@@ -92,9 +96,9 @@ def delete_of(request: pb.DeleteRangeRequest) -> DeleteRangeRequest:
 def txn_of(request: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
     """Convert a transaction. Raises BadMessageError.
 
-    `left` is a counter that nested transactions share: a list with the number of comparisons and
-    operations that are still allowed. A million of them would fit into one request, and converting
-    them would stall all other callers.
+    `left[0]` is the number of comparisons and operations that are still allowed. It is kept in a
+    list, so that nested transactions can decrease the same counter. Without this limit, one request
+    could contain a million operations, and converting them would stall all other callers.
     """
     compare = request.compare
     success = request.success
@@ -104,7 +108,7 @@ def txn_of(request: pb.TxnRequest, left: list[int] | None = None) -> TxnRequest:
     left[0] -= len(compare) + len(success) + len(failure)
     if left[0] < 0 or max(len(compare), len(success), len(failure)) > MAX_TXN_OPERATIONS:
         raise BadMessageError(TOO_MANY_OPERATIONS)
-    # slices are lists, which are faster to iterate over than protobuf's containers
+    # `[:]` turns a protobuf container into a list, which is faster to iterate over.
     return TxnRequest(
         tuple(map(_compare, compare[:])),
         tuple([_operation(step, left) for step in success[:]]),
@@ -148,7 +152,10 @@ def _operation(request: pb.RequestOp, left: list[int]) -> TxnOperation:
 def key_value(
     kv: KeyValue, make: Callable[..., KeyValueMessage] = KeyValueMessage
 ) -> KeyValueMessage:
-    """Convert a stored key. Pass a repeated field's `add` as `make` to avoid a copy."""
+    """Convert a stored key-value pair to protobuf.
+
+    To build the message directly inside an answer, pass `make=answer.kvs.add`. That avoids a copy.
+    """
     return make(
         key=kv.key,
         create_revision=kv.create_revision,
@@ -185,7 +192,8 @@ def txn_response(result: TxnResponse, header: pb.ResponseHeader) -> pb.TxnRespon
     return answer
 
 
-# These functions fill messages in place. Protobuf would copy a message at each level of nesting.
+# These functions fill in existing messages. If they built new messages, protobuf would copy each
+# message again at every level of nesting.
 
 
 def _fill_put(answer: pb.PutResponse, result: PutResponse) -> pb.PutResponse:
@@ -212,10 +220,11 @@ def _fill_delete(
 
 
 def _fill_txn(answer: pb.TxnResponse, result: TxnResponse, revision: int, reached: int) -> int:
-    """Add the answers of a transaction's steps, and return the revision after the last step.
+    """Add an answer for each operation of a transaction, and return the updated `reached`.
 
-    As in etcd, steps before the first write report the old revision, `reached`. All later steps
-    report the new `revision`. The header of a nested transaction stays empty.
+    `reached` is the revision to report for the next operation. As in etcd, it starts at the
+    revision before the transaction, and changes to `revision` at the first write. The header of a
+    nested transaction stays empty.
     """
     answer.succeeded = result.succeeded
     for response in result.responses:

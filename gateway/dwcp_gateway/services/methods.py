@@ -1,7 +1,9 @@
 """Maps etcd's methods to their handlers and JSON paths.
 
-A unary method is a coroutine. A streaming method is an asynchronous generator over its requests.
-Message types come from the descriptors.
+The gateway's gRPC server and JSON server both use these tables to dispatch calls.
+
+The handler of a unary method is a coroutine. The handler of a streaming method takes an iterator of
+requests, and yields answers. The message types come from the protobuf descriptors.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from dwcp_gateway.proto import election_pb2, lock_pb2, rpc_pb2
 from dwcp_gateway.services import auth, keys, locks, maintenance, messages, watches
 
 Unary = Callable[[Any, Any], Awaitable[Message]]
-"""Called with a Backend (or another server's equivalent) and the request."""
+"""A unary handler. It is called as `handler(backend, request)`."""
 Stream = Callable[[Any, AsyncIterator[Any]], AsyncGenerator[Message, None]]
 
 FILES: Final[tuple[FileDescriptor, ...]] = (
@@ -86,7 +88,10 @@ _UNARY: Final[dict[str, tuple[Unary, str]]] = {
 
 
 def _checked(name: str, handler: Unary) -> Unary:
-    """Make a handler check the rights again, which may have changed while the request arrived."""
+    """Wrap a handler so that it checks the caller's rights again.
+
+    The rights may have changed while the gateway was receiving the request's body.
+    """
 
     @wraps(handler)
     async def checked(backend: Backend, request: Message) -> Message:
@@ -135,7 +140,7 @@ WRITES: Final = {
     "Election.Proclaim",
     "Election.Resign",
 }
-"""The methods that can change keys or leases, and do not wait for other callers."""
+"""The methods that change keys or leases. Lock and Campaign are omitted, because they block."""
 PATHS: Final = {
     f"/v3/{path}": name
     for name, (_, paths) in (*UNARY.items(), *STREAMS.items())
@@ -143,7 +148,10 @@ PATHS: Final = {
 }
 """The method of each JSON path."""
 _KINDS: Final = ("unary", "server_stream", "bidi_stream")
-"""Indexed by the number of sides that stream. etcd has no method where only the client streams."""
+"""The kinds of methods, indexed by `server_streaming + client_streaming`.
+
+Index 1 is unambiguous, because etcd has no method in which only the client streams.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -155,11 +163,11 @@ class Method:
     request: type[Message]
     response: type[Message]
     kind: str
-    """Which sides stream, as in the label `grpc_type`."""
+    """One of `_KINDS`. The metrics use it for the label `grpc_type`."""
 
 
 def methods(*files: FileDescriptor) -> Iterator[Method]:
-    """All methods of these files."""
+    """Yield all methods that are defined in these protobuf files."""
     for file in files:
         for service in file.services_by_name.values():
             for method in service.methods:

@@ -1,4 +1,8 @@
-"""Reads a stream's requests ahead, so that they can share a round trip to the replicas."""
+"""Runs the requests of a gRPC stream concurrently, and returns their results in order.
+
+The gateway reads the next request without waiting for the previous result. That way many requests,
+such as lease renewals, can share one round trip to the replicas.
+"""
 
 from __future__ import annotations
 
@@ -12,14 +16,18 @@ from google.protobuf.message import Message
 from dwcp_gateway.auth.rights import Rights
 
 AHEAD_MAX: Final = 500
-"""The limit for the running requests of one stream.
+"""The maximum number of requests that one stream can run concurrently.
 
-It is more than one batch to the replicas holds, so a stream can always fill a batch.
+Requests go to the replicas in batches. This limit is larger than a batch, so that a single stream
+can fill a whole batch.
 """
 SMALL_BYTES_MAX: Final = 2048
-"""After a larger request, reading stops until it is answered. This limits a stream's memory."""
+"""If a request exceeds this size, we answer it before reading more. This limits memory use."""
 CALLER_AHEAD_MAX: Final = 8192
-"""The limit for all streams of one caller. Above it, each stream runs one request at a time."""
+"""The limit for the running requests of one caller, across all its streams.
+
+While a caller is at this limit, each of its streams runs only one request at a time.
+"""
 
 _Request = TypeVar("_Request", bound=Message)
 _Result = TypeVar("_Result")
@@ -33,7 +41,8 @@ async def pipelined(
 ) -> AsyncGenerator[_Result, None]:
     """Start each request when it arrives, and yield the results in order.
 
-    An error of `requests` is raised after the results of the requests that came before it.
+    If the `requests` iterator raises an error, all earlier results are yielded first. Then the
+    error is raised again.
     """
     running = asyncio.Queue[asyncio.Task[Any]]()
     room = asyncio.Semaphore(AHEAD_MAX)
@@ -49,7 +58,7 @@ async def pipelined(
                 await running.join()
 
     reading = asyncio.create_task(read())
-    # The finished reader queues itself behind all requests, which marks the end of the stream.
+    # When the `reading` task finishes, it is put into the queue too, as the end-of-stream marker.
     reading.add_done_callback(running.put_nowait)
     try:
         while (task := await running.get()) is not reading:

@@ -1,8 +1,12 @@
 """Answers etcd's Range requests of any size, although the cluster limits the size of an answer.
 
 A large range is read in pages, all at the same revision. The first page is small, and is usually
-the only one. It has the consistency that the caller asked for, and fixes the revision. Later pages
-are large. They only need enough matching answers to include an honest member (dwcp._session.reads).
+the only page. It is read with the consistency that the caller asked for, and its revision is used
+for all later pages.
+
+Later pages are large. The data at a given revision never changes, so we only need to hear it from
+one honest member. Up to f members may lie, so f+1 matching answers are enough (see
+`dwcp._session.reads`).
 """
 
 from __future__ import annotations
@@ -45,7 +49,7 @@ _decode_uncopied: Final[Callable[[bytes], list[_Uncopied]]] = decoder_of(list[_U
 
 @dataclass(slots=True)
 class _Pages(Generic[_Part]):
-    """The converted pages of a range, and the rest of its answer."""
+    """The converted pages of a range, together with the other fields of the response."""
 
     header: Header
     parts: list[_Part] = field(default_factory=list)
@@ -61,7 +65,10 @@ def is_list(asked: RangeRequest) -> bool:
 
 
 async def read_list(backend: Backend, asked: RangeRequest) -> list[bytes]:
-    """etcd's encoded RangeResponse for a list (`is_list`), in parts. Raises errors.DWCPError."""
+    """Read a plain list (see `is_list`). Raises errors.DWCPError.
+
+    Returns chunks of bytes that together form etcd's encoded RangeResponse.
+    """
     pages = await _read_pages(backend, asked, _protobuf_of)
     head = pb.RangeResponse(header=backend.header(pages.header.revision))
     tail = pb.RangeResponse(more=pages.more, count=pages.count)
@@ -69,14 +76,14 @@ async def read_list(backend: Backend, asked: RangeRequest) -> list[bytes]:
 
 
 async def read_range(backend: Backend, asked: RangeRequest) -> tuple[Header, RangeResponse]:
-    """A range's answer, however large. Raises errors.DWCPError."""
-    # With a limit or a filter, the members can usually pick a small answer out of a large range.
+    """Read a range of any size. Raises errors.DWCPError."""
+    # With a limit or a filter, the answer is usually small, so try a single request first.
     is_selective = asked.limit > 0 or asked.count_only or is_filtered(asked)
     if is_selective or not asked.range_end:
         try:
             return await backend.ask(asked, RangeResponse)
         except errors.Refused as refused:
-            # a read is refused with this code for one reason only: it is too large
+            # For a read, RESOURCE_EXHAUSTED always means that the answer is too large.
             if refused.code != Code.RESOURCE_EXHAUSTED:
                 raise
     return await read_large_range(backend, asked)
@@ -105,8 +112,9 @@ async def _read_pages(
 ) -> _Pages[_Part]:
     """Read a range up to its limit.
 
-    A read of the newest revision starts again if a compaction interrupts it. In etcd such a read
-    cannot fail as compacted, so callers do not expect that error.
+    A compaction between two pages can remove the revision that we are reading. If the caller asked
+    for the newest revision, we then start again. etcd never returns a "compacted" error for such a
+    read, so callers do not expect that error.
     """
     restarts = RESTARTS_MAX if asked.revision <= 0 else 0
     for _ in range(restarts):
@@ -121,8 +129,9 @@ async def _read_pages(
 async def _try_pages(
     backend: Backend, asked: RangeRequest, convert: Callable[[bytes], _Part]
 ) -> _Pages[_Part]:
-    # Each answer must say how many keys the whole range has, even beyond the limit. When a caller
-    # paginates, that number follows from its previous call. So the members count only once.
+    # Each answer must say how many keys the whole range has, even beyond the limit. To save the
+    # members from counting again and again, we cache the number of remaining keys. For example, if
+    # a caller gets the first 100 of 1000 keys, the count for its next call will be 900.
     known = backend.counts.get(_rest_of(asked.key, asked.range_end, asked.revision))
     request = replace(first_page(asked), count=known is None)
     header, page = await backend.ask(request, PageResponse)
@@ -152,14 +161,15 @@ async def _try_pages(
 
 
 def _rest_of(key: bytes, range_end: bytes, revision: int) -> tuple[bytes, int]:
-    """The key in `Backend.counts`. It is a hash, because the bounds can be long."""
+    """Return the cache key for `Backend.counts`. It uses a hash, because keys can be long."""
     return digest("range", key, range_end), revision
 
 
 def _protobuf_of(data: bytes) -> bytes:
-    """Encode a page's keys as the field `kvs` of a RangeResponse.
+    """Encode a page's key-value pairs as the `kvs` field of a RangeResponse.
 
-    Protobuf's library would build a message for each key, and copy each value three times.
+    We encode by hand for speed. The protobuf library would build a message for each key, and copy
+    each value three times.
     """
     parts: list[bytes | memoryview] = []
     varint = _Varints()

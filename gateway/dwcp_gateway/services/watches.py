@@ -1,17 +1,17 @@
 """The gateway's handler for etcd's Watch service.
 
-A caller creates and cancels many watches on one stream. Each watch is a subscription of the
-gateway's client, which delivers verified events in order, each once. A task for each watch puts
-them into the stream's queue, from which they are sent:
+A caller creates and cancels many watches on one stream. For each watch, the gateway opens a
+*subscription* with DWCP's client library. The subscription delivers verified events in order,
+without duplicates. Each watch has a task that puts those events into the stream's send queue:
 
     subscription --> _deliver (or _deliver_now, for small updates) --> queue --> caller
 
-A caller can also send a *progress request*. Its answer is a revision up to which all watches of the
-stream have received their events. That revision is at least as high as in any answer that the
-gateway gave before the request.
+A caller can also send a *progress request*. The answer is a revision R, and means that every watch
+on the stream has received all its events up to R. The gateway makes sure that R is at least as high
+as every revision that it had returned before the request.
 
-Subscriptions are shared among streams, so they also report progress that another stream asked for.
-Such reports are not passed on.
+The library shares subscriptions among streams. So a watch may get a progress report that another
+stream has asked for. The gateway does not send such a report to the caller.
 """
 
 from __future__ import annotations
@@ -40,12 +40,15 @@ from dwcp_gateway.services.pipeline import pipelined
 OBJECT_BYTES: Final = 512
 """The approximate memory of a response in addition to its content."""
 LARGE_BYTES: Final = 64 * 1024
-"""A watch queues nothing more until a response of this size is sent. This limits a queue's size."""
+"""After queuing a response of at least this size, a watch pauses until the response is sent.
+
+This limits the memory of the queue.
+"""
 FRAGMENT_BYTES: Final = REQUEST_BYTES_MAX
-"""As in etcd, responses of this size are split into fragments if the client asked for that."""
+"""As in etcd, a response of at least this size is split up if the caller has set `fragment`."""
 _EVENT_FRAMING_BYTES: Final = 5
 PROGRESS_TRIES: Final = 50
-"""A progress request gets no answer if a watch still lags after this many tries, as in etcd."""
+"""If a watch still lags after this many tries, we ignore the progress request, as etcd does."""
 COMPACTED_IDS_MAX: Final = 128
 EVERY_WATCH: Final = -1
 """The watch id of a progress notification for all watches of a stream."""
@@ -75,7 +78,7 @@ async def watch(
 
 
 def _reason(refused: errors.Refused) -> str:
-    """Why a watch was refused. Clients compare this text with etcd's."""
+    """Return the `cancel_reason` for a refused watch. Clients expect etcd's exact text."""
     if refused.code == Code.INVALID_ARGUMENT and str(refused) != NO_NAME:
         return EMPTY_RANGE
     code = refused.code
@@ -128,16 +131,19 @@ class WatchCall:
         address = backend.rights.caller.address
         self._caller = Owner("user", user) if user else Owner("address", address)
         self._evicted: list[int] = []
-        """Watches that the quota has ended, and whose cancellation has not been sent yet."""
+        """The ids of watches that were ended to free memory. The caller has yet to be notified."""
         self._responses = asyncio.Queue[_Queued](backend.limits.responses_waiting_max)
         self._open: list[pb.WatchResponse] | None = None
-        """The last item of the queue, while small responses may be added to it."""
+        """The last item in the queue, if more small responses can be appended to it. Else None."""
         self._open_bytes = 0
         self._putting = 0
         """The number of tasks that wait for room in the queue."""
         self._watches: dict[int, _Entry] = {}
         self._compacted: deque[int] = deque(maxlen=COMPACTED_IDS_MAX)
-        """As in etcd, a watch that a compaction has ended keeps its id until it is cancelled."""
+        """The ids of watches that have failed because of a compaction.
+
+        As in etcd, such an id stays in use until the caller cancels the watch.
+        """
         self._tasks: set[asyncio.Task[None]] = set()
         self._next_number = 0
         self._closing = False
@@ -146,13 +152,14 @@ class WatchCall:
         self._progress: asyncio.Task[None] | None = None
         self._is_progress_asked = False
         self._announcing = asyncio.Lock()
-        """Keeps a watch's creation and a progress report from being queued at the same time.
+        """Keeps a "created" response and a progress report from being queued at the same time.
 
-        The caller applies a report to every watch whose creation it has seen before the report.
+        The caller assumes that a report covers all watches created so far. So a new watch must not
+        be announced after we have computed a report and before we have queued that report.
         """
         self._notifying: asyncio.Task[None] | None = None
         self._history: tuple[int, int] | None = None
-        """The store's revision and last compaction, read once for each batch of requests."""
+        """The store's current and compacted revisions. They are read once per batch of requests."""
 
     async def next(self) -> Iterable[pb.WatchResponse]:
         """The next responses. Raises the error that ended the stream."""
@@ -210,7 +217,7 @@ class WatchCall:
                     self._progress = self.start(self._answer_progress_requests())
 
     async def _put(self, item: _Queued) -> None:
-        """Queue an item when there is room. Meanwhile, `_deliver_now` lets nothing overtake it."""
+        """Wait for room, and queue an item. `_putting` keeps `_deliver_now` from jumping ahead."""
         self._putting += 1
         try:
             await self._responses.put(item)
@@ -286,9 +293,13 @@ class WatchCall:
         return self._ended(number, errors.Refused(Code.RESOURCE_EXHAUSTED, TOO_MANY))
 
     async def _read_history(self, start_revision: int) -> tuple[int, int | None]:
-        """Return the store's revision, and its last compaction if that had to be read."""
-        # Locks and caches watch from the revision of an answer that they just got. That needs no
-        # second read, because the members report a later compaction themselves.
+        """Return `(current_revision, compacted_revision)` of the store.
+
+        The compacted revision is None if there was no need to ask the cluster.
+        """
+        # Locks and caches typically read, and then start a watch at the revision of that read. In
+        # that case, we need not ask the cluster again. If the revision has been compacted in the
+        # meantime, the members will report that through the subscription.
         newest = self._backend.newest
         if newest > 1 and newest <= start_revision <= newest + 1:
             return newest, None
@@ -342,7 +353,8 @@ class WatchCall:
                 if is_wanted and sum(map(size_bytes_of, update.events)) >= LARGE_BYTES:
                     await sent.wait()
         except errors.Refused as refused:
-            if refused.reason == REVISION_TOO_LARGE:  # the members count all other refusals
+            # Count only this refusal in our metrics. The members count all other refusals.
+            if refused.reason == REVISION_TOO_LARGE:
                 self._backend.watch_quota.on_refusal("too-large", self._caller)
             if isinstance(refused, errors.Compacted):
                 self._compacted.append(entry.number)
@@ -353,7 +365,10 @@ class WatchCall:
             await entry.watch.__aexit__(None, None, None)
 
     def _deliver_now(self, entry: _Entry, update: WatchResponse) -> bool:
-        """Queue a small update if there is room. Waking the watch's task costs twice as much."""
+        """Try to queue a small update directly. Returns False if `_deliver` has to handle it.
+
+        This is a shortcut: going through the watch's task costs twice as much processor time.
+        """
         if self._putting or (self._open is None and self._responses.full()):
             return False
         if sum(map(size_bytes_of, update.events)) > self._backend.limits.item_bytes:
@@ -389,10 +404,11 @@ class WatchCall:
     def _lazy_responses(
         self, entry: _Entry, update: WatchResponse, sent: asyncio.Event
     ) -> Iterator[pb.WatchResponse]:
-        """Build an update's response only when it is sent, and then set `sent`.
+        """Build the response for an update just before it is sent. Afterwards, set `sent`.
 
-        That saves memory, because watches share an update but each needs its own response. All
-        fragments form one item of the queue, because clients expect nothing between them.
+        Building it late saves memory: many watches can share one update, but each watch needs its
+        own response. All fragments of a response form one item in the queue, because clients do not
+        expect other responses between fragments.
         """
         yield from self._responses_of(entry, update)
         sent.set()
@@ -417,7 +433,10 @@ class WatchCall:
         return _fragments(whole) if entry.wants_fragments else [whole]
 
     def _ended(self, number: int, refused: errors.Refused) -> pb.WatchResponse:
-        """The cancel response. As in etcd, it has no revision or reason after a compaction."""
+        """Build the response that tells the caller that a watch has ended.
+
+        If the cause is a compaction, we omit `header.revision` and `cancel_reason`, as etcd does.
+        """
         compacted = refused.compact_revision if isinstance(refused, errors.Compacted) else 0
         return pb.WatchResponse(
             header=self._backend.header(0 if compacted else self._backend.newest),
@@ -430,8 +449,8 @@ class WatchCall:
     # --- progress ----------------------------------------------------------------------------
 
     async def _notify_idle_watches(self) -> None:
-        """Send the revision to each watch with `progress_notify` that had no events for a while."""
-        # As in etcd, streams that were opened together get different intervals.
+        """Periodically report the current revision to idle watches that set `progress_notify`."""
+        # As in etcd, add jitter, so that the streams do not all report at the same moment.
         interval_s = self._backend.progress_notify_ms / 1000 * random.uniform(1, 1.1)  # noqa: S311
         while True:
             await asyncio.sleep(interval_s)
@@ -442,13 +461,16 @@ class WatchCall:
                 entry.is_idle = True
 
     async def _answer_progress_requests(self) -> None:
-        """Answer one request at a time. Those that arrive meanwhile share the next answer."""
+        """Answer progress requests. If several requests are waiting, they share one answer."""
         while self._is_progress_asked:
             self._is_progress_asked = False
             await self._report_progress()
 
     async def _report_progress(self) -> None:
-        """Report the revision that all watches have reached, once no sent event is newer."""
+        """Wait for all watches to catch up, and report the revision that they have reached.
+
+        The reported revision must not be lower than the revision of any event already sent.
+        """
         for _ in range(PROGRESS_TRIES):
             wanted = self._backend.newest
             before = {entry: entry.updates for entry in self._watches.values()}
@@ -463,8 +485,9 @@ class WatchCall:
             async with self._announcing:
                 entries = self._watches.values()
                 newest = self._backend.newest
-                # After a reconnect, Go's client resumes all watches after the reported revision.
-                # A watch that starts in the future would then get events from before its start.
+                # Send no report if a watch's start revision is in the future. When etcd's Go client
+                # reconnects, it resumes all watches just after the reported revision. That watch
+                # would then get events from before its start revision.
                 if any(entry.start_revision > newest + 1 for entry in entries):
                     return
                 revision = min([newest, *(entry.revision for entry in entries)])
