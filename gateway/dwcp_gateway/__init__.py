@@ -1,8 +1,10 @@
 """`dwcp gateway`: serves etcd's v3 API, over gRPC and JSON, in front of a DWCP cluster.
 
-A gateway is a client of the cluster. It sends its callers' requests to the replicas, and returns an
-answer once enough replicas have signed the same one. Until authentication is enabled, anyone who
-can reach the gateway has its client's permissions. Bind it to localhost or run it as a sidecar.
+A gateway is a client of the cluster, and sends its callers' requests to the replicas. It returns an
+answer when enough replicas have signed that same answer.
+
+Until authentication is enabled, anyone who can reach the gateway has the same permissions in the
+cluster as the gateway itself. In that case, bind the gateway to localhost or run it as a sidecar.
 
 | module | what it does |
 |---|---|
@@ -12,9 +14,9 @@ can reach the gateway has its client's permissions. Bind it to localhost or run 
 | `health` | the checks behind all health endpoints |
 | `metrics`, `traced_servers` | Prometheus metrics and OpenTelemetry spans |
 | `services` | etcd's services; `services.methods` maps each method to its function |
-| `backends` | authenticates a caller, and chooses the client that it acts as |
-| `backend` | requests to the cluster, as one of its clients |
-| `auth` | users, roles and tokens; `auth.rights` is the one check for all protocols |
+| `backends` | authenticates a caller, and chooses a backend for that caller |
+| `backend` | sends requests to the cluster, under the identity of one client |
+| `auth` | users, roles and tokens; `auth.rights` checks the permissions for all protocols |
 | `watch_quota` | limits the memory of watches |
 | `proto`, `json_mapping` | etcd's messages, and their JSON |
 | `migrate` | moves keys and clients from etcd to DWCP |

@@ -1,7 +1,10 @@
 """Connects the handlers of etcd's methods to the cluster.
 
-Each handler gets a `Backend`, which checks the caller's rights, sends operations to the cluster,
-and builds etcd's response headers. `code_of` translates errors into etcd's codes and texts.
+The gateway serves etcd's API to its *callers*. To reach the cluster it uses DWCP's Python *client*,
+which has an identity and rights of its own. Many callers share one client.
+
+Each handler gets a `Backend`, which checks the caller's rights, sends operations through the
+client, and builds etcd's response headers. `code_of` translates errors into etcd's codes and texts.
 """
 
 from __future__ import annotations
@@ -36,13 +39,14 @@ TOO_LARGE: Final = "etcdserver: request is too large"
 REQUEST_BYTES_MAX: Final = 2 * 1024 * 1024
 """etcd's limit: 1.5 MiB, plus room for the encoding."""
 SMALL_REQUEST_BYTES_MAX: Final = 16 * 1024
-"""The limit for a request that needs no credentials: signing in."""
+"""The size limit for requests that need no credentials, such as a login."""
 PROGRESS_NOTIFY_MS: Final = 600_000
 """etcd's default interval for watches with `progress_notify`."""
 TERMS_PER_EPOCH: Final = 1_000_000
-"""DWCP's terms restart with each epoch, which is one configuration of the cluster.
+"""The reported term is `epoch * TERMS_PER_EPOCH`, plus DWCP's own term.
 
-Clients such as Patroni reject a term that has gone back, so the reported term includes the epoch.
+An epoch is one configuration of the cluster. DWCP's own term is reset in each epoch. The reported
+term must keep growing, because programs such as Patroni reject a term that decreases.
 """
 
 _Response = TypeVar("_Response")
@@ -54,18 +58,18 @@ class Unsupported(Exception):  # noqa: N818 named like the client's errors
 
 @dataclass(slots=True)
 class _Shared:
-    """What the backends of all callers of one client have in common."""
+    """The state that a backend shares with all its copies."""
 
     newest: int = 1
     last_watch_response: tuple[results.WatchResponse, WatchResponse] | None = None
-    """The latest watch update and its protobuf form, which watches of the same keys reuse."""
+    """The latest watch update and its protobuf form. All watches of the same keys reuse them."""
 
 
 class Backend:
-    """Sends the requests of the gateway's users to the cluster, as one of its clients.
+    """Sends callers' requests to the cluster through one client.
 
-    `timeout_ms` is how long one answer may take. A new backend has all rights of its client.
-    `Backends.choose` returns a copy that is limited to the rights of one caller.
+    `timeout_ms` is how long to wait for each answer. A new backend has all the rights of its
+    client. `Backends.choose` returns a copy that is limited to the rights of one caller.
     """
 
     def __init__(self, client: Client, timeout_ms: int) -> None:
@@ -81,7 +85,7 @@ class Backend:
         self.rights = Rights()
         self.watch_quota = WatchQuota()
         self.counts: dict[tuple[bytes, int], int] = {}
-        """The number of keys after the last page of recent range reads. All callers share this."""
+        """How many keys remain in each recent paginated read. All callers share this."""
         self.halfway_s: dict[int, float] = {}
         """For each lease, the time at which half of its TTL is used up. All callers share this."""
         self.shared = _Shared()
@@ -98,7 +102,7 @@ class Backend:
         self.shared.newest = revision
 
     def leader(self) -> tuple[int, int]:
-        """The leader's member id and etcd's term, as of the members' latest replies."""
+        """Return the leader's member id and the term, according to the members' latest replies."""
         record = self.driver.record
         view = self.driver.view
         term = record.epoch * TERMS_PER_EPOCH + min(view, TERMS_PER_EPOCH - 1)
@@ -122,7 +126,7 @@ class Backend:
         return header, await self.rights.visible(result)
 
     def watch(self, key: bytes, range_end: bytes = b"", **how: Any) -> Subscription:
-        """Like Client.watch, for as long as the caller may read the keys. Raises DWCPError."""
+        """Like `Client.watch`, but the watch ends if the caller loses access. Raises DWCPError."""
         guard = WatchRights(self.rights, RangeRequest(key, range_end))
         watch = self.driver.watch(key, range_end, **how)
         watch.guard = guard
@@ -135,16 +139,21 @@ class Backend:
         return backend
 
     def header(self, revision: int) -> ResponseHeader:
-        """etcd's header. It has the leader's id, because a gateway can do all that a leader can."""
+        """Build etcd's response header.
+
+        The header names the leader as the answering member, because any gateway can serve the
+        requests that etcd's clients send only to the leader.
+        """
         member, term = self.leader()
         return ResponseHeader(
             cluster_id=self.cluster_id, member_id=member, revision=revision, raft_term=term
         )
 
     def empty_answer(self, answered: Answered) -> EmptyAnswer:
-        """An answer with only a header. The object is reused, so encode it before the next call.
+        """Return an answer that has only a header.
 
-        It fits any method, because the header is the first field of all responses.
+        The answer is valid for any method, because the header is the first field of all responses.
+        The same object is returned each time, so encode it before you call this method again.
         """
         header = self._empty.header
         # A new leader begins with a new log entry, so the same index means the same leader.
@@ -166,7 +175,7 @@ def check_size(size_bytes: int, bytes_max: int = REQUEST_BYTES_MAX) -> None:
 
 @lru_cache
 def member_id_of(public_key: bytes) -> int:
-    """Derive etcd's 64-bit member id from a member's key."""
+    """Derive etcd's 64-bit member id from a member's public key."""
     return int.from_bytes(hashlib.sha256(public_key).digest()[:8], "big")
 
 
@@ -190,7 +199,8 @@ def code_of(error: Exception, *, is_write: bool = False) -> tuple[int, str] | No
         case errors.TimedOut() | errors.NotEnoughReplies():
             return Code.UNAVAILABLE, "etcdserver: request timed out"
         case errors.HistoryWentBack():
-            # With UNAVAILABLE, clients would resume at a gateway that has not seen the lost writes.
+            # The cluster has lost writes. UNAVAILABLE would hide that: etcd's clients would move on
+            # to another gateway, which may not have noticed the loss.
             return Code.DATA_LOSS, str(error)
         case errors.DWCPError():
             return Code.UNAVAILABLE, str(error)

@@ -1,7 +1,11 @@
 """Authenticates a caller, and chooses the backend that sends its requests to the cluster.
 
-The replicas know clients by their keys, and check what each may do. A user from a user file acts as
-the client that the file names. All other callers act as the gateway's own client.
+A *caller* is a program or person that uses the gateway's etcd API. The replicas do not know about
+callers. They know only *clients*, each with its own signing key and rights. A `Backend` sends
+requests under the identity of one client.
+
+Usually all callers act as the gateway's own client. But a gateway can have a *user file*, which
+lists its users and assigns a client to each user.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from dwcp_runtime.refusals import Refusals
 
 _log = logging.getLogger(__name__)
 CLIENTS: Final = "clients"
-"""The folder of a data directory with the keys of further clients, NAME.key."""
+"""The subfolder of the data directory that holds the keys of other clients, in files `NAME.key`."""
 CALLERS_REMEMBERED_MAX: Final = 1024
 PUBLIC_METHODS: Final = frozenset(name for name, need in NEEDS.items() if need is Need.ANYONE)
 """The methods that need no credentials."""
@@ -38,8 +42,8 @@ PUBLIC_METHODS: Final = frozenset(name for name, need in NEEDS.items() if need i
 class Backends:
     """The backends of a gateway.
 
-    `own` uses the gateway's client. `by_client` has a backend for each client whose key the
-    gateway holds, by name.
+    `own` uses the gateway's own client. The gateway may hold the keys of other clients too.
+    `by_client` maps the name of each client to its backend.
     """
 
     def __init__(self, own: Backend, by_client: Mapping[str, Backend] | None = None) -> None:
@@ -52,7 +56,8 @@ class Backends:
 
     async def choose(self, method: str, caller: Caller) -> Backend:
         """The backend for a call of this method (Service.Method). Raises errors.DWCPError."""
-        # Report a lost leader at once. Otherwise the call would wait for the users, and time out.
+        # If there is no leader, fail at once. Otherwise the call would time out while the gateway
+        # tries to read the list of users from the cluster.
         if method == "Maintenance.Status":
             self.presence.require_leader()
         if (backend := self.choose_now(method, caller)) is not None:
@@ -83,7 +88,8 @@ class Backends:
         store = self.own.accounts
         if store is None:
             return False
-        # A token with a newer version shows that we may have missed `auth enable` or a revocation.
+        # A token contains a version number of the users and roles. If that version is newer than
+        # ours, we may have missed `auth enable` or a revocation.
         return not store.is_known or (caller.token != "" and store.is_behind(caller.token))
 
     def _identify(self, caller: Caller) -> Backend:
@@ -103,7 +109,7 @@ class Backends:
         return base.limited_to(rights)
 
     def count_refusals(self, refusals: Refusals) -> None:
-        """Count the calls and watches that the backends refuse, and report to the members."""
+        """Count each call or watch that a backend refuses, and report refusals to the replicas."""
         refusals.on_note = self.own.driver.tell_members
         for backend in {self.own, *self._by_client.values()}:
             backend.driver.on_busy = partial(refusals.count, "gateway-queue")
@@ -121,7 +127,8 @@ async def open_backends(
 ) -> Backends:
     """Connect to the cluster, and keep the backends running until `stack` ends.
 
-    With a user file (`users`), there is also a backend for each key in the folder CLIENTS.
+    `users` is the path of a user file. If it is given, each key in the `CLIENTS` folder gets a
+    backend too.
 
     Raises errors.BadCluster, BadUsersError, OSError.
     """
@@ -130,8 +137,9 @@ async def open_backends(
     own = Backend(client, timeout_ms)
     if limits is not None:
         own.limits = limits
-    # In a cluster of several sites, clients are called NAME.SITE. A user file has only NAME, so
-    # that it stays valid when a cluster gets sites, or is restored without them.
+    # Several independent hosts, called sites, can run a cluster together. Client names then have
+    # the form NAME.SITE. A user file contains only NAME, so the same file works both with and
+    # without sites.
     own_name, _, _ = own.driver.key.name.partition(".")
     by_client = {own_name: own}
     key_files = []

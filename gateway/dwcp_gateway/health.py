@@ -1,8 +1,10 @@
 """Checks whether the gateway can serve requests. All its health endpoints use these checks.
 
-A *serializable* check needs only members that answer a read. An *ordered* check also needs a
-leader, and returns the store's alarms. Health endpoints need no login, so concurrent callers share
-one check. Otherwise anybody could put load on the cluster.
+There are two checks. The *serializable* check passes if the cluster's members answer a read. The
+*ordered* check also requires a leader, and returns the store's alarms.
+
+Health endpoints need no login, so anybody could use them to put load on the cluster. To prevent
+that, concurrent callers share one check.
 """
 
 from __future__ import annotations
@@ -21,12 +23,15 @@ from dwcp_gateway.backend import Backend
 
 CHECK_GAP_S: Final = 0.1
 WATCH_GAP_S: Final = 2.0
-"""The time between checks while somebody watches the health."""
+"""The time between two checks, while a caller is subscribed to `Health.changes`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Checked:
-    """The result of a check. `problem` is None if it passed. Only an ordered check has the rest."""
+    """The result of a check.
+
+    `problem` is None if the check passed. Only an ordered check sets `alarms` and `store`.
+    """
 
     problem: str | None = None
     alarms: tuple[str, ...] = ()
@@ -34,9 +39,9 @@ class Checked:
 
 
 class SharedCheck:
-    """Starts a check at most once in CHECK_GAP_S.
+    """Runs a check for many callers, at most once every `CHECK_GAP_S` seconds.
 
-    A caller gets the result of a check that began after it asked, so no answer is stale.
+    Each caller waits for the next check to start, so it never gets a stale result.
     """
 
     def __init__(self, check: Callable[[], Awaitable[Checked]]) -> None:
@@ -58,7 +63,7 @@ class SharedCheck:
 
 
 class Health:
-    """Shares checks among all callers. `check` takes the keyword `serializable`."""
+    """Lets all callers share the two checks. `check` takes the keyword argument `serializable`."""
 
     def __init__(self, check: Callable[..., Awaitable[Checked]]) -> None:
         self.ordered = SharedCheck(partial(check, serializable=False))
@@ -76,7 +81,10 @@ class Health:
         return checked.problem is None and "CORRUPT" not in checked.alarms
 
     async def changes(self) -> AsyncGenerator[bool, None]:
-        """Yield `is_ready`, and then each change. All watchers share one series of checks."""
+        """Yield the result of `is_ready` at the start, and again each time it changes.
+
+        All subscribers share one polling task.
+        """
         changed = asyncio.Event()
         last = None
         self._watchers.add(changed)
@@ -106,14 +114,16 @@ class Health:
 
 
 async def check_backend(backend: Backend, *, serializable: bool) -> Checked:
-    """Try a read, and unless it is serializable, check that the cluster has a leader.
+    """Try to read from the cluster. In an ordered check, also require a leader.
 
-    A read alone would not do: members that cannot write may still answer it. A refusal counts as
-    success, because the gateway's client may lack the permission.
+    A successful read does not prove that writes work, because members without a leader may still
+    answer reads. If the members refuse the read, the check still passes: they did answer, and the
+    gateway may simply lack the permission.
     """
     timeout_ms = backend.limits.health_timeout_ms
     try:
-        backend.driver.start()  # if the client cannot continue, that is the reason to report
+        # This raises if the gateway's client has failed permanently. Report that cause first.
+        backend.driver.start()
         if not serializable:
             backend.presence.require_leader()
         if (store := backend.accounts) is not None:

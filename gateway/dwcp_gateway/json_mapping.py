@@ -1,8 +1,13 @@
 """Converts between protobuf messages and JSON, like etcd's JSON gateway.
 
-Input: names in snake_case or lowerCamelCase; bytes in base64, with either alphabet, padded or not;
-64-bit numbers as strings or numbers; enums by name or number; unknown fields are ignored, and null
-means the default. Output: snake_case, 64-bit numbers as strings, and no fields with default values.
+The gateway needs this to serve etcd's API over HTTP. It accepts several forms of input:
+
+- Field names can be in snake_case or lowerCamelCase.
+- Bytes are in standard or URL-safe base64, with or without padding.
+- 64-bit integers can be strings or numbers, and enum values can be names or numbers.
+- Unknown fields are ignored, and `null` stands for the default value.
+
+The output uses snake_case, writes 64-bit integers as strings, and omits default values.
 """
 
 from __future__ import annotations
@@ -22,9 +27,9 @@ from dwcp_gateway.proto.rpc_pb2 import TxnRequest
 Json = dict[str, Any]
 _Message = TypeVar("_Message", bound=Message)
 ITEMS_MAX: Final = 6000
-"""The limit for the fields and list items of one request. Each takes about 10 µs to convert.
+"""The maximum number of fields and list items in a request. Each takes about 10 µs to convert.
 
-That is enough for the largest transaction without nested ones, even if it names every field.
+The largest transaction without nesting stays within this limit, even if it sets every field.
 """
 TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
 _IN_OBJECT: Final = re.compile(rb'[{}"]')

@@ -1,4 +1,8 @@
-"""The limits and intervals of one gateway process."""
+"""The limits and intervals of one gateway process.
+
+The gateway serves etcd's API in front of a DWCP cluster. These values bound its memory use and its
+waiting times.
+"""
 
 from dataclasses import dataclass
 
@@ -12,22 +16,25 @@ class GatewayLimits:
     trusted: PoolLimits = TRUSTED
     """The limits that all connections of authenticated callers share."""
     requests_bytes_max: int = 128 * 1024 * 1024
-    """The memory for a connection's open streams and unread requests. Further streams are reset.
+    """The memory limit for the open streams and unread requests of one connection.
 
-    HTTP/2's flow control cannot enforce this. A client could fill the window with incomplete
-    requests, and none of them could then finish.
+    A stream that would exceed the limit is reset. HTTP/2's flow control cannot do this job: a
+    client could fill the window with incomplete requests, and none of them could then finish.
     """
     health_timeout_ms: int = 3000
     renewal_wait_s_max: float = 0.25
-    """How long a lease renewal may wait to be batched. etcd's Go client retries after 500 ms."""
+    """How long a lease renewal may be delayed, so that it is batched with other operations.
+
+    This must stay below 500 ms, because etcd's Go client repeats the renewal after that time.
+    """
     join_wait_ms: int = 25
-    """How long a request for a busy lock may wait to be batched with the lock's release."""
+    """How long a request for a busy lock may be delayed, to batch it with the lock's release."""
     counts_max: int = 1024
-    """How many paginated range reads have their number of remaining keys cached."""
+    """The size of the cache that remembers how many keys remain in each paginated range read."""
 
     # Watches
     responses_waiting_max: int = 64
-    """The limit for the items in one stream's queue. Its watches wait while the queue is full."""
+    """The maximum number of items in a stream's response queue. Watches pause while it is full."""
     item_bytes: int = 16 * 1024
     """Small responses are combined into one item of that queue, up to this size."""
 
@@ -35,6 +42,6 @@ class GatewayLimits:
     accounts_read_s: float = 1.0
     """How often the gateway reads the users and roles from the cluster."""
     accounts_valid_s: float = 5.0
-    """How long it relies on them after its last successful read."""
+    """How long the gateway relies on its copy of the users and roles after a successful read."""
     login_wait_s: float = 1.0
-    """How long a login waits for a new read, before it uses the last known users."""
+    """How long a login waits for a fresh copy of the users. After that, it uses the old copy."""

@@ -38,7 +38,11 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class CallCounts:
-    """Counts the calls of one method. prometheus_client would take three locks for each call."""
+    """Counts the calls of one method.
+
+    Plain numbers are faster than the counters of `prometheus_client`, which would take three locks
+    for each call.
+    """
 
     started: int = 0
     codes: list[int] = field(default_factory=lambda: [0] * len(Code))
@@ -48,7 +52,7 @@ class CallCounts:
     sent: int = 0
 
     def handled(self, code: int, began_s: float) -> None:
-        """Count the end of a call that started at `began_s` of the monotonic clock."""
+        """Count a finished call. `began_s` is its start time on the monotonic clock."""
         took_s = time.monotonic() - began_s
         self.codes[code if 0 <= code < len(self.codes) else Code.UNKNOWN] += 1
         self.buckets[bisect_left(_SECONDS, took_s)] += 1
@@ -56,7 +60,10 @@ class CallCounts:
 
 
 class GatewayMetrics(Collector):
-    """The metrics, in their own registry. Labels are known methods and status codes."""
+    """The gateway's metrics, in their own registry.
+
+    Calls are labeled only with known methods and status codes, so callers cannot invent labels.
+    """
 
     def __init__(self) -> None:
         self.registry = new_registry()
@@ -79,7 +86,7 @@ class GatewayMetrics(Collector):
         text = "Scrapes that found a new leader."
         self._changes = Counter("etcd_server_leader_changes_seen", text, registry=self.registry)
         self._explained = Allowance[int](per_s=0.1, burst=0)
-        """Limits the log lines for each code, because all calls fail during an outage."""
+        """Limits the log lines for each status code. An outage would otherwise flood the log."""
 
     def received(self, method: Method, size_bytes: int) -> None:
         """Count a request, with its size in protobuf."""
@@ -108,7 +115,7 @@ class GatewayMetrics(Collector):
         return failure
 
     def collect(self) -> Iterator[Metric]:
-        """The metrics of calls, with etcd's names and labels. As in etcd, JSON calls count too."""
+        """Yield the call metrics under etcd's names. As in etcd, they include JSON calls."""
         started = CounterMetricFamily("grpc_server_started", "Calls started.", labels=_LABELS)
         received = CounterMetricFamily("grpc_server_msg_received", "Requests.", labels=_LABELS)
         sent = CounterMetricFamily("grpc_server_msg_sent", "Answers.", labels=_LABELS)
@@ -141,7 +148,8 @@ class GatewayMetrics(Collector):
         if store is not None:
             self._changes.inc(leader != self._leader)
             self._leader = leader
-            # etcd's alerts compare this with the quota, so it is not the size of the files.
+            # Report the size that counts against the quota, not the size of the files, because
+            # etcd's alerts compare this metric with the quota.
             self._size.set(store.db_size)
             self._quota.set(store.quota_bytes)
         self.liars.set(len(client.liars))

@@ -1,8 +1,11 @@
-"""Serves everything on one port, like etcd: gRPC over HTTP/2, and the rest over HTTP/1.1 or 2.
+"""Serves gRPC and other HTTP requests on the same port, as etcd does.
 
-An HTTP/2 client starts with a fixed preface. The first bytes of a connection select the protocol,
-which then uses the transport directly. With TLS, clients that support both get HTTP/2: a proxy
-may use the connection for gRPC.
+gRPC needs HTTP/2. All other requests can use HTTP/1.1 or HTTP/2. An HTTP/2 client starts with a
+fixed preface, so the first bytes of a connection show which version it uses. The connection is then
+handed over to the server for that version.
+
+If a client offers both versions in the TLS handshake, the gateway picks HTTP/2. That client may be
+a proxy, which could later send gRPC calls over the same connection.
 """
 
 from __future__ import annotations
@@ -54,7 +57,7 @@ class _FirstBytes(asyncio.Protocol):
 
 
 def url_of(host: str, port: int, files: TlsFiles | None) -> str:
-    """The URL of a port that `open_port` has opened with these TLS files."""
+    """Return the URL of a port. The scheme is `https` if there are TLS files."""
     scheme = "http" if files is None else "https"
     return f"{scheme}://{join_address(host or 'localhost', port)}"
 
@@ -69,10 +72,12 @@ async def open_port(
     *,
     shared: bool = False,
 ) -> AsyncIterator[int]:
-    """Serve both protocols until the block ends. Yields the port; 0 picks a free one.
+    """Serve both protocols until the `async with` block ends, and yield the port number.
 
-    `runner` is set up and cleaned up here. Other processes can listen on a `shared` port, too.
-    Raises OSError, also when the files can't be used.
+    If `port` is 0, a free port is chosen. If `shared` is true, other processes can listen on the
+    same port. This function sets up `runner` and cleans it up afterwards.
+
+    Raises OSError if the port cannot be opened or the TLS files cannot be used.
     """
     context = None
     if files is not None:

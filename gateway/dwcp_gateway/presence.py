@@ -1,15 +1,17 @@
 """Tracks whether the gateway can reach a working cluster, and which gateways can replace it.
 
-The gateway introduces itself to each member of the cluster, and names its *group*. Gateways are in
-the same group if they treat callers alike. Each member then sends a *notice* once a second, which
-says whether it has a leader, and which gateways of that group are connected to it.
+The gateway introduces itself to each member of the cluster, and says which *group* it belongs to.
+Gateways are in the same group if they authenticate callers in the same way. Each member then sends
+the gateway a *notice* once a second. The notice says whether the member has a leader, and lists the
+gateways of the group that are connected to the member. Notices need no signatures, because the
+connections are authenticated.
 
-Up to f members may lie, so the gateway believes only what f+1 of them say. If they confirm no
-leader for several seconds, the cluster counts as *lost*, and callers are sent to other gateways.
-Notices need no signatures, because the connections are authenticated.
+Up to f members may lie, so the gateway believes only what f+1 members say. If several seconds pass
+without f+1 members reporting a leader, the gateway regards the cluster as *lost*. It then sends its
+callers to other gateways.
 
-The gateway does not poll. On a slow link, a poll would queue behind its other requests, and an
-overloaded gateway would then seem to be cut off.
+The gateway does not poll for this information. On a slow link, a poll would queue behind the
+gateway's other requests, and an overloaded gateway would conclude that it is cut off.
 """
 
 from __future__ import annotations
@@ -33,9 +35,9 @@ from dwcp_gateway.auth.user_file import UserFile
 
 NO_LEADER: Final = "etcdserver: no leader"
 TRY_ANOTHER: Final = "there is no connection available"
-"""With this text, etcd's Go client knows that even a write can be repeated on its next endpoint."""
+"""This error text tells etcd's Go client that it can safely retry even a write elsewhere."""
 PATIENCE_TICKS: Final = 5
-"""etcd ends streams 4 to 5 s after it has last heard from a leader."""
+"""The cluster is lost after this many seconds without a leader. etcd waits about as long."""
 _LOCAL_URL: Final = re.compile(r"//(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])(:|/|$)")
 _HOST_AND_PORT: Final = re.compile(r"([A-Za-z0-9_.-]+|\[[0-9A-Fa-f:.]+\]):[0-9]{1,5}")
 
@@ -45,42 +47,46 @@ _Answer = TypeVar("_Answer")
 class Presence:
     """One gateway's view of the cluster and of the other gateways. `run` keeps it up to date.
 
-    Time is counted in calls of `tick`, so that a stall of the gateway does not look like an outage.
+    Time is measured by counting the calls of `tick`. With a real clock, a stall of the gateway's
+    own process would look like an outage of the cluster.
     """
 
     def __init__(self, file: UserFile | None = None) -> None:
         self.listed_ticks = 600
-        """A gateway that has stopped stays listed for this long. Otherwise a client that reads
-        the list in a rolling restart would keep only the gateway that stops next."""
+        """How long a stopped gateway stays in the list of URLs that clients get.
+
+        Suppose that gateways A and B restart in turn, and a client reads the list while A is down.
+        If the list contained only B, the client would have no gateway when B stops.
+        """
         self.address = ""
         """The URL at which clients reach the gateway, or "" if it isn't known."""
         self.advertises_dialed = False
-        """True if a caller is told the address that it has dialed, instead of `address`."""
+        """If true, advertise the address that the caller has dialed, instead of `address`."""
         self.is_lost = False
         """True if the cluster has no leader, or the gateway cannot reach it."""
         self.on_lost: Callable[[], None] = lambda: None
-        """Called when the cluster is lost, and every few seconds while it stays so."""
+        """Called when the cluster is lost, and then every few seconds until it is back."""
         self._file = file
         self._tick = 0
         self._confirmed_tick = 0
         self._notices: dict[bytes, tuple[int, frozenset[str]]] = {}
-        """By member: the tick and the URLs of its last notice that had a leader."""
+        """For each member, the tick at which it last reported a leader, and the URLs it listed."""
         self._others: set[str] = set()
         self._seen: dict[str, int] = {}
-        """The other gateways, and the tick at which each was last running."""
+        """Maps the URL of every other gateway to the tick at which it was last seen running."""
         self._group = b""
         self._streams: set[asyncio.Timeout] = set()
 
     async def run(self, driver: Driver, *, needs_certificate: bool = False) -> None:
-        """Follow the members' notices, until cancelled. Set `address` first."""
+        """Process the members' notices until this task is cancelled. Set `address` first."""
         self._driver = driver
         driver.on_members = self.introduce
         driver.on_notice = self._on_notice
-        # A loopback address is useful only to the callers of gateways on the same host.
+        # A loopback address works only on this host, so the group then depends on the host name.
         host = socket.gethostname() if _LOCAL_URL.search(self.address) else None
         while True:
-            # The group includes the user file's password hashes. So an attacker who has only the
-            # key of the gateway's client cannot join the group and attract its callers.
+            # The group also depends on the password hashes in the gateway's user file. So stealing
+            # the gateway's signing key is not enough to join the group and attract its callers.
             users = None if self._file is None else self._file.accounts().users
             scheme, _, _ = self.address.partition(":")
             traits = (scheme, needs_certificate, host, users)
@@ -109,11 +115,12 @@ class Presence:
         self.is_lost = False
 
     def introduce(self) -> None:
-        """Tell the members of this gateway. Each answers with a notice at once."""
+        """Introduce this gateway to the members. Each member answers with a notice at once."""
         if not self._group:
             return
         for member in self._driver.record.members:
-            # Each member gets a different hash, so a liar cannot use its own to join at the others.
+            # Each member gets a different hash of the group. Otherwise a lying member could replay
+            # the hash to the other members, and pose as a gateway of this group.
             group = digest("gateway-group", member.identity, self._group)
             self._driver.tell_members(GatewayNote(group, self.address), only=member.identity)
 
@@ -135,7 +142,10 @@ class Presence:
             self._seen = {url: self._seen[url] for url in latest}
 
     def urls(self, dialed: str) -> list[str]:
-        """The URLs to advertise to a caller that has dialed this HOST:PORT. Our own comes first."""
+        """Return the gateway URLs to advertise to a caller, starting with our own URL.
+
+        `dialed` is the HOST:PORT that the caller has connected to.
+        """
         scheme, _, _ = self.address.partition(":")
         url = f"{scheme}://{dialed}"
         if self.advertises_dialed and _HOST_AND_PORT.fullmatch(dialed) and url != self.address:
@@ -149,14 +159,14 @@ class Presence:
             raise errors.NotExecuted(NO_LEADER)
 
     def divert(self) -> None:
-        """Fail a call that would wait for a lost cluster, if its caller can use another gateway."""
+        """Make the caller retry elsewhere if the cluster is lost and other gateways are known."""
         if self.is_lost and self._others:
             raise errors.NotExecuted(TRY_ANOTHER)
 
     async def while_led(
         self, answers: AsyncGenerator[_Answer, None]
     ) -> AsyncGenerator[_Answer, None]:
-        """A stream's answers, which end with etcd's error when the cluster is lost."""
+        """Yield a stream's answers. Raise etcd's "no leader" error when the cluster is lost."""
         async with aclosing(answers):
             while (answer := await self._next(answers)) is not None:
                 yield answer

@@ -1,4 +1,8 @@
-"""Runs a gateway: one process, or several workers that share the port."""
+"""Runs a gateway, which serves etcd's API in front of a DWCP cluster.
+
+This module connects the gateway's parts, opens its ports, and turns errors into exit codes. A
+gateway runs in one process, or in several worker processes that share a port to use more cores.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ EXIT_USERS: Final = 5
 ALL_ADDRESSES: Final = ("", "0.0.0.0", "::")  # noqa: S104
 
 Mount = Callable[[Backends], Mapping[str, web.Application]]
-"""Creates further applications for the gateway's port, by path prefix. See JsonServer."""
+"""Creates extra web applications, such as the console, and returns them by path prefix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +62,7 @@ class Options:
     advertise_dialed: bool = False
     progress_notify_ms: int = PROGRESS_NOTIFY_MS
     key_file: str = CLIENT_KEY_FILE
-    """The key of the gateway's client, in the directory `source`."""
+    """The file in the `source` directory that holds the key for signing the gateway's requests."""
 
 
 def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
@@ -75,7 +79,7 @@ def run(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> int:
 
 
 def stop_on_signal() -> asyncio.Event:
-    """An event that SIGTERM and SIGINT set."""
+    """Return an event that is set when SIGTERM or SIGINT arrives."""
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
@@ -95,8 +99,8 @@ def _run_workers(options: Options, mount: Mount, on_ready: Callable[[str], None]
     """Run worker processes until one of them exits, and return its exit code."""
     host = options.listen[0]
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    # Bind the port once without sharing it, which fails if another gateway is using it. The
-    # workers would not notice that, and would share the port with the other gateway.
+    # First bind the port exclusively, which fails if another gateway is using it. The workers bind
+    # it in shared mode, so they would silently share it with that other gateway.
     with socket.create_server(options.listen, family=family) as exclusive:
         listen = (host, exclusive.getsockname()[1])
 
@@ -140,7 +144,7 @@ def _run_worker(options: Options, mount: Mount, on_ready: Callable[[str], None])
 
 
 async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None]) -> None:
-    """Serve on the running loop until a signal. Raises BadCluster, BadUsersError, OSError."""
+    """Serve until SIGTERM or SIGINT arrives. Raises BadCluster, BadUsersError, OSError."""
     rpc_server, json_server = server_classes()
     stop = stop_on_signal()
     kubelet = KubeletProbes(stop.is_set)
@@ -173,8 +177,8 @@ async def serve(options: Options, mount: Mount, on_ready: Callable[[str], None])
         url = url_of(host, port, options.tls)
         presence = backends.presence
         presence.address = options.advertise or url
-        # A gateway that listens on all addresses has no URL that works from another host. So it
-        # tells each client the address that the client has dialed.
+        # A gateway that listens on all addresses does not know which address works from other
+        # hosts. So it advertises to each client the address that this client has dialed.
         is_nameless = not options.advertise and host in ALL_ADDRESSES
         presence.advertises_dialed = options.advertise_dialed or is_nameless
         needs_certificate = options.tls is not None and options.tls.authority is not None

@@ -1,7 +1,7 @@
 """Versions of the gateway's servers that record an OpenTelemetry span for each call.
 
-The span joins the trace in the caller's `traceparent` header. Streams get no span, because a watch
-can last for days.
+If the caller sends a `traceparent` header, the span becomes part of the caller's trace. Streaming
+calls get no span, because a watch can last for days.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ _TRACER: Final = get_tracer()
 class TracedRpcServer(RpcServer):
     """Traces gRPC calls."""
 
-    # Turn off the shortcut that answers calls without a task. A span needs a task's context.
+    # The base class answers the methods in `direct` without starting an asyncio task. Turn that
+    # shortcut off, because the current span is stored in a task's context.
     direct: Mapping[str, Direct] = {}
 
     async def _unary(self, stream: Stream, method: Method, call: _Call) -> None:

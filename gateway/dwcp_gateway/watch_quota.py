@@ -1,7 +1,9 @@
 """Limits the memory of a gateway's watches, and shares it fairly among the callers.
 
-One caller may use all of it while nobody else needs it. When it is used up, the caller that holds
-the most loses its newest watch. So no caller can keep another one from getting an equal share.
+One caller may use the whole quota while nobody else needs it. When a new watch does not fit, the
+gateway finds the caller that uses the most memory, and ends that caller's newest watch. If the new
+watch would make its own caller the largest user, the new watch is refused instead. This way, every
+caller can always get an equal share.
 """
 
 from __future__ import annotations
@@ -14,14 +16,14 @@ from dwcp.limits import Limit, Owner
 
 QUOTA_BYTES: Final = 192 * 1024 * 1024
 WATCH_BYTES: Final = 6 * 1024
-"""The estimated memory of a watch and its task, without its keys."""
+"""The estimated memory of a watch and its task, not counting the start and end of its key range."""
 
 Evict = Callable[[], None]
 """A function that ends a watch. The quota also uses it as the watch's identity."""
 
 
 class WatchQuota:
-    """The watches of each caller, the oldest first."""
+    """Tracks the watches of each caller, in the order in which they were created."""
 
     def __init__(self) -> None:
         self._watches: dict[Owner, dict[Evict, int]] = {}
@@ -30,7 +32,7 @@ class WatchQuota:
         self.on_refusal: Callable[[Limit, Owner], None] = lambda _limit, _owner: None
 
     def add(self, caller: Owner, evict: Evict, key_bytes: int) -> bool:
-        """Count a new watch, and end others to make room. False if the new watch is refused."""
+        """Add a watch, and end other watches if it needs room. Returns False if it is refused."""
         size_bytes = WATCH_BYTES + 2 * key_bytes
         held = self._held_bytes
         while self._total_bytes + size_bytes > QUOTA_BYTES:
@@ -48,7 +50,7 @@ class WatchQuota:
         return True
 
     def remove(self, caller: Owner, evict: Evict) -> None:
-        """Stop counting a watch, if it still counts."""
+        """Release a watch's share of the quota. Does nothing if the watch is already removed."""
         if size_bytes := self._watches.get(caller, {}).pop(evict, 0):
             self._held_bytes[caller] -= size_bytes
             self._total_bytes -= size_bytes
