@@ -1,13 +1,12 @@
-"""Documents that several people can edit at the same time, also offline (CRDTs).
+"""Documents that several people can edit at the same time, even while offline (CRDTs).
 
-Every edit is a signed operation. Replicas that received the same operations hold the same document,
-in whatever order the operations arrived. docs/concepts/documents.md explains the idea.
+Every edit is a signed operation. Replicas that received the same operations hold the same document.
+The order of arrival doesn't matter. docs/concepts/documents.md explains the idea.
 
-- `Document` is one replica of a document, and `DocumentStore` holds many of them.
-- `Operation` is the unit that replicas exchange, and `sync` finds out which ones the other side
-  lacks.
-- `conflicts` and `Resolutions` show concurrent values according to a strategy. `check_resolver`
-  tests a strategy of your own.
+- `Document` is one replica of a document. `DocumentStore` holds many documents.
+- `Operation` is the unit that replicas exchange. `sync` finds out which operations a peer lacks.
+- `conflicts` finds values that were written concurrently. `Resolutions` uses a strategy to choose
+  which value to show. `check_resolver` tests a custom strategy.
 
 This package does no I/O, and uses no clock and no random numbers.
 """

@@ -1,8 +1,11 @@
-"""Says which keys may write which documents. `Document` asks this for every signed edit.
+"""Decides which authors may write which documents. `Document` checks this for every signed edit.
 
-The answer comes from the *epoch records*, on which all replicas agree. A record lists the cluster's
-members, clients and rights for one period, its *epoch*. If several organizations (*sites*) run the
-cluster together, the record also has their common *policy*, and says which site owns each key.
+An author is a client, identified by its public key. Its rights come from the *epoch records*, on
+which all replicas agree. A record lists the cluster's members, clients and rights for one period,
+called an *epoch*.
+
+Several organizations (*sites*) can run a cluster together. The record then also says which site
+owns each public key. It contains the sites' common *policy*, which limits what each site may write.
 """
 
 from __future__ import annotations
@@ -18,14 +21,17 @@ _KEY_PREFIX: Final = "documents/"
 
 
 class EpochAuthors:
-    """The authors of each epoch, implementing dwcp.crdt.Authors. `policy` is the newest, if any."""
+    """The authors of each epoch. Implements `dwcp.crdt.Authors`.
+
+    `policy` is the newest policy, or None if the cluster has no sites.
+    """
 
     def __init__(self, records: Iterable[EpochRecord]) -> None:
         self._newest = -1
         self._epochs: list[int] = []
         """The epochs in which the clients or their rights changed."""
         self._clients: list[dict[bytes, tuple[str, ...]]] = []
-        """For each of these epochs, the prefixes that each key may write."""
+        """For each of these epochs, the prefixes under which each author may write."""
         self._names: dict[bytes, str] = {}
         self._sites: dict[bytes, str] = {}
         self.policy: Policy | None = None
@@ -40,8 +46,9 @@ class EpochAuthors:
         clients = {key: rights.write for key, rights in rights_in(record).items()}
         if (sites := sites_of(record)) is not None:
             if self.policy is None and sites.approvals:
-                # The cluster has just got its first policy. Count all earlier keys as those of the
-                # founding site, which may have kept them and can still sign for their epochs.
+                # The cluster has just got its first policy. Assign all earlier authors to the
+                # founding site. That site may have kept their private keys, and could use them to
+                # sign edits for the earlier epochs.
                 founder = sites.policy.founder or sites.approvals[0].site
                 self._sites = {key: founder for earlier in self._clients for key in earlier}
             self._sites.update(sites.owners())
@@ -64,7 +71,7 @@ class EpochAuthors:
         return self._names.get(author, "")
 
     def site_of(self, key: bytes) -> str | None:
-        """The site that last listed this member or client. Any thread may call it."""
+        """The site that most recently owned this public key. Any thread may call this method."""
         return self._sites.get(key)
 
     def site_may_write(self, site: str, document: str) -> bool:
@@ -75,8 +82,9 @@ class EpochAuthors:
     def vouches(self, member: bytes, author: bytes) -> bool:
         """True if the member and the author belong to different sites.
 
-        At most one site is assumed to be hostile, so one of the two is honest. All honest members
-        therefore accept the author's edit if this member sends it (documents.md, Sites).
+        We assume that at most one site is hostile, so either the member or the author is honest.
+        All honest members therefore accept the author's edit when they get it from this member
+        (documents.md, Sites).
         """
         member_site = self.site_of(member)
         author_site = self.site_of(author)

@@ -1,7 +1,8 @@
-"""Compresses long lists of numbers for images, the snapshots of documents.
+"""Compresses long lists of numbers, to keep the snapshots of documents small.
 
-Someone who types makes one operation after another, so most of these lists rise by one for a long
-time. A `Column` stores the differences between neighbours, and how often each one repeats:
+A snapshot stores several numbers for each edit, such as the author's edit counter. While a person
+types, most of these numbers rise by one from edit to edit. A `Column` therefore stores only the
+differences between neighbours (`steps`), and how often each difference repeats (`counts`):
 
     numbers  7 8 9 10 11 12    -->    steps (7, 1), counts (1, 5)
 """
@@ -33,13 +34,14 @@ class Column(Struct, frozen=True, array_like=True):
 
     @classmethod
     def of(cls, numbers: Sequence[int]) -> Column:
-        """Encode numbers. Equal numbers give equal columns."""
+        """Encode a list of numbers. The same list always gives the same column."""
         previous_numbers = chain((0,), numbers)
         steps = tuple(map(sub, numbers, previous_numbers))
         previous_steps = chain((None,), steps)
         starts_a_run = map(ne, steps, previous_steps)
         run_starts = list(compress(range(len(steps)), starts_a_run))
-        # A run takes two numbers, so runs save nothing unless they are longer than that.
+        # Each run is stored as a step and a count. That saves space only if the average run has
+        # more than two steps.
         if 2 * len(run_starts) >= len(steps):
             return cls(steps)
         run_ends = (*run_starts[1:], len(steps))

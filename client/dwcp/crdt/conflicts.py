@@ -7,8 +7,8 @@ keeps all concurrent values. A strategy looks at them and returns the value to s
 changing the document. Replicas can therefore use different strategies, or switch to another one,
 and their documents stay the same.
 
-To end a conflict, write a value over all of them (`settle`). Strategies receive the values in the
-document's total order, which is the same on every replica.
+To end a conflict, call `settle`, which overwrites all concurrent values. Strategies receive the
+values in the document's total order, which is the same on every replica.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ The conflict then shows the last write, and the failure is counted.
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One of the concurrent values. `author` is the writer's key, and `client` is its name."""
+    """One of the concurrent values.
+
+    `author` is the writer's public key, and `client` is the writer's name.
+    """
 
     value: Value
     author: bytes
@@ -56,7 +59,7 @@ class Candidate:
 class Conflict:
     """The concurrent values at a path, in order. The last write comes last.
 
-    `base` is the newest value that all of them replaced.
+    `base` is their common ancestor: the newest value that all candidates replaced.
     """
 
     document: str
@@ -71,7 +74,7 @@ class Strategy(Protocol):
 
     @property
     def name(self) -> str:
-        """The strategy's name in the history and in the counts."""
+        """The name under which the strategy appears in the conflict history and in statistics."""
         ...
 
     def resolve(self, conflict: Conflict) -> Value:
@@ -107,7 +110,7 @@ class MultiValue:
 
 @dataclass(frozen=True, slots=True)
 class ThreeWayMerge:
-    """Merge JSON objects key by key, compared with the value that all candidates replaced."""
+    """Merge JSON objects key by key. Each candidate is compared with the conflict's `base`."""
 
     name: str = "ThreeWayMerge"
 
@@ -140,7 +143,7 @@ class Priority:
 
 @dataclass(frozen=True, slots=True)
 class Manual:
-    """Let a person decide. Until then, the conflict stays in the queue."""
+    """Let a person decide. Until then, the conflict is listed as waiting."""
 
     name: str = "Manual"
 
@@ -170,8 +173,8 @@ class Custom:
 class Strategies:
     """Which strategy applies to which part of which document.
 
-    The keys of `chosen` are (document, path prefix). The document "" stands for all documents. The
-    keys of `below` are (prefix of document names, path prefix).
+    - `chosen` is indexed by (document name, path prefix). The name "" stands for all documents.
+    - `below` is indexed by (prefix of a document name, path prefix).
     """
 
     default: Strategy = field(default_factory=LastWriteWins)
@@ -181,9 +184,14 @@ class Strategies:
     def of(self, document: str, path: Path) -> Strategy:
         """Find the strategy for a path. The most specific choice wins.
 
-        The order is: choices for this document, choices for a prefix of its name (the longest
-        first), choices for all documents, and then the default. Within each, the longest path
-        prefix wins.
+        The search order is:
+
+        1. Choices for this document.
+        2. Choices for a prefix of the document's name, starting with the longest prefix.
+        3. Choices for all documents.
+        4. The default.
+
+        Within each group, the longest path prefix wins.
         """
         prefixes = {name for name, _ in self.below if document.startswith(name)}
         places = [(self.chosen, document)]

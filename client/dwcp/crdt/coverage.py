@@ -1,24 +1,28 @@
-"""Tells whether a document's image (its snapshot) already contains an operation (a signed edit).
+"""Tells whether the snapshot of a document already contains a given edit.
 
-An image replaces old operations. If one of them arrives again, it must not be applied twice. A list
-of all their hashes would grow forever, so the image keeps a version vector (Parker et al. 1983).
+A signed edit is called an *operation*, and a snapshot is called an *image*. An image replaces old
+operations. If an old operation arrives again, it must not be applied twice. A list of all old
+hashes would grow forever, so the image keeps a version vector instead (Parker et al. 1983).
 
-A *session* is one run of an author's program. Each of its operations follows the one before, and
-has a higher *stamp*. A *dot* is (author, session, stamp). An image contains each session up to some
-operation, so one stamp for each session says exactly which operations the image *covers*. Any other
-operation is new, however late it arrives.
+A *session* is one run of an author's program. Each operation in a session builds on the previous
+one, and has a higher timestamp, or *stamp*. The triple (author, session, stamp) is the operation's
+*dot*. For each session, an image stores the last stamp that it contains. The image *covers* the
+session's operations up to that stamp. Any other operation is treated as new.
 
-Old sessions are forgotten, and one stamp, the author's *floor*, stands for them all (Liskov, Shrira
-and Wroclawski 1991, "Efficient at-most-once messages based on synchronized clocks"). A floor also
-covers operations that the image lacks, so it rises in two steps:
+The list of sessions must not grow forever either. An author's old sessions are therefore replaced
+by a single stamp, the author's *floor* (Liskov, Shrira and Wroclawski 1991, "Efficient at-most-once
+messages based on synchronized clocks"). If a session is not listed, its operations are covered up
+to the floor, even those that never reached the image. Raising the floor could thus lose an edit
+that the cluster has confirmed to its author. To prevent that, the floor rises in two steps:
 
-1. An image *closes* the stamps of all but the AUTHOR_SESSIONS_MAX newest sessions of an author.
-   Operations with these stamps are *late*. They still merge, but members sign no more receipts for
-   them.
-2. A later image *forgets* these sessions. That needs the vote of every member. An honest member
-   votes only if the image contains all late operations that it has, as it may have confirmed them.
+1. An image *closes* an author's old sessions. The newest AUTHOR_SESSIONS_MAX sessions stay open.
+   An operation is *late* if its stamp is no higher than the last stamp of a closed session. Late
+   operations are still merged, but the cluster's members no longer confirm them.
+2. A later image *forgets* the closed sessions and raises the floor. Every member must vote for this
+   image. An honest member may hold late operations that it confirmed before step 1. It therefore
+   refuses to vote if the image lacks any of its late operations.
 
-An author that repeats a stamp loses only its own operations.
+If an author uses a stamp twice, only that author's operations can be lost.
 """
 
 from __future__ import annotations
@@ -33,18 +37,18 @@ from dwcp.wire.documents.operations import DOT_BYTES, OperationHeader
 from dwcp.wire.signing import Count
 
 NO_DOT: Final = bytes(DOT_BYTES)
-"""Stands for an operation that no replica has. It is always covered."""
+"""A placeholder for the dot of an operation that no replica has. Every image covers this dot."""
 _AUTHOR_END: Final = 8
 _SESSION_END: Final = 14
 
 
 def make_dot(author: bytes, session: int, stamp: int) -> bytes:
-    """Encode a dot in DOT_BYTES. The first bytes of the author's key stand for the author."""
+    """Encode a dot. To save space, only the first bytes of the author's public key are used."""
     return dot_in(author[:_AUTHOR_END] + session.to_bytes(6, "big"), stamp)
 
 
 def dot_in(session: bytes, stamp: int) -> bytes:
-    """Join a session, as `session_of` returns it, and a stamp into a dot."""
+    """Build a dot from a session and a stamp. `session` is a result of `session_of`."""
     return session + stamp.to_bytes(6, "big")
 
 
@@ -54,7 +58,7 @@ def dot_of(author: bytes, header: OperationHeader) -> bytes:
 
 
 def dots_in(header: OperationHeader) -> list[bytes]:
-    """The dots that an operation gives for its predecessors."""
+    """The dots of the operations that this operation builds on, read from its header."""
     return [header.dots[at : at + DOT_BYTES] for at in range(0, len(header.dots), DOT_BYTES)]
 
 
@@ -76,8 +80,8 @@ def stamp_of(dot: bytes) -> int:
 class Coverage(Struct, frozen=True, array_like=True):
     """The operations that an image contains.
 
-    - `sessions` maps each session to two stamps: the author's floor when the session was first
-      listed, and the session's last stamp.
+    - `sessions` maps each session to two stamps. The first is the floor that the author had when
+      the session was added. The second is the session's last stamp.
     - `floors` maps each author to the last stamp of its forgotten sessions.
     - `closed` maps each author to the stamp up to which its operations are late.
     """
@@ -116,8 +120,8 @@ class Coverage(Struct, frozen=True, array_like=True):
     ) -> Coverage:
         """Return the coverage of the next image, which also contains the operations in `dots`.
 
-        All sessions of `retired` authors are closed. With `forgets`, sessions that were closed
-        before are forgotten.
+        All sessions of `retired` authors are closed. If `forgets` is true, the next image forgets
+        the sessions that are already closed in this image.
         """
         sessions = dict(self.sessions)
         floors = dict(self.floors)
@@ -129,8 +133,8 @@ class Coverage(Struct, frozen=True, array_like=True):
         by_author: dict[bytes, list[int]] = {}
         for session, (floor, last) in list(sessions.items()):
             author = author_of(session)
-            # Keep a session that has just grown. Its client needs `proves` to learn that its newest
-            # edits are safe.
+            # Keep a session that has new operations. Its client calls `proves` to learn that these
+            # operations are in the image, and `proves` works only for listed sessions.
             is_idle = self.sessions.get(session) == (floor, last)
             if forgets and is_idle and self.is_late(dot_in(session, last)):
                 floors[author] = max(last, floors.get(author, 0))

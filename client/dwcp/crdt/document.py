@@ -1,23 +1,27 @@
 """One replica of a document: it receives operations and computes the document's state.
 
-An *operation* is a signed edit that names the operations before it, its *predecessors*, by hash. In
-this module, an operation's `name` is its hash, and its `number` is its position in the local graph.
+An *operation* is a signed edit. It contains the hashes of the operations that it builds on, which
+are its *predecessors*. In this module, an operation's `name` is its hash, and its `number` is its
+position in the local graph. Each operation also states an *epoch*: the version of the cluster's
+configuration that gives its author the right to write.
 
 Replicas that received the same operations have the same state. `receive` accepts operations from
 anybody, in any order and any number of times. Whether an operation is valid depends only on its
 bytes and its predecessors, so all honest replicas refuse the same operations. `edit` creates new
 operations. This module uses no clock and no random numbers.
 
-Compaction replaces the history up to some operations, the *frontier*, by a snapshot, the *image*.
-Any other operation merges on top of the image, even if it was made on a much older version. Checks
-that would need a forgotten operation are skipped, so an image never makes an operation invalid.
+Compaction replaces old operations with a snapshot, called the *image*. The newest of the replaced
+operations form the *frontier*. All other operations are merged on top of the image, even if they
+were made on a much older version. If a check needs an operation that compaction has deleted, the
+check is skipped. Compaction therefore never makes an operation invalid.
 
-An image drops most hashes, so a predecessor may be known only by its *dot*: its author, session and
-time stamp (see `coverage`). A lying author can give two operations the same dot. Such a predecessor
-is therefore used for merging, but never for a check.
+An image drops most hashes, so a predecessor may be known only by its *dot*. A dot consists of the
+author, the session (one run of the author's program) and a timestamp (see `coverage`). A lying
+author can give two operations the same dot. If a predecessor was found only by its dot, we
+therefore use it for merging, but never for validation.
 
 If a bug raises an exception while an operation is merged, the document is computed again without
-that operation. Nothing of it stays, and it is not tried again until the document is next loaded.
+that operation. The operation has no effect, and is not retried until the document is next loaded.
 """
 
 from __future__ import annotations
@@ -68,14 +72,14 @@ DOCUMENT_BYTES: Final = 4096
 
 
 class Authors(Protocol):
-    """Who may write in which epoch. All replicas agree on this through the log."""
+    """Says who may write in each epoch. All replicas agree on this through the consensus log."""
 
     def may_write(self, document: str, author: bytes, epoch: int) -> bool | None:
         """Whether the author may write in this epoch, or None if the epoch is not known yet."""
         ...
 
     def name_of(self, author: bytes) -> str:
-        """The client that has or last had this key in this cluster, or "" if there is none."""
+        """The name of the client that most recently had this public key, or "" if it is unknown."""
         ...
 
 
@@ -85,8 +89,8 @@ class Rules:
 
     After an internal error, `on_failure` gets the document name, operation hash and error.
 
-    New operations belong to `session`, a number below 2**48, and take their stamps from `now_ms`.
-    Two replicas that edit with one key need different sessions (see `coverage`).
+    New operations belong to `session`, a number below 2**48. Their timestamps come from `now_ms`.
+    If two replicas sign edits with the same key, they must use different sessions (see `coverage`).
     """
 
     genesis: bytes
@@ -99,13 +103,13 @@ class Rules:
 
 @dataclass(frozen=True, slots=True)
 class Received:
-    """The result of `receive`.
+    """The result of `receive`. `outcome` is one of:
 
-    - `known`: the operation had arrived before.
-    - `held`: it waits for a predecessor, or for its epoch's record.
-    - `applied`: `applied` lists the hashes in order, including operations that had waited for this
-      one.
-    - `refused`: it is invalid, and `reason` is a fixed word that says why.
+    - "known": the operation had arrived before.
+    - "held": the operation waits for a predecessor, or for the configuration of its epoch.
+    - "applied": the operation was applied, along with any operations that were waiting for it. The
+      field `applied` lists their hashes in order.
+    - "refused": the operation is invalid. `reason` is a short code that says why.
     """
 
     outcome: Outcome
@@ -116,8 +120,9 @@ class Received:
 class Dump(Struct, frozen=True, array_like=True):
     """A document as it is stored on disk.
 
-    `image` stands for deleted operations, `operations` are those after the image, `held` could not
-    be applied yet.
+    - `image` replaces the operations that compaction has deleted.
+    - `operations` were applied on top of the image.
+    - `held` has the operations that could not be applied yet.
     """
 
     name: DocumentName
@@ -143,7 +148,7 @@ class ImageInput:
     operations: tuple[Operation, ...]
 
     def image(self, *, forgets: bool = False) -> bytes:
-        """Compute the image at the frontier, the same on all replicas. Raises OperationRefused."""
+        """Compute the image. All replicas get the same bytes. Raises OperationRefused."""
         scratch = Document(self.name, self.rules)
         return scratch.build_image(self.last, self.operations, forgets=forgets)
 
@@ -159,13 +164,14 @@ class _Unseen:
     def __contains__(self, number: object) -> bool:
         if not isinstance(number, int) or number >= self._graph.floor:
             return number in self._concurrent
-        # An image has no edges to search, so compare with the stamps that the author has named.
+        # An image doesn't store predecessors, so we cannot search the graph. Instead, compare the
+        # timestamp with the newest one that the author has listed for the same session.
         dot = self._graph.dot(number)
         return stamp_of(dot) > self._stamps.get(session_of(dot), -1)
 
 
 class OperationRefused(NotExecuted):
-    """The operation can never become valid. `reason` is a fixed word that says why."""
+    """The operation can never become valid. `reason` is a short code that says why."""
 
     def __init__(self, reason: str, message: str) -> None:
         super().__init__(reason, message)
@@ -180,7 +186,7 @@ class Document:
 
     Each time a document is created, the cluster's log gives it a new number, its `incarnation`.
     Signatures cover this number, so the edits of a deleted document are not valid in a later one
-    with the same name. The incarnation is 0 until the log has answered.
+    with the same name. The incarnation is 0 until the cluster has assigned one.
     """
 
     def __init__(self, name: str, rules: Rules, incarnation: int = 0) -> None:
@@ -199,7 +205,7 @@ class Document:
         self.generation = 0
         """Rises whenever the graph is rebuilt, which gives the operations new numbers."""
         self.image_bytes = self.operations_bytes = 0
-        """About how much memory the image and the operations after it take."""
+        """The approximate memory use of the image, and of the operations on top of it."""
 
     # reading
 
@@ -256,7 +262,10 @@ class Document:
         return None if number < self.graph.floor else self._operations[number - self.graph.floor]
 
     def operations(self, numbers: Iterable[int] | None = None) -> Iterator[Operation]:
-        """Return applied operations by number, in causal order (default: all not deleted)."""
+        """Return the operations with these numbers.
+
+        By default, return all operations on top of the image, in causal order.
+        """
         if numbers is None:
             return iter(self._operations)
         return (self._operations[number - self.graph.floor] for number in numbers)
@@ -284,7 +293,7 @@ class Document:
         """Retry operations that waited for this or an earlier epoch. Returns the applied hashes."""
         released = []
         for awaited in self.held.epochs():
-            if awaited <= epoch:  # a chain of records may skip epochs
+            if awaited <= epoch:  # we may not be told about every epoch
                 released += self.held.release(awaited)
         return self._retry(released)
 
@@ -323,9 +332,10 @@ class Document:
 
     def _unresolved(self, operation: Operation, body: OperationHeader) -> bytes | int | None:
         """Return what the operation must wait for: an epoch, a predecessor's hash, or None."""
-        # The operation's own epoch decides, and not the current one. Otherwise replicas that
-        # receive it before and after the author's removal would differ (documents.md, Signed
-        # operations).
+        # Check the author's rights in the operation's own epoch, not in the current epoch. Suppose
+        # that the author is removed while the operation spreads. With the current epoch, early
+        # receivers would accept the operation and late receivers would refuse it (documents.md,
+        # Signed operations).
         allowed = self.rules.authors.may_write(self.name, operation.author, body.epoch)
         if allowed is False:
             raise OperationRefused("author", f"the author may not write in epoch {body.epoch}")
@@ -345,14 +355,18 @@ class Document:
         return None
 
     def _predecessors(self, body: OperationHeader) -> list[int]:
-        """Look up the predecessors' numbers by hash. All have arrived. Raises OperationRefused."""
+        """Look up the predecessors' numbers by hash. Raises OperationRefused.
+
+        All predecessors must have arrived.
+        """
         graph = self.graph
         numbers = []
         for name, dot in zip((*body.heads, *body.names), dots_in(body), strict=True):
             number = graph.numbers.get(name)
             if number is None or graph.dot(number) != dot:
-                # If the image covers a false dot, treat the predecessor as forgotten, even if we
-                # can see the lie. A replica without that predecessor cannot, and must decide alike.
+                # The author may have stated a false dot. If the image covers that dot, treat the
+                # predecessor as deleted by compaction. A replica that lacks the predecessor cannot
+                # detect the lie, and all replicas must reach the same decision.
                 if name != NO_HASH and not graph.coverage.covers(dot):
                     raise OperationRefused("links", "a dot is not that of its predecessor")
                 number = FORGOTTEN
@@ -360,7 +374,7 @@ class Document:
         return numbers
 
     def _with_dots(self, body: OperationHeader, by_hash: list[int]) -> list[int]:
-        """Look up by dot the predecessors that were not found by hash."""
+        """Use dots to find the predecessors that were not found by hash."""
         if FORGOTTEN not in by_hash:
             return by_hash
         graph = self.graph
@@ -372,8 +386,9 @@ class Document:
             if graph.coverage.covers(dot):
                 number = graph.row_with(dot)
             else:
-                # The author has a newer image. Only the operation's own past is the same on all
-                # replicas: any other operation with this dot may or may not have arrived.
+                # The author has a newer image than we do. Search only the operation's ancestors,
+                # which are the same on all replicas. Another operation with this dot may have
+                # reached only some replicas.
                 if past is None:
                     past = graph.past_by_dot(parent for parent in by_hash if parent != FORGOTTEN)
                 number = past.get(dot, FORGOTTEN)
@@ -446,7 +461,7 @@ class Document:
     def _check_links(
         self, author: bytes, body: OperationBody, numbers: Sequence[int], with_dots: Sequence[int]
     ) -> Links:
-        """Check that the counter, the Lamport time and the epoch follow from the predecessors.
+        """Check that the counter, Lamport time and epoch are consistent with the predecessors.
 
         `numbers` are the predecessors that were found by hash. `with_dots` adds those found by dot.
         """
@@ -463,13 +478,14 @@ class Document:
             if own.author != author:
                 raise OperationRefused("links", "`previous` refers to another author's operation")
             counter = own.counter + 1
-        # With an invented Lamport time, an author would win every conflict. After a compaction we
-        # cannot refuse a different time, because an honest author may have counted from a forgotten
-        # operation. We then use the time that we have computed.
+        # With an invented Lamport time, an author would win every conflict. But after a compaction
+        # we cannot refuse an unexpected time: an honest author may have derived it from an
+        # operation that we have deleted. In that case, we use the time that we computed above.
         has_false_lamport = body.lamport != lamport and self._image is None
         if body.counter != counter or has_false_lamport:
             raise OperationRefused("links", f"lamport must be {lamport}, and counter {counter}")
-        # Otherwise a removed client could go on editing the newest version in its old epoch.
+        # Without this check, a removed client could keep editing the newest version by stating an
+        # old epoch, in which it still had the right to write.
         if any(parent.epoch > body.epoch for parent in parents):
             raise OperationRefused(
                 "links", f"epoch {body.epoch} is older than that of a predecessor"
@@ -498,9 +514,9 @@ class Document:
     def edit(self, signer: Signer, epoch: int) -> Iterator[Transaction]:
         """Edit the document. When the block ends, all edits become one signed operation.
 
-        The transaction's `operation` then contains it, or None if there were no edits. If the block
-        raises an exception, the document stays unchanged. Raises OperationRefused if the author
-        may not write in this epoch.
+        The result is stored in `transaction.operation`, which is None if there were no edits. If
+        the block raises an exception, the document stays unchanged. Raises OperationRefused if the
+        author may not write in this epoch.
         """
         self._may_edit(signer, epoch)
         self._join_heads(signer, epoch)
@@ -530,7 +546,7 @@ class Document:
             authors = self.rules.authors
             if isinstance(authors, EpochAuthors) and authors.policy:
                 advice += (
-                    ". Both `spec.policy.prefixes` and its site's `spec.clients` must allow it"
+                    ". Both `spec.policy.prefixes` and the site's `spec.clients` must allow that"
                 )
             raise OperationRefused("author", f"this key may not write in epoch {epoch}: {advice}")
         newest = max((self.graph.links(number).epoch for number in self.graph.heads), default=0)
@@ -538,7 +554,10 @@ class Document:
             raise OperationRefused("links", f"epoch {epoch} has ended: use {newest} or later")
 
     def _join_heads(self, signer: Signer, epoch: int) -> None:
-        """Join heads with empty operations, until one operation can name all that are left."""
+        """Add empty operations that merge heads, until at most MAX_HEADS heads remain.
+
+        One operation cannot list more heads than that.
+        """
         while len(self.graph.heads) > MAX_HEADS:
             joined = sorted(self.graph.heads)[:MAX_HEADS]
             transaction = Transaction(self._state, self.graph, joined)
@@ -566,7 +585,7 @@ class Document:
     # garbage collection and storage
 
     def numbers_below(self, frontier: Collection[bytes]) -> list[int]:
-        """The operations after the image that a frontier includes, in ascending order.
+        """The numbers of the operations between the image and `frontier`, in ascending order.
 
         Raises OperationRefused("unknown") if part of the frontier has not arrived yet.
         """
@@ -590,14 +609,14 @@ class Document:
         self.adopt(self.image_input(frontier).image())
 
     def client_of(self, author: bytes) -> str:
-        """The name of the client that edited with this key, also before a restore."""
+        """The name of the client with this public key, even if it predates a cluster restore."""
         return self.rules.authors.name_of(author) or self.graph.restored_names.get(author, "")
 
     def restored_image(self) -> tuple[bytes, bytes]:
         """The head and the image with which this document starts in a restored cluster.
 
-        Signatures are valid in one cluster only, so the image replaces all operations. Raises
-        OperationRefused.
+        The old signatures are not valid in the restored cluster, so the image must replace all
+        operations. Raises OperationRefused.
         """
         whole = self.image_input(self.heads)
         scratch = Document(self.name, self.rules)
@@ -606,9 +625,9 @@ class Document:
         return scratch.heads[0], encode_image(scratch.graph, scratch.state)
 
     def adopt(self, image: bytes | None) -> None:
-        """Use an agreed image, whose digest the caller has checked.
+        """Switch to an image that the cluster has agreed on. The caller must check its digest.
 
-        The operations that it does not cover stay.
+        Operations that are not in the image are kept.
         """
         assert not self._editing, "finish the transaction first"
         held = list(self.held)
@@ -619,7 +638,7 @@ class Document:
             self.receive(operation)
 
     def drop_held(self) -> None:
-        """Drop the operations that wait. Synchronization brings them again."""
+        """Drop the waiting operations. A later synchronization will fetch them again."""
         self.held = PendingOperations()
 
     def build_image(
@@ -631,8 +650,8 @@ class Document:
         # If an operation was left out, our image would differ from those of the other members.
         if self.failed:
             raise OperationRefused("internal", "the image would lack an operation that failed")
-        # Retire the keys that may no longer write. Otherwise images would list their last sessions
-        # forever.
+        # Retire the authors that have lost the right to write. An image normally lists the newest
+        # sessions of each author, and would otherwise list theirs forever.
         latest = [self.graph.links(number) for number in self.graph.latest_of_all()]
         epoch = max((links.epoch for links in latest), default=0)
         may_write = self.rules.authors.may_write

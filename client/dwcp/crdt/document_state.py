@@ -1,8 +1,10 @@
 """The content of a document: a tree of objects. This module checks edits and applies them.
 
-`Document` passes in the edits of one signed operation at a time. An edit refers to other operations
-by *references*, which are indexes into the list `names`. That list has the operations' local
-numbers. Reference 0 is the edit's own operation, and the others are its predecessors.
+Authors group their edits into signed *operations*. `Document` passes in the edits of one operation
+at a time, together with a list called `names`. Each entry in the list is the local number of
+an operation. `names[0]` is the current operation. The other entries are its predecessors: the
+operations that it builds on. An edit points to an operation with a *reference*, which is an index
+into `names`.
 
 `check` depends only on the edits and on these predecessors, so every replica reaches the same
 result. After a successful `check`, `apply` cannot fail. Compaction may have forgotten an element of
@@ -44,7 +46,7 @@ from dwcp.wire.documents.operations import (
 )
 
 Concurrent = Callable[[], Container[int]]
-"""Returns the known operations that the author of the current operation had not seen."""
+"""Returns the concurrent operations: those that the current operation's author had not seen."""
 
 
 class BadEdit(NotExecuted, ValueError):  # noqa: N818 - the name says what happened
@@ -103,7 +105,7 @@ class DocumentState:
     def check(self, edits: Sequence[Edit], names: Sequence[int]) -> None:
         """Raise BadEdit or BadValue if an edit is invalid.
 
-        `names[k]` is the operation of reference k.
+        Reference `k` points to the operation `names[k]`.
         """
         inserted: Tally[tuple[tuple[str, ...], str]] = Tally()
         for edit in edits:
@@ -126,7 +128,9 @@ class DocumentState:
 
     def _check_insert(self, edit: Insert, names: Sequence[int], own: int) -> None:
         if isinstance(edit.content, str) != (edit.kind == "text") or not edit.content:
-            raise BadEdit("insert a string into a text, or values into a list; never nothing")
+            raise BadEdit(
+                "insert a non-empty string into a text, or one or more values into a list"
+            )
         values = (edit.content,) if edit.kind == "text" else edit.content
         for value in values:
             check_value(value)
@@ -171,15 +175,15 @@ class DocumentState:
                 count = sequence.elements.count_of(names[reference])
             if not count and names[reference] < self._floor:
                 return
-        # A missing element could be mistaken for one of another operation, and which one would
-        # depend on the order of arrival. Replicas would then differ.
+        # Elements are numbered in their order of arrival. An offset that is too large would point
+        # to an element of another operation, and that element could differ between replicas.
         if count < needed:
             raise BadEdit(f"an edit refers to element {needed - 1} of {count} inserted ones")
 
     # applying
 
     def apply(self, edits: Sequence[Edit], names: Sequence[int], concurrent: Concurrent) -> None:
-        """Apply checked edits as if in order. `names[0]` is the number of their own operation.
+        """Apply edits that have passed `check`. The result is the same as applying them in order.
 
         A removal has to look at everything below its key. An operation could repeat a removal many
         times, and make that expensive. So we apply each removal once, before the other edits, and
@@ -194,7 +198,7 @@ class DocumentState:
         for edit, is_undone in zip(edits, reversed(undone), strict=True):
             if not is_undone:
                 self._apply_one(edit, names)
-            elif isinstance(edit, Insert):  # later edits may refer to its elements
+            elif isinstance(edit, Insert):  # later edits may refer to the inserted elements
                 elements = cast("SequenceObject", self.object_at(edit.path, edit.kind)).elements
                 parent, right = _place(elements, edit, names)
                 first = elements.insert(names[0], parent, edit.content, right=right)
@@ -235,11 +239,14 @@ class _Removals:
     """Collects the keys that an operation removes. Pass its edits to `undo` from last to first."""
 
     def __init__(self) -> None:
-        # Dicts that are nested like the document's maps. A removed key has its path as its value.
+        # Nested dicts that mirror the document's maps. For a removed key, we store the key's path.
         self._tree: dict[str, Any] = {}
 
     def undo(self, edit: Edit) -> bool:
-        """Return True if the edit is a removal, which is noted, or if a later removal undoes it."""
+        """Return True if the edit is a removal, or if a later removal undoes the edit.
+
+        Each removal is remembered for the following calls.
+        """
         is_removal = isinstance(edit, Remove)
         place = self._tree
         for depth, key in enumerate(edit.path, 1):
@@ -257,7 +264,7 @@ class _Removals:
         return is_removal
 
     def outermost(self) -> list[tuple[str, ...]]:
-        """The removed paths, except those below another one."""
+        """The removed paths that are not inside another removed path."""
         nodes: list[Any] = [self._tree]
         for place in nodes:
             if isinstance(place, dict):
@@ -270,7 +277,8 @@ def _place(elements: ElementSequence, edit: Insert, names: Sequence[int]) -> tup
     parent = _element(elements, edit.parent, names)
     if parent is not None:
         return parent, edit.right
-    # The parent was forgotten. Try the left neighbour, and then the index at which it was typed.
+    # Compaction has dropped the parent. Insert after the left neighbour instead. If the neighbour
+    # is gone too, use the index at which the author made the insertion.
     after = None if edit.after is None else _element(elements, edit.after, names)
     if after is None:
         after = elements.anchor(edit.position)

@@ -1,18 +1,22 @@
-"""The graph of a document's operations: which operation follows which.
+"""The history of a document, as a graph of *operations* (signed edits).
 
-Each operation names its predecessors by their hashes. The graph can therefore have no cycle, and
-one hash determines a whole history (Kleppmann and Howard 2020, "Byzantine Eventual Consistency").
+A replica uses the graph to put concurrent edits in order, and to find the edits that a peer lacks.
 
-A replica numbers operations in the order in which it applied them. These numbers are local.
-Everything that replicas must agree on uses `order` and `rank`, which are the same everywhere.
+Like a Git commit, each operation contains the hashes of its predecessors. The graph can therefore
+have no cycle, and one hash determines a whole history (Kleppmann and Howard 2020, "Byzantine
+Eventual Consistency").
 
-Compaction replaces old operations by an *image*, a snapshot of the document. The image keeps a
-*row* with the author and counters of each operation that an edit can still refer to. Its other
-operations are FORGOTTEN. The rows have the numbers below `floor`. They have no edges, and come
-before all later operations, so no search has to look at them.
+A replica gives each operation a number, in the order in which it applies them. These numbers are
+local. Where replicas must agree, they use `order` and `rank`, which are the same everywhere.
 
-Most rows have NO_HASH, because a hash is many times the size of a keystroke. Such a row is found by
-its *dot*: its author, its session (one run of a program) and its stamp (a time within that run).
+Compaction replaces old operations with an *image*, a snapshot of the document. New edits can still
+refer to some of the old operations. For each of these, the image keeps a *row* with the author and
+the counters. The remaining old operations are FORGOTTEN. Rows are numbered from 0 to `floor - 1`.
+They have no edges and come before all other operations, so searches can skip them.
+
+Most rows store no hash (NO_HASH), because a hash is much larger than a typical edit, which is one
+keystroke. Such a row is found by its *dot*. A dot consists of the author, the *session* (one run of
+the author's program) and the *stamp* (a timestamp).
 """
 
 from __future__ import annotations
@@ -35,25 +39,26 @@ from dwcp.wire.signing import ZERO_HASH, Count, Hash, PublicKey, digest
 
 NO_AUTHOR: Final = bytes(32)
 _FOLLOWED_STAMP_MAX: Final = STAMP_MAX // 4 * 3
-"""A new session does not have to exceed stamps above this one, which no clock can give.
+"""A new session starts above the author's earlier stamps, but only up to this limit.
 
-Otherwise one invented stamp near STAMP_MAX would leave no stamps for the author's later sessions.
+No real clock reaches the limit. Without it, one invented stamp near STAMP_MAX would leave no stamps
+for the author's later sessions.
 """
-# The bits with which `Graph.beyond` marks from where it has reached an operation.
+# `Graph.beyond` searches from two sides. These bits record which sides have reached an operation.
 _FROM_TIPS: Final = 1
 _FROM_BASE: Final = 2
 
 FORGOTTEN: Final = -1
-"""Stands for the number of an operation that the image covers, but has no row for."""
+"""Used instead of a number if an operation was compacted and has no row."""
 NO_HASH: Final = ZERO_HASH
-"""Stands for a hash that an image has dropped, in its row and in operations that refer to it."""
+"""Used instead of a hash that the image has dropped. It appears in rows and in new operations."""
 Order = tuple[int, bytes, bytes, bytes]
 """(lamport, author, dot, hash): a total order that puts an operation after its predecessors.
 
-The hash decides only between equal dots, so an image can drop the other hashes.
+The hash is only a tie-breaker for equal dots. An image can thus drop the hash if the dot is unique.
 """
 Rank = tuple[bytes, int, bytes, bytes]
-"""(author, counter, dot, hash): the order of siblings in a sequence."""
+"""(author, counter, dot, hash): the order of insertions at the same place in a text or list."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,12 +73,14 @@ class Links:
 
 
 class Table(Struct, frozen=True, array_like=True):
-    """The graph as an image stores it: the rows, in columns, and facts about the whole history.
+    """The graph in the form that an image stores. The rows are stored column by column.
 
-    `hashed` lists the rows that keep their hash, and `hashes` has these hashes. `author` and
-    `session` contain positions in `authors` and `sessions`. `is_minimal` means that the image has
-    no recent operations, so that another compaction would free nothing. `restored_names` maps keys
-    from before a restore to client names, because the new cluster's records do not list these keys.
+    - `hashed` lists the rows that keep their hash, and `hashes` has these hashes.
+    - `author` and `session` contain indexes into `authors` and `sessions`.
+    - `is_minimal` means that no operations were added between the previous image and this one.
+      Another compaction would then free nothing.
+    - `restored_names` has the client name for each public key that was used before the cluster was
+      restored from a backup. The restored cluster's configuration does not list these keys.
     """
 
     hashed: Column
@@ -107,7 +114,7 @@ class _Version(NamedTuple):
 
 
 class _AuthorIndex:
-    """Numbers the authors of a graph, and tracks which counters each of them has used."""
+    """Gives each author a number, and tracks which counter values the author has used."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
@@ -174,8 +181,8 @@ class Graph:
         """The hashes of operations that share an author and a counter, by (author, counter)."""
         return self._authors.equivocations
 
-    # Two more columns are decoded on first use. They are the slowest, and reading needs neither if
-    # the document is a text.
+    # The next two columns are decoded on first use. They are the slowest to decode, and are not
+    # needed for reading a text.
 
     @cached_property
     def _lamport(self) -> array[int]:
@@ -220,7 +227,7 @@ class Graph:
         return rows[at] if at < len(rows) and self.dot(rows[at]) == dot else FORGOTTEN
 
     def past_by_dot(self, tips: Iterable[int]) -> dict[bytes, int]:
-        """The `past` of these operations by dot. Among equal dots, the lowest hash counts."""
+        """Return `past(tips)`, indexed by dot. If two dots are equal, the lower hash wins."""
         numbers = sorted(self.past(tips), key=self.hashes.__getitem__, reverse=True)
         return {self.dot(number): number for number in numbers}
 
@@ -230,7 +237,7 @@ class Graph:
         return self._lamport[number], author, self.dot(number), self.hashes[number]
 
     def rank(self, number: int) -> Rank:
-        """The sort key of the operation's elements among siblings in a sequence."""
+        """The key that sorts this operation among insertions at the same place in a sequence."""
         author = self._authors.keys[self._author[number]]
         return author, self._counter[number], self.dot(number), self.hashes[number]
 
@@ -244,14 +251,15 @@ class Graph:
         return list(self._authors.latest)
 
     def newest_in_session(self, dot: bytes) -> int | None:
-        """The newest operation of this dot's session, or None if it has none after the image."""
+        """The newest operation in this dot's session, or None. The image's rows are ignored."""
         return self._newest_in.get(session_of(dot))
 
     def last_stamp(self, dot: bytes) -> int:
         """The stamp that the next operation of this dot's session must exceed, or -1.
 
-        The author's other sessions count, too. Images forget the sessions with the lowest stamps,
-        and a clock that is behind must not make a new edit look that old.
+        The result also reflects the author's other sessions, in case the author's clock is behind.
+        Images forget the sessions with the lowest stamps, so a new edit with a low stamp could be
+        mistaken for an edit that was already compacted.
         """
         newest = self.newest_in_session(dot)
         stamp = -1 if newest is None else self._stamp[newest]
@@ -259,7 +267,7 @@ class Graph:
         return max(stamp, others, self.coverage.last_stamp(dot))
 
     def is_late(self, number: int) -> bool:
-        """True if this operation is so old that members sign no receipt for it (see `coverage`)."""
+        """True if the operation is too old for the cluster to confirm it (see `coverage`)."""
         return number >= self.floor and self.coverage.is_late(self.dot(number))
 
     def late(self) -> set[int]:
@@ -315,7 +323,9 @@ class Graph:
         return number
 
     def restart(self, client_of: Callable[[bytes], str]) -> None:
-        """Prepare the graph for a restored cluster, whose epochs start at 0 again.
+        """Prepare the graph for a cluster that is restored from a backup.
+
+        Such a cluster counts its epochs (the versions of its configuration) from 0 again.
 
         An image can have only a limited number of heads, so an empty operation without an author
         is added to join them all. The next image is the first of the restored cluster.
@@ -331,7 +341,9 @@ class Graph:
         self._epoch = array("q", [0]) * len(self._epoch)
 
     def beyond(self, base: Iterable[int], tips: Iterable[int] | None = None) -> list[int]:
-        """Find the operations that `tips` include and `base` does not (default tips: the heads).
+        """Find the operations that are in the history of `tips`, but not in the history of `base`.
+
+        This works like `git log base..tips`. By default, `tips` are the heads.
 
         Returns their numbers in ascending order. The search walks down from both sides, beginning
         with the highest number, until it reaches common history. Its cost depends on the
@@ -381,8 +393,8 @@ class Graph:
     def table(self, rows: Sequence[int], hashed: Collection[int], coverage: Coverage) -> Table:
         """Export the table of the next image, with a row for each of these operations.
 
-        Those in `hashed` keep their hashes. So do those whose dot is not unique, which happens
-        only if their author lies.
+        An operation keeps its hash if it is in `hashed`, or if its dot is not unique. Only a lying
+        author uses a dot twice.
         """
 
         def column(numbers: Sequence[int]) -> Column:
@@ -414,7 +426,7 @@ class Graph:
 
     @classmethod
     def of(cls, table: Table, frontier: Iterable[int]) -> Graph:
-        """Make a graph of an image's rows, in which `frontier` are the heads."""
+        """Build a graph from an image's rows. The rows in `frontier` become the heads."""
         graph = cls()
         graph._author = table.author.numbers()
         graph._counter = table.counter.numbers()

@@ -1,8 +1,8 @@
 """Shows a document with its conflicts resolved, and records how each one was resolved.
 
-A conflict is a path that several authors wrote at the same time. `show` asks a strategy for the
-value to display. `Resolutions` keeps a limited history, statistics, and a queue of the conflicts
-that a person must decide. The caller passes the time, because this module uses no clock.
+A conflict arises when several authors write to the same path concurrently. `show` asks a strategy
+for the value to display. `Resolutions` keeps a limited history, statistics, and a queue of the
+conflicts that a person must decide. This module reads no clock: the current time is an argument.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ from dwcp.crdt.values import BadValue, Value
 HISTORY_MAX: Final = 1000
 QUEUE_MAX: Final = 1000
 KNOWN_MAX: Final = 256
-"""Limits the calls of users' resolvers, which may be slow.
+"""Limits how often custom strategies are called, because they run user code that may be slow.
 
-This many results are cached. Resolvers also get at most this many conflicts of one document.
-Further conflicts show the last write, and count as failed.
+The cache holds this many results. Also, at most this many conflicts per document are passed to
+custom strategies. Any further conflict shows the last write, and is counted as failed.
 """
 
 Outcome = Literal["resolved", "failed", "waiting"]
@@ -63,7 +63,7 @@ class StrategyResult:
 
 @dataclass(slots=True)
 class StrategyStats:
-    """Statistics of a strategy: conflicts resolved, failed, or left to people."""
+    """How many conflicts a strategy resolved, failed to resolve, or passed on to a person."""
 
     resolved: int = 0
     failed: int = 0
@@ -77,7 +77,7 @@ class StrategyStats:
 
     @property
     def effectiveness(self) -> float:
-        """The share of conflicts that it resolved, from 0 to 1. It is 0 if there were none."""
+        """The share of conflicts that were resolved, from 0 to 1. Without conflicts, it is 0."""
         return self.resolved / self.seen if self.seen else 0.0
 
     @property
@@ -111,7 +111,7 @@ class Resolutions:
     def resolve(self, conflict: Conflict, now_ms: int) -> Value:
         """Return the value to show for a conflict. `now_ms` is the caller's clock, in milliseconds.
 
-        If the strategy fails, or leaves the conflict to people, this is the last write.
+        Returns the last write if the strategy fails, or if a person must decide.
         """
         strategy = self.strategies.of(conflict.document, conflict.path)
         answer = self._cached(conflict) or answer_of(strategy, conflict)
@@ -222,7 +222,7 @@ class Resolutions:
 
 
 def answer_of(strategy: Strategy, conflict: Conflict) -> StrategyResult:
-    """Ask a strategy. If it fails or leaves the conflict to people, use the last write."""
+    """Run a strategy. Fall back to the last write if it fails, or if a person must decide."""
     try:
         return StrategyResult(strategy.resolve(conflict), "resolved")
     except Unresolved:
@@ -239,7 +239,7 @@ def _values(conflict: Conflict) -> frozenset[bytes]:
 def show(document: Document, resolutions: Resolutions, now_ms: int) -> Value:
     """Return the document as JSON, with its conflicts resolved.
 
-    A multi-value register shows all its values, unless a strategy was chosen for it.
+    A multi-value field (kind "mv") shows all its values, unless a strategy was chosen for it.
     """
     resolved: dict[Any, Value] = {}
     strategies = resolutions.strategies

@@ -1,14 +1,15 @@
 """Encodes and decodes *images*: snapshots that replace a document's old operations (signed edits).
 
-An image is made from the previous image, whose operations are *old*, and from the *recent*
-operations after it. For recent operations it keeps everything that a concurrent edit can need:
-deleted elements, replaced values, and who contributed what. For old operations it keeps only the
-visible content. Its size therefore depends on the content, and not on the history.
+A new image is built from the previous image and the operations that came after it. We call the
+operations in the previous image *old*, and the later ones *recent*. For recent operations, the new
+image keeps everything that a concurrent edit may need: deleted elements, replaced values, and who
+contributed what. For old operations, it keeps only the visible content. The size of an image
+therefore depends on the content, and not on the length of the history.
 
 The image has a table with one *row* for each operation that it still refers to. Only three kinds of
 rows keep their hash: the heads (operations without successors), each author's latest operation, and
-the writes that may become part of a conflict. All other hashes and all signatures can be dropped,
-because the members agree on the image's digest.
+the writes that may become part of a conflict. All other hashes and all signatures are dropped. They
+are not needed to verify the image, because the cluster's members agree on its digest.
 """
 
 from __future__ import annotations
@@ -49,14 +50,19 @@ _ELEMENT_BYTES: Final = 12  # an element of a text or list
 _NUMBER_BYTES: Final = 8  # a number in a column
 _SESSION_BYTES: Final = 64
 MEMORY_BYTES_MAX: Final = 2**30
-"""A larger image is not decoded. This is four times the limit for all documents of a member."""
+"""An image that needs more memory than this is not decoded.
+
+The value is four times the memory that a member allows for all its documents together.
+"""
 
 
 class ObjectImage(Struct, frozen=True, array_like=True):
-    """One object: the operations that changed it, and its content, which depends on its kind.
+    """One object in a document. `touched` lists the operations that changed the object.
+
+    The other fields depend on the object's kind:
 
     - A counter has `amounts`: (operation, amount).
-    - A register has `writes`: (operation, value, replaced operations, whether it still counts).
+    - A register has `writes`: (operation, value, replaced operations, whether it is still current).
     - A set has `members`: (value, operations that added it, operations that removed it).
     - A text or list has a `sequence`.
     - A map has `children`: (key, objects).
@@ -72,7 +78,7 @@ class ObjectImage(Struct, frozen=True, array_like=True):
 
 
 class Image(Struct, frozen=True, array_like=True):
-    """The state at a frontier: its heads by number, the table of operations, and the root map."""
+    """A whole snapshot. `frontier` has the row numbers of the heads, and `root` is the content."""
 
     frontier: tuple[Count, ...]
     table: Table
@@ -100,7 +106,7 @@ def encode_image(
 
 
 def decode_image(data: bytes) -> tuple[Graph, DocumentState, int]:
-    """Decode an agreed image, and estimate its bytes in memory. Raises msgspec.DecodeError."""
+    """Decode an image, and estimate its memory use in bytes. Raises msgspec.DecodeError."""
     try:
         return _load(decompress_image(data))
     except (ValueError, IndexError, OverflowError, RecursionError) as error:
@@ -122,9 +128,11 @@ def _load(encoded: bytes) -> tuple[Graph, DocumentState, int]:
 def content_bytes(edits: Iterable[Edit]) -> int:
     """Estimate the memory that these edits will take in an image.
 
-    The caller counts their values and the first object. The estimate must not be too low. The next
-    compaction is due when the operations reach a fraction of the image's size. If images could be
-    much larger than their operations, each compaction would come later than the last.
+    The estimate excludes the edits' values and the first object, which the caller adds itself.
+
+    The estimate must not be too low. A compaction starts when the estimated size of the operations
+    reaches a fraction of the image's size. With a low estimate, each image would grow by more than
+    expected, and the intervals between compactions would get longer and longer.
     """
     objects: set[object] = set()
     size_bytes = 0
@@ -142,10 +150,10 @@ def content_bytes(edits: Iterable[Edit]) -> int:
 
 
 def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
-    """Estimate how much of an image's memory each payer (a group of authors) has caused.
+    """Estimate how much of an image's memory to charge to each payer.
 
-    If several payers have changed an object, each pays for it in full. That way, no payer can raise
-    the sum of another.
+    A payer is a group of authors that share a storage quota. If several payers have changed an
+    object, each is charged for it in full. That way, one payer cannot increase another's total.
     """
     image = _decode(decompress_image(data))
     table = image.table
@@ -164,7 +172,10 @@ def bytes_by_payer(data: bytes, payer_of: Callable[[bytes], str]) -> Tally[str]:
 
 
 def _charge_content(image: ObjectImage, rows: Sequence[str], sums: Tally[str]) -> set[str]:
-    """Add an object's content to `sums`, and return who paid. `rows` has the payer of each row."""
+    """Add an object's size to its payers' totals in `sums`, and return these payers.
+
+    `rows` has the payer of each row.
+    """
     own = Tally[str]()
     for row in (*image.touched.numbers(), *(row for row, _ in image.amounts)):
         own[rows[row]] += _NUMBER_BYTES
@@ -174,7 +185,8 @@ def _charge_content(image: ObjectImage, rows: Sequence[str], sums: Tally[str]) -
         for payer, count in Tally(rows[row] for row in (*added, *removed)).items():
             own[payer] += _ENTRY_BYTES + _value_bytes(value) + _NUMBER_BYTES * count
     for row, count, content in image.sequence.pieces() if image.sequence else ():
-        # Charge nothing for the piece itself, because other authors can cut it into many pieces.
+        # Charge for the elements only, with no overhead per piece. Other authors can split an
+        # insertion into many pieces, and must not be able to increase its cost.
         is_text = isinstance(content, str)
         size_bytes = 2 * len(str(content).encode()) if is_text else sum(map(_value_bytes, content))
         own[rows[row]] += _ELEMENT_BYTES * count + size_bytes
@@ -197,7 +209,7 @@ class _Pruner:
         self._graph = graph
         self._coverage = coverage
         self.writers: set[int] = set()
-        """The operations whose writes are not replaced yet, and can become part of a conflict."""
+        """The operations that wrote a current value. These may become part of a conflict."""
 
     def image(self, source: Object) -> ObjectImage:
         merged = self._merged(source.touched)
@@ -236,9 +248,11 @@ class _Pruner:
         return tuple(image for image in images if image != ObjectImage(image.kind))
 
     def _group(self, number: int) -> bytes | int:
-        """Return a key that is the same for all old operations of a session (a program's run).
+        """Return the ID of the group that an operation belongs to.
 
-        They can count as one, because an author who has seen the newest has seen them all.
+        All old operations from one run of an author's program form a group. The image treats them
+        as one operation, because anyone who has seen the newest has also seen the earlier ones.
+        Each recent operation is a group of its own.
         """
         is_old = number < self._graph.floor
         return self._coverage.group(self._graph.dot(number)) if is_old else number

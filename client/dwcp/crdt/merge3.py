@@ -1,6 +1,6 @@
 """Three-way merge of JSON values, for the conflict strategy `ThreeWayMerge`.
 
-Two authors have changed the same base value. A change that only one of them made is kept:
+Two authors have changed the same base value. If only one of them changed a field, that change wins:
 
     base {"a": 1, "b": 1}, left {"a": 2, "b": 1}, right {"a": 1, "b": 3}  -->  {"a": 2, "b": 3}
 """
@@ -24,9 +24,10 @@ _ABSENT: Final = _Absent()
 def merge3(base: Value, left: Value, right: Value, meter: Meter | None = None) -> Value:
     """Merge two values that were both derived from `base`.
 
-    Objects are merged key by key, at any depth. Lists are not merged. If both sides changed the
-    same value differently, a change wins over a removal, and of two changes the greater canonical
-    JSON wins. Swapping `left` and `right` gives the same result.
+    Objects are merged key by key, at any depth. Lists are not merged. If one side changed a value
+    and the other removed it, the change wins. If both changed it, the two values are encoded as
+    canonical JSON, and the one that sorts last wins. Swapping `left` and `right` gives the same
+    result.
 
     `meter` limits the work, and raises OverBudget. Several merges can share one meter.
     """
@@ -64,5 +65,5 @@ def _merge_objects(
 
 
 def _encoded(value: Value) -> bytes:
-    """Encode a value as canonical JSON. A missing key is empty, so it loses against any value."""
+    """Encode a value as canonical JSON. A missing key gives b"", which sorts before any value."""
     return b"" if isinstance(value, _Absent) else canonical(value)

@@ -1,12 +1,13 @@
 """Limits the work of merging one operation (a signed edit) into a document.
 
-Every replica merges every operation, so one hostile author could otherwise keep them all busy.
+Every replica merges every operation. Without a limit, one hostile author could keep them all busy.
 
-Work is counted in steps, and only from the operation's bytes. All replicas therefore refuse the
-same operations. A step takes about a microsecond.
+Work is measured in *steps* of about a microsecond. The number of steps is computed from the
+operation's bytes alone, so all replicas refuse the same operations.
 
-Work that depends on what a replica holds cannot be counted like this, so the data types keep it
-small: see `sequence` and `DocumentState.apply`.
+Some work also depends on the document's current content, which can differ between replicas. That
+work is not measured here. Instead, the data types are designed to keep it small: see `sequence` and
+`DocumentState.apply`.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class OverBudget(ValueError):  # noqa: N818 - the name says what happened
 
 
 class Meter:
-    """The steps that are left for some work."""
+    """Tracks how many steps of a budget remain."""
 
     def __init__(self, steps_max: int) -> None:
         self.steps_max = self.left = steps_max
@@ -87,7 +88,7 @@ def decode_metered(data: bytes) -> OperationBody:
     try:
         meter.charge(_steps_of_items(data))
     except (IndexError, KeyError):
-        raise msgspec.DecodeError("the body is cut off, or contains more than JSON") from None
+        raise msgspec.DecodeError("the body is cut off, or contains a non-JSON type") from None
     body = decode_operation_body(data)
     steps = 0
     for edit in body.edits:
@@ -101,13 +102,14 @@ def decode_metered(data: bytes) -> OperationBody:
 
 
 def _steps_of_items(data: bytes) -> int:
-    """Count the steps of all items without building them, and refuse keys that aren't strings.
+    """Count the steps for all MessagePack items in `data`, without decoding the items.
 
-    This must happen before decoding. Python's hashes of other keys can be made to collide, and
-    then one map takes minutes to build, during which no other thread runs.
+    Map keys must be strings, and this must be checked before decoding. With other types, an
+    attacker can choose keys whose Python hashes collide. Building one such dict takes minutes, and
+    blocks all other threads.
 
-    The depth is limited too. Otherwise the room on Python's stack would decide whether an operation
-    can be decoded, and replicas could decide differently.
+    The nesting depth is limited too. Without a fixed limit, a deeply nested operation could
+    overflow Python's stack on some replicas and be accepted by others.
     """
     at = 0
     steps = 0

@@ -1,11 +1,14 @@
 """The data types of documents: registers, counters, sets, maps and sequences.
 
-Each object stores the *contributions* of the operations that changed it, under the operation's
-local number. Its value depends only on which operations have arrived, not on their order. A
-contribution disappears in one of three ways, and all replicas decide this alike:
+These types are CRDTs: an object's value depends only on which *operations* (signed edits) have
+arrived, not on their order. An object stores each operation's change separately, as that
+operation's *contribution*. Operations are identified by numbers that are local to this replica.
 
-- An edit names it: an overwritten register value, a removed or-set addition, a deleted element.
-- A value is removed from a 2P-set.
+A contribution is dropped in three cases, which are the same on all replicas:
+
+- A later edit refers to it explicitly. Such an edit overwrites a register's value, deletes an
+  element of a sequence, or removes a value from an observed-remove set (or-set).
+- A value is removed from a two-phase set (2P-set), where removal is permanent.
 - A map key is removed. This drops everything that the author had seen below the key, and keeps
   concurrent changes (`retain`).
 
@@ -13,11 +16,11 @@ A dropped contribution never comes back, and dropping it twice changes nothing. 
 2011, "A comprehensive study of Convergent and Commutative Replicated Data Types", sections 3.2 to
 3.4.
 
-A key can hold one object of each kind, and shows them as layers (`LAYERS`). At the bottom is a
-*plain value*: JSON in a last-write-wins (`lww`) register. A counter adds to a plain number, and a
-map changes the fields of a plain dict. We never convert a plain number into a counter, because it
-would count twice if two authors did that at the same time. An `lww` register without a write marks
-a field of a plain dict as removed.
+A map key can hold one object of each kind. These objects are stacked in layers (`LAYERS`). The
+bottom layer is a *plain value*: JSON in a last-write-wins (`lww`) register. A counter on top adds
+to a plain number, and a map on top changes the fields of a plain dict. We never convert a plain
+number into a counter: if two authors converted the number 5 concurrently, the counter would be 10.
+To remove a field from a plain dict, the map stores an empty `lww` register under the field's name.
 """
 
 from __future__ import annotations
@@ -43,7 +46,10 @@ Orderer = Callable[[int], Any]
 
 @dataclass(frozen=True, slots=True)
 class Orders:
-    """The two orders that the types need: `order` finds the last writer, `rank` sorts siblings."""
+    """Two ways to sort operations.
+
+    `order` decides which write is the last. `rank` sorts insertions at the same place in a text.
+    """
 
     order: Orderer
     rank: Ranker
@@ -59,7 +65,7 @@ def _save_entry(undo: ExitStack, table: dict[Any, Any], key: object) -> None:
 
 
 class Object:
-    """The base of all types. An object exists as long as an operation that changed it remains."""
+    """The base class of all types. An object exists until all changes to it have been removed."""
 
     kind: Kind
 
@@ -70,7 +76,7 @@ class Object:
 
     @property
     def present(self) -> bool:
-        """True if the object exists: a change to it has not been removed."""
+        """True if the object exists."""
         return bool(self.touched)
 
     def touch(self, operation: int) -> None:
@@ -79,24 +85,27 @@ class Object:
             self.touched.append(operation)
 
     def contributors(self) -> Iterator[int]:
-        """The operations whose changes a removal of this object would drop.
+        """The operations that contributed to this object. Removing the object drops their changes.
 
         After a compaction, `touched` may no longer list them all.
         """
         return iter(self.touched)
 
     def retain(self, operations: Container[int]) -> bool:
-        """Drop the contributions of all other operations. Returns False if none are left."""
+        """Keep only the contributions of `operations`. Returns False if nothing remains."""
         is_left = self._retain(operations)
         self.touched = array("q", [number for number in self.touched if number in operations])
         return is_left or bool(self.touched)
 
     def _retain(self, operations: Container[int]) -> bool:
-        """Like `retain`, for the content. True if content remains that `touched` does not list."""
+        """Do the type-specific part of `retain`.
+
+        Returns True if the object may still have content from operations that are not in `touched`.
+        """
         raise NotImplementedError
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:  # noqa: ARG002
-        """Register callbacks with `undo` that take back a local edit. Call this before the edit.
+        """Add callbacks to `undo` that roll back a local edit. Call this before the edit.
 
         Saving must not cost much more than the edit, so the object is not copied. This method
         covers attributes that are replaced and arrays that grow. Each type saves the rest.
@@ -112,7 +121,10 @@ class Object:
 
 
 class Register(Object):
-    """Holds one value. `writes` are those that nothing has replaced; several are a conflict."""
+    """Holds one value.
+
+    `writes` has the values that have not been overwritten. Two or more of them form a conflict.
+    """
 
     kind: Literal["lww", "mv"]
 
@@ -125,7 +137,7 @@ class Register(Object):
 
     @property
     def present(self) -> bool:
-        """True if the register exists, and is not just the mark of a removed field."""
+        """True if the register exists. An empty `lww` register only marks a field as removed."""
         return bool(self.writes if self.kind == "lww" else self.touched)
 
     def save(self, undo: ExitStack, edit: Edit, operation: int) -> None:
@@ -146,11 +158,11 @@ class Register(Object):
         self.history[operation] = value, earlier
 
     def base(self) -> int | None:
-        """The newest write that all concurrent ones replaced, or None if there is none.
+        """Find the newest common ancestor of the conflicting writes, or None if there is none.
 
-        The search goes back in Lamport time from all concurrent writes at once. Each of them has
-        one bit. An older write collects the bits of the writes that replaced it, directly or
-        indirectly. A write that has all bits is a base.
+        The search starts at the conflicting writes, and goes back in Lamport time. Each conflicting
+        write is assigned one bit of a mask. It passes this bit on to every older write that it
+        replaced, directly or indirectly. A write that receives all bits is a common ancestor.
         """
         if not 1 < len(self.writes) <= BASE_VALUES_MAX:
             return None
@@ -187,9 +199,10 @@ class Register(Object):
         highest = {author: lamport for lamport, author, _, _ in sorted(orders.values())}
 
         def position(write: tuple[int, Value]) -> tuple[object, ...]:
-            # A program that edits before it has synced has the lowest Lamport time, although it
-            # wrote last. So one author's writes are ordered by that author's clock. The clock does
-            # not count between authors, so a false clock gains nothing.
+            # If a program edits before it has synced, its write gets a low Lamport time, although
+            # it is the author's newest write. We therefore order the writes of one author by that
+            # author's clock. Clocks of different authors are never compared, so an author cannot
+            # win a conflict by lying about the time.
             number, _ = write
             order = orders[number]
             _, author, dot, _ = order
@@ -198,7 +211,7 @@ class Register(Object):
         return sorted(self.writes.items(), key=position)
 
     def contributors(self) -> Iterator[int]:
-        """The operations that changed the register, including those of its current writes."""
+        """The operations in `touched`, and the operations that wrote the current values."""
         return chain(self.touched, self.writes)
 
     def _retain(self, operations: Container[int]) -> bool:
@@ -236,7 +249,7 @@ class Counter(Object):
         return zip(self._operations, self._amounts, strict=True)
 
     def contributors(self) -> Iterator[int]:
-        """The operations that changed the counter, including those of all its amounts."""
+        """The operations in `touched`, and the operations that added the amounts."""
         return chain(self.touched, self._operations)
 
     def _retain(self, operations: Container[int]) -> bool:
@@ -353,7 +366,7 @@ class SequenceObject(Object):
         self._unloaded: SequenceImage | None = None
 
     def restore(self, image: SequenceImage) -> None:
-        """Start from a snapshot. It is unpacked at the first edit, as reading doesn't need that."""
+        """Start from a snapshot. To keep reads fast, it is not unpacked until the first edit."""
         self._unloaded = image
 
     @property
@@ -431,14 +444,14 @@ class MapObject(Object):
         return [child for child in self.ordered(key) if child.present]
 
     def ordered(self, key: str) -> Collection[Object]:
-        """Like `kinds`, but with the objects that were removed."""
+        """Like `kinds`, but also return objects that were removed."""
         kinds = self.children.get(key, {})
         if len(kinds) <= 1:
             return kinds.values()
         return [kinds[kind] for kind in LAYERS if kind in kinds]
 
     def along(self, path: tuple[str, ...]) -> Iterator[tuple[Collection[Object], list[Value]]]:
-        """Walk down a path. For each key, yield its `ordered` objects and its plain values.
+        """Walk down a path. For each key, yield the result of `ordered` and the plain values.
 
         There are several values if they are in conflict. The last write comes last.
         """
@@ -455,7 +468,7 @@ class MapObject(Object):
             yield objects, values
 
     def save_path(self, undo: ExitStack, edit: Edit, operation: int, depth: int = 0) -> None:
-        """`save` the objects at the path of an edit, and the keys that lead to them."""
+        """Call `save` on the objects at an edit's path. Also save the map entries on that path."""
         key = edit.path[depth]
         _save_entry(undo, self.children, key)
         _save_entry(undo, self._used, key)
@@ -474,7 +487,7 @@ class MapObject(Object):
                 child.save(undo, edit, operation)
 
     def remove(self, key: str, operations: Container[int]) -> None:
-        """Remove a key. Changes by these concurrent operations are kept."""
+        """Remove a key, but keep the changes made by the concurrent `operations`."""
         if key in self._used:
             left = [child.retain(operations) for child in self.children[key].values()]
             if not any(left):
@@ -495,7 +508,7 @@ class MapObject(Object):
         view = below if isinstance(below, dict) else {}
         for key in sorted(self._used):
             for child in self.ordered(key):
-                # Asking a map for `present` would search its content again at every level.
+                # Don't call `present` on a map: that would search its content again at every level.
                 if isinstance(child, MapObject):
                     content = child.view(view.get(key), resolved)
                     if content or child.touched:

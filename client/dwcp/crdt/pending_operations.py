@@ -1,12 +1,17 @@
 """Holds a document's operations (signed edits) that have arrived too early to be validated.
 
-An operation waits here for an operation that it follows, or for the record that lists the writers
-of its epoch. Each author has a limited share, so that no author can push out the operations of
-others. In this module, an operation's `name` is its hash.
+An operation waits here for one of two things:
 
-For an unknown epoch, it isn't known yet who may write, and an attacker can create any number of
-keys. All operations of unknown epochs therefore share one limit. Operations beyond a limit are
-dropped, and synchronization brings them again later.
+- A *predecessor*: an earlier operation that it builds on.
+- Its *epoch*: the version of the cluster's configuration that says whether its author may write.
+
+Each author gets a limited share of the space, so that one author cannot crowd out the others. That
+is not enough for unknown epochs. We cannot check their authors yet, and an attacker can invent any
+number of authors. All operations that wait for an epoch therefore use one common share.
+
+If a share is full, new operations are dropped. A later synchronization fetches them again.
+
+In this module, an operation's `name` is its hash.
 """
 
 from __future__ import annotations
@@ -60,10 +65,10 @@ class PendingOperations:
         return self._operations.keys()
 
     def missing(self) -> list[bytes]:
-        """The hashes of missing predecessors that do not wait here themselves.
+        """The hashes of the predecessors that have not arrived, so that we can request them.
 
-        The authors take turns in this list. Otherwise one author could invent a thousand hashes,
-        and those of other authors would no longer fit into a message.
+        The list alternates between authors, because a long list is truncated to fit the request.
+        Otherwise one author could fill the whole request with invented hashes.
         """
         by_author: dict[bytes, list[bytes]] = {}
         for reason in sorted(name for name in self._waiting if isinstance(name, bytes)):
@@ -120,5 +125,5 @@ class PendingOperations:
 
 
 def _holder(operation: Operation, reason: Reason) -> bytes:
-    """The key of the share that this operation uses."""
+    """Identify the share that this operation uses."""
     return operation.author if isinstance(reason, bytes) else _OF_FUTURE_EPOCHS

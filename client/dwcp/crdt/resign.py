@@ -1,12 +1,15 @@
-"""Signs a client's unconfirmed operations (edits of a document) again.
+"""Gives new signatures to a client's unconfirmed *operations* (edits of a document).
 
-A signature is valid for one cluster, and for one *incarnation*: the number that the cluster gives a
-document when it is created. So a client must sign again in two cases. It has edited before it knew
-the incarnation, or the cluster was restored from a backup. No member accepts the earlier
-signatures, so no edit counts twice.
+A signature is valid only for one cluster, and for one *incarnation* of the document. The cluster
+assigns the incarnation number when it creates the document. A client must sign again in two cases:
 
-The content of the edits stays the same. But each operation names its predecessors by hash and by
-*dot* (author, session and time stamp), and these names must be updated.
+- The client edited the document before it knew the incarnation.
+- The cluster was restored from a backup, which gives it a new identity.
+
+No member accepts the old signatures, so no edit is applied twice.
+
+The content of the edits stays the same. But each operation refers to its predecessors by hash and
+by *dot* (author, session and timestamp). Both can change here, so the references are updated too.
 """
 
 from __future__ import annotations
@@ -28,12 +31,17 @@ def resign(
     epoch: int | None,
     session: int = -1,
 ) -> list[Operation]:
-    """Sign and apply the operations as new ones, in order. Returns those that could be applied.
+    """Sign the operations again and apply them in order. Returns the ones that were applied.
 
-    If `epoch` is None, each operation keeps its epoch. `session` identifies this run of the
-    program. Its operations get stamps above those in the document, so that a slow clock cannot make
-    them look like old ones. Operations of earlier runs keep their stamps. They come from a file,
-    and a client with a copy of that file may have sent them already.
+    `epoch` is the version of the cluster's configuration to sign for. If it is None, each operation
+    keeps its own epoch.
+
+    `session` identifies the current run of the program. Operations from this run get higher
+    timestamps than the author's earlier operations in the document. Otherwise, if our clock is
+    behind, they could be mistaken for old operations and ignored.
+
+    Operations from earlier runs keep their timestamps, so that duplicates can be recognized. They
+    were loaded from a file, and a client with a copy of that file may already have sent them.
     """
     renamed: dict[bytes, tuple[bytes, bytes]] = {}  # the new hash and dot, by the old hash
     applied = []
@@ -47,7 +55,7 @@ def resign(
             if name in renamed:
                 names[at], dots[at] = renamed[name]
             elif name not in graph and not graph.coverage.covers(dots[at]):
-                # The backup lacked this predecessor. Mark it as forgotten, so nobody waits for it.
+                # The backup lacked this predecessor. Clear the reference, so nobody waits for it.
                 names[at] = ZERO_HASH
                 dots[at] = NO_DOT
         known = (graph.links(graph.numbers[name]) for name in names if name in graph)

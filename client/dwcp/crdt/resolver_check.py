@@ -1,8 +1,8 @@
 """Tests whether a user's resolver is commutative, associative and idempotent.
 
-A resolver is a function that turns the conflicting values in a document into the one value to show.
-If it obeys these laws, it shows the same value on every replica. The test tries combinations of the
-samples that the user provides. It cannot prove the laws for other values, so choose samples that
+A resolver is a function that takes the conflicting values in a document and returns a single value.
+If it obeys these three laws, every replica shows the same value. The test tries combinations of
+sample values that you provide. It cannot prove the laws for other values, so choose samples that
 look like real data.
 """
 
@@ -23,9 +23,10 @@ Law = Literal["commutative", "associative", "idempotent", "total"]
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """A law that the resolver breaks, with the values that show it.
+    """A counterexample: the resolver breaks `law` when it is called with `values`.
 
-    `results` are the two results that should be equal, or the error.
+    `results` has the two results that should have been equal. If the resolver raised an exception,
+    `results` has the error message instead.
     """
 
     law: Law

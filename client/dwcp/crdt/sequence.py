@@ -1,26 +1,32 @@
-"""Lists and texts, with the Fugue algorithm (Weidner and Kleppmann 2023, "The Art of the Fugue").
+"""Lists and texts that several people can edit at the same time.
 
-The elements form a tree: each is the left or right child of another. Reading the tree in order
-gives the sequence (section 3). A new element after L becomes L's right child if L has none.
-Otherwise it becomes the left child of the element that follows L, including deleted ones. Siblings
-are sorted by the (author, counter, dot, hash, offset) of their operations. All replicas get the
-same order, and texts that two people type at the same time are not mixed letter by letter.
+This module implements the Fugue algorithm (Weidner and Kleppmann 2023, "The Art of the Fugue"). All
+replicas get the same order, and words that two people type concurrently are not interleaved.
 
-A replica numbers the elements in the order in which they arrive. Usually element e+1 is the right
-child of e, so only the exceptions are stored (`_parents`). Text typed in one go therefore needs
-only one *span* (a run of neighbours with consecutive numbers), however many operations it came in.
-A deleted element keeps its number and loses its content.
+The elements form a tree: each is a left or right child of another element. An in-order traversal
+gives the sequence (section 3). Suppose that a new element is inserted after the element L. If L has
+no right child, the new element becomes its right child. Otherwise it becomes the left child of the
+next element after L, even if that element is deleted. Siblings are sorted by *rank*. The rank comes
+from the *operation* (signed edit) that inserted the element, and is the same on all replicas.
 
-A hostile author could make the tree very deep, so nothing here walks it. But a new child goes next
-to a sibling's subtree, so we must find where that subtree ends. For that, each element has a depth
-`rights`: the number of steps to a right child on the way from the root. After an element, the
-elements of its subtree have a greater depth, and the first element outside it does not. `lefts`
-finds the start of a subtree in the same way. `Spans` searches by depth in logarithmic time.
+Each replica assigns numbers to the elements in their order of arrival. Usually element e+1 is the
+right child of e, so only the exceptions are stored (`_parents`). A *span* is a run of neighbours
+with consecutive numbers. Continuous typing extends one span, even if each letter is a separate
+operation. A deleted element keeps its number and loses its content.
 
-An *image* is a snapshot, in which deleted elements should take no room. It makes old elements
-*flat*: each becomes the right child of the flat element before it, and ranks after all its
-siblings. Their places then no longer depend on deleted elements, which can be forgotten. Recent
-elements keep their parents, so that they merge with concurrent edits exactly as before.
+A hostile author could make the tree very deep, so we never walk the tree. But a new child goes next
+to a sibling's subtree, and we must find where that subtree ends. For this purpose, each element has
+a depth called `rights`: the number of right turns on the path from the root. Start at an element E,
+and read forward. The first element whose `rights` is not greater than E's is outside E's subtree.
+In the same way, `lefts` is the number of left turns, and is used to find where a subtree starts.
+The class `Spans` does both searches in logarithmic time.
+
+An *image* is a snapshot of the sequence. To save space, it should leave out deleted elements, but
+these may be the parents of visible elements. The image therefore rearranges the *old* elements,
+which were already in the previous image. Each becomes the right child of the one before it, and is
+sorted last among its siblings. We call such elements *flat*. Their order no longer depends on
+deleted elements. The other elements are *recent*. They keep their parents, so that they merge with
+concurrent edits exactly as before.
 """
 
 from __future__ import annotations
@@ -50,11 +56,11 @@ _FLAT = 2
 
 
 class SequenceImage(Struct, frozen=True, array_like=True):
-    """A sequence as data, in columns.
+    """The image of a sequence, stored in columns.
 
-    - `content` is all that is visible, so a reader needs nothing else.
+    - `content` is the visible text or list. Reading needs no other field.
     - `starts`, `lengths` and `flags` describe the spans, in reading order.
-    - `first` and `owner` have each insertion's first element and its operation.
+    - `first` has the first element of each insertion, and `owner` has the operation that made it.
     - `children`, `distances` and `rights` describe `_parents`. A distance is child minus parent.
     """
 
@@ -77,7 +83,7 @@ class SequenceImage(Struct, frozen=True, array_like=True):
             raise ValueError("the columns of a sequence differ in length")
 
     def pieces(self) -> Iterator[tuple[int, int, str | tuple[Any, ...]]]:
-        """The spans, cut between insertions: (operation, number of elements, visible content)."""
+        """Split the spans by insertion. Yields (operation, number of elements, visible content)."""
         firsts = self.first.numbers()
         owners = self.owner.numbers()
         at = 0
@@ -97,7 +103,7 @@ class SequenceImage(Struct, frozen=True, array_like=True):
 def _without_collector() -> Iterator[None]:
     """Pause the garbage collector while we create many objects, none of which is garbage.
 
-    Otherwise the collector would search the whole heap, which takes longer than creating them.
+    The allocations would trigger scans of the whole heap, which take longer than the real work.
     """
     was_enabled = gc.isenabled()
     gc.disable()
@@ -119,18 +125,19 @@ class ElementSequence:
         self._ranker = ranker
         self.spans = Spans()
         self._span_of: list[Span | None] = [None]
-        # One flag for each element. A search in it skips any number of deleted spans at once.
+        # One flag for each element. `bytearray.find` can then skip deleted elements quickly.
         self._visible = bytearray(1)
         # One flag for each element of the loaded image.
         self._flat = bytearray(1)
         self._was_visible = bytearray(1)
         self._anchors: list[tuple[int, int]] = []  # the image's visible spans: (position, start)
-        # For each operation that inserted here: its first element, and its number. Both ascend.
+        # For each operation that inserted here, `_first` has the first inserted element, and
+        # `_owner` has the operation's number. Both arrays are sorted.
         self._first = array("q")
         self._owner = array("q")
         # The place of an element is (parent, True if it is a right child).
         self._parents: dict[int, tuple[int, bool]] = {}
-        # The child that came first at each place, unless that child only continues a run.
+        # The first child that arrived at each place. The usual case (e+1 right of e) is not stored.
         self._first_child: dict[tuple[int, bool], int] = {}
         # For places with several children: one (rank, child) for each operation, sorted.
         self._siblings: dict[tuple[int, bool], list[tuple[Any, int]]] = {}
@@ -164,7 +171,7 @@ class ElementSequence:
         return int(end - self._first[index])
 
     def element(self, operation: int, offset: int) -> int:
-        """Return the number of an element, given its name."""
+        """Return the number of the element at `offset` within an operation's insertion."""
         index = bisect_left(self._owner, operation)
         assert self._owner[index] == operation, f"operation {operation} inserted nothing here"
         return int(self._first[index]) + offset
@@ -175,7 +182,7 @@ class ElementSequence:
         return int(self._owner[index]), element - int(self._first[index])
 
     def anchor(self, position: int) -> int:
-        """The element before a position in the image. Later edits don't change the answer."""
+        """The element just before `position` in the loaded image. Later edits are ignored."""
         image_length, _ = self._anchors[-1] if self._anchors else (0, 0)
         position = min(position, image_length)
         if not position:
@@ -249,7 +256,10 @@ class ElementSequence:
             self._join_deleted(span)
 
     def _replace(self, element: int, end: int, content: Content | None) -> Span:
-        """Set the content from `element` up to `end`, but within one span. None deletes it."""
+        """Set the content of the elements from `element` up to `end`. None deletes them.
+
+        Stops at the end of the first span, and returns the span that was changed.
+        """
         span = self._span(element)
         if element > span.start:
             span = self._cut(span, element - span.start)
@@ -268,7 +278,7 @@ class ElementSequence:
     # undoing the edits of a transaction, from the last to the first
 
     def undelete(self, element: int, content: Content) -> None:
-        """Bring back a run that `runs` returned before it was deleted."""
+        """Restore deleted elements. The arguments come from a call of `runs` before deleting."""
         while content:
             span = self._replace(element, element + len(content), content)
             element = span.end
@@ -343,7 +353,10 @@ class ElementSequence:
         )
 
     def _siblings_of_old(self, old_end: int) -> set[int]:
-        """Recent elements whose place depends on an old sibling's rank. They become flat, too."""
+        """Find the recent elements that have an old sibling that is not flat yet.
+
+        Flattening that sibling changes its rank. To keep the order, these elements become flat too.
+        """
         places = {
             place
             for child, place in self._parents.items()
@@ -361,10 +374,11 @@ class ElementSequence:
         }
 
     def _shifts(self, bounds: list[int], old_end: int, flattened: set[int]) -> dict[int, int]:
-        """Map each insertion that the next image keeps to the count of dropped elements before it.
+        """Choose the insertions that the next image keeps, and compute how to renumber them.
 
         An insertion is kept if it is recent, if it contains the parent of a recent element, or if
-        part of it was visible in the last image.
+        part of it was visible in the last image. For each kept insertion, the result says how many
+        elements with lower numbers are dropped.
         """
         parents = [
             parent
@@ -386,7 +400,7 @@ class ElementSequence:
     def _pieces(
         self, bounds: list[int], alone: set[int]
     ) -> Iterator[tuple[int, int, int, Content | None]]:
-        """The spans in order, cut between insertions: (insertion, start, length, content)."""
+        """Split the spans by insertion. Yields (insertion, start, length, content) in order."""
         for span in self.spans:
             start = span.start
             content = span.content
@@ -434,8 +448,8 @@ class ElementSequence:
                 recent.append(span)
         self._anchors.append((position, count))
         self._was_visible = self._visible.copy()
-        # A span's depth follows from its parent's, so parents must come first. They do if flat
-        # spans are taken in reading order, and then the others by number.
+        # A span's depth is computed from its parent's depth, so parents must come first. To ensure
+        # that, take the flat spans in reading order, and then the recent spans by number.
         for span in flat + sorted(recent, key=attrgetter("start")):
             parent, right = self._parents.get(span.start) or (span.start - 1, True)
             lefts, rights = self._depth(parent)
@@ -456,12 +470,12 @@ class ElementSequence:
         return (element, True) in self._first_child or self._run_continues(element)
 
     def _run_continues(self, element: int) -> bool:
-        """True if the next number is this element's right child, as inside a run."""
+        """True if `element + 1` is stored implicitly as the right child of `element`."""
         follower = element + 1
         return follower < len(self._span_of) and follower not in self._parents
 
     def _next(self, element: int) -> int:
-        """Return the next element in reading order, including deleted ones. There must be one."""
+        """Return the next element in reading order, even if it is deleted. There must be one."""
         if element != ROOT_ELEMENT:
             span = self._span(element)
             if element + 1 < span.end:
@@ -473,7 +487,7 @@ class ElementSequence:
         return following.start
 
     def _depth(self, element: int) -> tuple[int, int]:
-        """Count the left and the right children on the way from the root to an element."""
+        """Count the left turns and the right turns on the path from the root to an element."""
         span = self._span_of[element]
         return (0, 0) if span is None else (span.lefts, span.rights + element - span.start)
 
@@ -482,10 +496,11 @@ class ElementSequence:
         return is_flat, self._ranker(self._owner[bisect_right(self._first, element) - 1])
 
     def _adopt(self, child: int, parent: int, *, right: bool) -> int | None:
-        """Record a child. Returns its next sibling in the direction of the parent, or None.
+        """Add a child to the tree. Returns the adjacent sibling nearer to the parent, or None.
 
-        The children of one operation arrive in order and stay together. A later child can only be
-        next to the one that is farthest from the parent, so `_siblings` lists only that one.
+        Siblings from the same operation arrive in order and form one block. From such a block, this
+        method only ever returns the sibling that is farthest from the parent. `_siblings` therefore
+        stores just that sibling for each operation.
         """
         place = self._parents[child] = (parent, right)
         siblings = self._siblings.get(place)
@@ -540,7 +555,7 @@ class ElementSequence:
         """Merge two spans if possible. Returns the span that now has the elements of `left`."""
         deleted = left.content is None and right.content is None
         chained = left.end == right.start and right.start not in self._parents
-        # Without the limit, each cut of a long deleted span would renumber all its elements.
+        # Limit the length, because splitting a span updates `_span_of` for each moved element.
         if not deleted or not chained or left.length + right.length > SPAN_ELEMENTS_MAX:
             return left
         small, large = (left, right) if left.length < right.length else (right, left)
@@ -570,7 +585,10 @@ class ElementSequence:
             self._insert_spans(content, span, lefts, rights + 1)
 
     def _insert_spans(self, content: Content, left: Span | None, lefts: int, rights: int) -> None:
-        """Insert new elements after a span, or at the start. The first one has this depth."""
+        """Insert new elements after the span `left`, or at the start if `left` is None.
+
+        `lefts` and `rights` are the depths of the first new element.
+        """
         for at in range(0, len(content), SPAN_ELEMENTS_MAX):
             piece = content[at : at + SPAN_ELEMENTS_MAX]
             span = Span(len(self._span_of), len(piece), piece, lefts, rights + at)

@@ -1,12 +1,14 @@
 """Stores the elements of a shared text or list, and finds a position in logarithmic time.
 
-A span is a run of neighbouring elements with consecutive numbers. Either all of them are visible or
-all are deleted. The spans are the leaves of a B+ tree in which each node knows the number of
-visible elements below it. Spans of deleted elements stay, because edits may still refer to them.
+Each element gets a number when it arrives. A *span* is a run of neighbouring elements with
+consecutive numbers. A span is either completely visible or completely deleted. Deleted spans are
+kept, because edits may still refer to them. The spans are stored in the leaves of a B+ tree, in
+which each node knows the number of visible elements below it.
 
-The module `sequence` orders the elements by another tree, that of the Fugue algorithm. `lefts` and
-`rights` are a span's depth in that tree. Each node here knows the smallest depths below it, so
-`sequence` can find the ends of a Fugue subtree in logarithmic time, however deep the subtree is.
+The order of the elements is defined by a different tree, the *Fugue tree* (see the module
+`sequence`). Each span has two depths in the Fugue tree, `lefts` and `rights`. Each B+ tree node
+stores the smallest depths of the spans below it. This lets `sequence` find both ends of a Fugue
+subtree in logarithmic time, even if the subtree is very deep.
 """
 
 from __future__ import annotations
@@ -25,8 +27,9 @@ Content = Any
 class Span:
     """The elements from `start` to `start + length - 1`. `content` is None if they are deleted.
 
-    `lefts` and `rights` count the left and right children on the way from the root of Fugue's tree
-    to the first element. Each further element is the right child of the one before it.
+    Take the path from the root of the Fugue tree to the span's first element. `lefts` is the number
+    of left turns on this path, and `rights` is the number of right turns. Each further element in
+    the span is the right child of the element before it.
     """
 
     __slots__ = ("content", "leaf", "lefts", "length", "rights", "start")
@@ -240,7 +243,7 @@ class Spans:
         return right
 
     def remove(self, span: Span) -> None:
-        """Take a deleted span out of the list, and with it the nodes that become empty."""
+        """Remove a deleted span from the list. Also remove any nodes that become empty."""
         leaf = span.leaf
         if len(leaf.spans) == 1:
             if leaf.after is not None:

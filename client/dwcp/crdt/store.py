@@ -1,7 +1,7 @@
 """Holds all shared documents of one client or member in memory, by name.
 
-The store passes each operation (a signed edit) to its document. It makes sure that only authors who
-may write can create documents, and limits the number of documents.
+The store routes each operation (a signed edit) to the right document. It limits the number of
+documents, and lets only authorized authors create them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def document_of(operation: Operation) -> str | None:
 
 
 class StoreFull(NotExecuted):
-    """The limit of documents is reached. Remove some, or raise the limit on all replicas."""
+    """There are too many documents. Remove some, or raise the limit on all replicas."""
 
 
 class DocumentStore:
@@ -67,8 +67,8 @@ class DocumentStore:
     def keep(self, document: Document) -> bool:
         """Store a document from `find` if it has content. Returns False if it may not be stored.
 
-        Operations that wait for an unknown epoch don't count as content. It isn't known yet whether
-        their author may write, and strangers must not create documents.
+        An operation may be waiting for a newer cluster configuration (epoch) than we have. Such an
+        operation doesn't count as content, because we cannot check its author's rights yet.
         """
         if document.name in self._documents:
             return True
@@ -90,7 +90,7 @@ class DocumentStore:
         received = new.receive(operation)
         if received.outcome == "refused":
             return received
-        if new.held.epochs():  # the author may be a stranger, who must not create documents
+        if new.held.epochs():  # we cannot check yet whether the author may create the document
             return Received("refused", (), "held-full")
         if len(self._documents) >= self._documents_max:
             return Received("refused", (), "store-full")
@@ -100,8 +100,8 @@ class DocumentStore:
     def reset(self, name: str, incarnation: int) -> Document:
         """Replace a document by an empty one, and return the empty one.
 
-        `incarnation` is the number that the cluster gave the document when it was created. 0 means
-        that the document does not exist, so it is removed from the store.
+        `incarnation` is the number that the cluster assigned when it created the document. If this
+        number is 0, the document does not exist in the cluster, and is removed from the store.
         """
         document = Document(name, self.rules, incarnation)
         if incarnation:

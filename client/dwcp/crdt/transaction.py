@@ -1,12 +1,14 @@
 """Collects the edits of a `with doc.edit()` block into one *operation*, which the author signs.
 
-Each edit is applied to the local document at once. The user works with positions, but concurrent
-edits shift these. So the operation names elements by the earlier operations that created them. A
-*reference* is an index into its list of these operations, and 0 is the operation itself. Text that
-is typed letter by letter becomes a single insertion, and adjacent deletions become a single range.
+Each edit is applied to the local document immediately. The user addresses the elements of a text or
+list by position, but concurrent edits can shift positions. The new operation therefore identifies
+each element by the operation that created the element. These operations are stored in a list.
+A *reference* is an index into this list, starting at 1. Reference 0 is the new operation itself.
 
-An edit either takes effect, or is refused before it changes anything. Each edit records how to undo
-it, so a block that fails is rolled back without replaying the document's history.
+Consecutive keystrokes are combined into one insertion, and adjacent deletions into one range.
+
+An edit either takes effect, or is refused before it changes anything. We keep an undo action for
+each edit, so that a failed block can be rolled back without replaying the document's history.
 """
 
 from __future__ import annotations
@@ -52,11 +54,11 @@ def path_of(path: Path) -> tuple[str, ...]:
     """Return a path as a tuple of keys. A single key may be given as a string."""
     keys = (path,) if isinstance(path, str) else tuple(path)
     if not keys or len(keys) > MAX_DEPTH:
-        raise BadEdit(f"a path has 1 to {MAX_DEPTH} keys, this one {len(keys)}")
+        raise BadEdit(f"a path has 1 to {MAX_DEPTH} keys, but this one has {len(keys)}")
     for key in keys:
         check_text(key)
         if len(key) > KEY_MAX:
-            raise BadEdit(f"a key has at most {KEY_MAX} characters, this one {len(key)}")
+            raise BadEdit(f"a key has at most {KEY_MAX} characters, but this one has {len(key)}")
     # Convert subclasses of str to plain strings, because that is how other replicas see the keys.
     return tuple(map(str.__str__, keys))
 
@@ -106,13 +108,13 @@ class Transaction:
     A path is a key, or a tuple of keys in nested maps. Objects and the maps above them are created
     when they are first changed. A transaction cannot be used after its block.
 
-    `set` and `remove` replace whatever a key holds. The other methods raise `BadEdit` if the key
-    holds another type. All methods raise `BadEdit` if an earlier key of the path is not a map. A
-    path has 1 to 32 keys, each of at most 256 characters. A key that is not valid Unicode raises
-    `BadValue`. A call that raises one of these errors changes nothing.
+    `set` and `remove` work on a value of any type. The other methods raise `BadEdit` if the value
+    has the wrong type. All methods raise `BadEdit` if the path leads through something other than
+    a map. A path has 1 to 32 keys, each of at most 256 characters. A key that is not valid Unicode
+    raises `BadValue`. A call that raises one of these errors changes nothing.
 
     Attributes:
-        operation: After the block, the signed edit. None if nothing was changed.
+        operation: The signed edit, which is set when the block ends. None if nothing was changed.
     """
 
     def __init__(
@@ -139,7 +141,7 @@ class Transaction:
         self._undo.pop_all()
 
     def _roll_back(self) -> bool:
-        """Undo all edits. Returns False if it cannot, for example if a signal interrupted one."""
+        """Undo all edits. Returns False if that is impossible, as after an interrupted edit."""
         if self._is_half_done or len(self._graph) != self._number:
             return False
         self._undo.close()
@@ -150,9 +152,11 @@ class Transaction:
 
         Args:
             path: The value's path.
-            value: Any JSON value. Concurrent writes conflict as a whole. Later edits can increment
-                an integer, change the fields of a dict, and fill an empty string or list.
-            kind: What concurrent writes show: `"lww"` the last one, `"mv"` a list of all.
+            value: Any JSON value. Concurrent writes to one path form a conflict. Later edits
+                can increment an integer, change the fields of a dict, and insert into an empty
+                string or list.
+            kind: How to show concurrent writes. `"lww"` (last write wins) shows the last value.
+                `"mv"` (multi-value) shows a list of all values.
 
         Raises:
             BadValue: If `value` is not JSON.
@@ -182,9 +186,9 @@ class Transaction:
         amount: int = 1,
         kind: Literal["g-counter", "pn-counter"] = "pn-counter",
     ) -> None:
-        """Add to a counter, which starts at 0 or at the integer that was set.
+        """Add to a counter. Concurrent increments are summed.
 
-        Concurrent changes add up.
+        The counter starts at 0. If `set` has written an integer at the path, it starts from there.
 
         Args:
             path: The counter's path.
@@ -214,8 +218,8 @@ class Transaction:
         Args:
             path: The set's path.
             value: Any JSON value.
-            kind: `"or-set"`, `"2p-set"` if removed values must never return, or `"g-set"` if
-                values are never removed.
+            kind: The set's type. An `"or-set"` is an ordinary set. In a `"2p-set"`, a removed value
+                cannot be added again. In a `"g-set"`, values cannot be removed.
 
         Raises:
             BadValue: If `value` is not JSON.
@@ -273,7 +277,9 @@ class Transaction:
             self._apply(Discard(keys, kind, value, over))
 
     def make(self, path: Path, kind: Kind) -> None:
-        """Create an empty object, unless it exists. Other changes don't need this first.
+        """Create an empty object if it doesn't exist yet.
+
+        You don't have to call this before other edits, which create their objects automatically.
 
         Args:
             path: The object's path.
@@ -297,7 +303,7 @@ class Transaction:
             self.set(keys, None)
 
     def remove(self, path: Path) -> None:
-        """Remove a key of a map, with everything below it. Concurrent changes below it stay.
+        """Remove a key and its content from a map. Concurrent changes to the content are kept.
 
         Args:
             path: The key's path.
@@ -320,9 +326,10 @@ class Transaction:
         self._apply(self._removal(keys))
         *_, (_, values) = self._state.root.along(keys)
         if values:
-            # The key is a field of a dict that was set as a whole. An empty register hides it.
+            # The key is a field of a dict that was written with `set`. To hide the field, we put an
+            # empty "lww" object on top of it.
             self._apply(Make(keys[:-1], "map"), Make(keys, "lww"))
-        elif parent and was_present and not parent.present:  # a map stays when its last key goes
+        elif parent and was_present and not parent.present:  # keep the map, which is now empty
             self._apply(Make(keys[:-1], "map"))
 
     def insert(self, path: Path, position: int, content: str | Sequence[Value]) -> None:
@@ -330,8 +337,8 @@ class Transaction:
 
         Args:
             path: The path of the text or list.
-            position: The index to insert before, from 0 to the length. A text counts Unicode
-                code points.
+            position: The index to insert before, from 0 to the length. Positions in a text are
+                measured in Unicode code points.
             content: A string for a text, or a sequence of JSON values for a list.
 
         Raises:
@@ -352,7 +359,7 @@ class Transaction:
         keys = path_of(path)
         length = self._length(keys, kind)
         if not 0 <= position <= length:
-            raise BadEdit(f"position {position} is outside a {kind} of {length}")
+            raise BadEdit(f"position {position} is outside a {kind} of length {length}")
         if not run:
             return
         self._is_half_done = True
@@ -400,7 +407,9 @@ class Transaction:
         keys = path_of(path)
         length = self._length(keys, kind)
         if count < 0 or not 0 <= position <= length - count:
-            raise BadEdit(f"{count} elements from {position} are outside a {kind} of {length}")
+            raise BadEdit(
+                f"{count} elements from {position} are outside a {kind} of length {length}"
+            )
         if not count:
             return
         sequence = cast("SequenceObject", self._state.object_at(keys, kind))
@@ -464,20 +473,22 @@ class Transaction:
     def _removal(self, keys: tuple[str, ...]) -> Remove:
         """Prepare a removal, which must drop only the changes that its author has seen.
 
-        A replica that has compacted its history cannot work out which those are. So the removal
-        names the newest change of the key from each session (one run of an author's program).
+        A replica that has compacted its history cannot work out what the author had seen. The
+        removal therefore says so explicitly. For each session (one run of an author's program), it
+        refers to the newest operation that changed the key.
         """
         objects, _ = self._at(keys)
         numbers = {number for layer in objects for number in layer.contributors()} - {self._number}
-        # Choose by time stamp, as other replicas do. A liar's later operation may have a lower one.
+        # Pick the newest operation by timestamp, because other replicas compare timestamps too. The
+        # order of arrival can differ: a lying author can give a later operation a lower timestamp.
         dots = sorted((self._graph.dot(number), number) for number in numbers)
         newest_by_session = {session_of(dot): number for dot, number in dots}
         for number in newest_by_session.values():
             self._reference(number)
         return Remove(keys)
 
-    # The underscores here and on `_close` and `_roll_back` hide these methods from applications,
-    # not from this package.
+    # `_body`, `_close` and `_roll_back` are called by `Document`. Their names start with an
+    # underscore only to hide them from applications.
 
     def _body(
         self, document: str, author: bytes, epoch: int, session: int, now_ms: int
@@ -486,8 +497,8 @@ class Transaction:
         latest = self._graph.latest(author)
         previous = 0 if latest is None else self._reference(latest)
         dot = make_dot(author, session, 0)
-        # Follow the session's previous operation. A snapshot that contains this operation is
-        # assumed to contain all earlier ones of its session.
+        # Make this operation depend on the previous one in its session. Snapshots rely on that: if
+        # a snapshot contains an operation, it must contain the session's earlier operations too.
         before = self._graph.newest_in_session(dot)
         if before is not None:
             self._reference(before)
@@ -511,7 +522,7 @@ class Transaction:
         )
 
     def _apply(self, *edits: Edit) -> None:
-        """Apply edits at once, or refuse them all. No operation can be concurrent with them."""
+        """Apply all of the edits or none. They are local, so no known operation is concurrent."""
         # Decode the edits as other replicas will, so that we refuse what they would refuse.
         try:
             _decode_edits(msgspec.msgpack.encode(edits))

@@ -1,4 +1,8 @@
-"""The values that documents can hold: JSON with limited depth, and a canonical encoding."""
+"""Validates, copies and encodes the values that shared documents can hold.
+
+Values are limited to JSON with a maximum depth, so that every replica reads them in the same way.
+Replicas compare values by their canonical encoding.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ from dwcp.errors import NotExecuted
 from dwcp.wire.constants import MAX_DEPTH
 
 Value = Any
-"""None, bool, int (64 bits), finite float, str, and lists and string-keyed dicts of these."""
+"""None, a bool, a 64-bit int, a finite float, a str, a list, or a dict with string keys."""
 
 INT_MIN: Final = -(2**63)
 INT_MAX: Final = 2**63 - 1

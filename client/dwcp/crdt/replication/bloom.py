@@ -1,10 +1,11 @@
-"""A Bloom filter over operation hashes. It answers "certainly not" or "probably".
+"""A Bloom filter that holds the hashes of a document's edits.
 
-A replica sends such a filter to tell a peer, in few bytes, which edits of a document it has.
+A replica sends such a filter to tell a peer which edits it has. The filter is much smaller than a
+list of the hashes.
 
-Operation hashes are uniform, so the filter uses their bits directly, mixed with a salt. Without the
-salt, an author could craft an operation that collides with others in every filter. The probes use
-double hashing (Kirsch and Mitzenmacher 2008, "Less Hashing, Same Performance").
+The hashes are already uniformly distributed, so the filter does not hash them again. It only mixes
+in a salt. Without the salt, an author could craft an edit that is a false positive in every filter.
+The probes use double hashing (Kirsch and Mitzenmacher 2008, "Less Hashing, Same Performance").
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from dwcp.wire.documents.operations import MAX_FILTER_BYTES, BloomFilter
 
 BITS_PER_ENTRY: Final = 10
 PROBES: Final = 7
-"""With 10 bits for each entry, about one "probably" in 100 is wrong."""
+"""With 7 probes and 10 bits per entry, the false positive rate is about 1%."""
 ENTRIES_MAX: Final = MAX_FILTER_BYTES * 8 // BITS_PER_ENTRY
 _MASK: Final = 2**64 - 1
 
@@ -29,7 +30,7 @@ def _steps(name: bytes, salt: int) -> tuple[int, int]:
 
 
 def filter_of(names: Iterable[bytes], salt: int) -> BloomFilter:
-    """Make a filter of these hashes, at most ENTRIES_MAX."""
+    """Build a filter from at most ENTRIES_MAX hashes."""
     entries = list(names)
     assert len(entries) <= ENTRIES_MAX, f"{len(entries)} entries do not fit a filter"
     size = max(1, len(entries) * BITS_PER_ENTRY)

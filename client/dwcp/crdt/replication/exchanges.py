@@ -1,18 +1,21 @@
 """Synchronizes many documents over many connections.
 
-`sync` handles one document and one peer, which is called an *exchange*. This module runs the
-exchanges of all documents over all *links* (connections). Clients and members both use it, and do
-the I/O for it. The documents of a link take turns. Messages are not queued: the caller asks for
-`next_frame` whenever a connection can send. Each frame is therefore up to date, and a slow link
-delays nobody else.
+An *exchange* synchronizes the operations (signed edits) of one document with one peer. The module
+`sync` implements a single exchange. This module runs the exchanges of all documents over all
+*links* (connections). It does no I/O, and is used by both clients and cluster members.
 
-At most WINDOW_BYTES are in flight on a link. The other side reports how many bytes it has processed
-(`Processed`). If two sides still differ and nothing arrives, a message was lost. The exchange then
-restarts after RETRY_MS, with growing delays. After TRIES_MAX attempts it waits for the next change.
+The documents on a link take turns. Messages are not queued: the caller calls `next_frame` whenever
+a link is ready to send. Each frame is therefore up to date, and a slow link delays no other link.
 
-A slow link looks like a loss, and repeating operations would make it slower still. So a restart
-repeats them only once the other side has processed them, or once even the slowest supported link
-would have delivered them.
+At most WINDOW_BYTES are in flight on a link. The peer reports how many bytes it has processed
+(`Processed`). If the two sides still differ and nothing arrives for RETRY_MS, we assume that a
+message was lost, and restart the exchange. The delay grows with each attempt. After TRIES_MAX
+attempts, the exchange waits until the document changes again.
+
+But perhaps the link is just slow, and duplicates would make it even slower. A restart
+therefore doesn't resend operations that may still be in transit. They are considered in transit
+until the peer reports their bytes as processed, or until even the slowest supported link would have
+delivered them.
 """
 
 from __future__ import annotations
@@ -39,7 +42,8 @@ REPORT_BYTES: Final = 16 * 1024
 EXCHANGES_MAX: Final = 4096
 """The maximum number of exchanges per link.
 
-Beyond it, the exchange that was idle longest is forgotten. That only makes its next message larger.
+If there are more, we drop the exchange that has been idle longest. The only cost is that the next
+message about that document is larger.
 """
 RETRY_MS: Final = 1_000
 RETRY: Final = Backoff(RETRY_MS, 5_000)
@@ -53,9 +57,10 @@ class Exchange:
 
     - `due_ms`: if nothing has arrived by then, a message was lost.
     - `since_ms`: when the two sides began to differ.
-    - `sent_bytes`: the link's count of sent bytes just after our last operations.
+    - `sent_bytes`: the link's total of sent bytes, right after this exchange last sent operations.
     - `arrival_ms`: when these operations must have arrived, even on a slow link.
-    - `their_incarnation`: the number that tells the peer's document from deleted ones of its name.
+    - `their_incarnation`: the peer's incarnation number for the document. This number changes when
+      a document is deleted and created again.
     """
 
     state: SyncState = field(default_factory=SyncState)
@@ -81,9 +86,9 @@ class _Outflow:
 
 @dataclass(slots=True)
 class _Inflow:
-    """Bytes received over a link, counted since the other side's connection to us began.
+    """The receiving side of a link. It counts the bytes received since the peer connected to us.
 
-    The other side may have connected before or after us, so this is separate from `_Outflow`.
+    This is separate from `_Outflow`, because the two directions can reconnect at different times.
     """
 
     processed_bytes: int = 0
@@ -92,7 +97,7 @@ class _Inflow:
 
 @dataclass(frozen=True, slots=True)
 class DocumentUpdate:
-    """The result of a message: applied operations, and reasons of refusals."""
+    """The result of a message: which operations were applied, and why others were refused."""
 
     document: str
     applied: tuple[bytes, ...] = ()
@@ -100,7 +105,7 @@ class DocumentUpdate:
 
 
 class Exchanges:
-    """All exchanges about all documents. It calls `wake` for links that have something to send."""
+    """Runs all exchanges. Calls `wake` when a link has something to send."""
 
     def __init__(self, store: DocumentStore, wake: Callable[[Link], None]) -> None:
         self.store = store
@@ -111,7 +116,7 @@ class Exchanges:
         The caller removes the entries that it has read.
         """
         self.may_read: Callable[[Link], bool] = lambda _link: True
-        """Whether a link gets operations. The caller can replace this function."""
+        """Says whether we may send operations over a link. The caller can replace this function."""
         self._wake = wake
         self._links: dict[Link, _Outflow] = {}
         self._inflow: dict[Link, _Inflow] = {}
@@ -186,7 +191,7 @@ class Exchanges:
         """Process a message. New operations are then in the document, but not on disk yet."""
         outflow = self._links.get(link)
         self._count_processed(link, size_bytes)
-        if outflow is None:  # we cannot answer now, and start a new exchange once we can
+        if outflow is None:  # we cannot answer now; a new exchange starts when the link is added
             return DocumentUpdate(message.document)
         exchange = self._exchange(outflow, message.document)
         document = self.store.find(message.document)
@@ -272,7 +277,7 @@ class Exchanges:
         exchange.due_ms = None
         del outflow.retrying[name]
         if exchange.tries >= TRIES_MAX:
-            return  # the next change, or the next periodic round, starts again
+            return  # the next change or the next periodic sync will restart the exchange
         exchange.tries += 1
         self.counts["retries"] += 1
         exchange.state.again()

@@ -1,9 +1,9 @@
 """Transfers a document's image in parts. An image is a snapshot that replaces old edits.
 
-A replica needs the image if it lacks edits that the others have already deleted.
+A replica needs the image if it lacks edits that the other replicas have already deleted.
 
-The members agreed on the image's digest through the log, so the source need not be trusted. If the
-parts don't match the digest, they are thrown away, and another source is asked.
+The cluster has agreed on the image's digest by consensus, so the source need not be trusted. If the
+download doesn't match the digest, the caller discards it and asks another source.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class WrongImage(Exception):  # noqa: N818 - the name says what happened
 
 
 class ImageDownload:
-    """The download of one image from one source. `image` is the digest that it must have."""
+    """The download of one image from one source. The argument `image` is the expected digest."""
 
     def __init__(self, document: str, image: bytes) -> None:
         self._document = document
@@ -41,9 +41,9 @@ class ImageDownload:
             raise WrongImage
         if len(self._received) < part.total:
             if len(part.data) < IMAGE_PART_BYTES:
-                raise WrongImage  # with single bytes, a liar could make a download last forever
+                raise WrongImage  # a liar could drag out the download by sending tiny parts
             return None
-        # An image has no signatures. Only the digest that a quorum agreed on protects it.
+        # An image has no signatures, so this check is the only protection against a forged image.
         if image_digest(bytes(self._received)) != self._image:
             raise WrongImage
         return bytes(self._received)

@@ -1,8 +1,11 @@
-"""A client's outbox, which keeps its operations (signed edits) until enough members have them.
+"""The outbox, in which a client keeps its edits of a document until the cluster has stored them.
 
-A member signs a *receipt* when it has stored an operation. Up to d members may lie or be down. So
-if d+1 members have signed, at least one of them works, and passes the operation on to the others.
-The operation is then *safe*. Until then, the client sends it again.
+A signed edit is called an *operation*. When a member has stored an operation, it returns a signed
+*receipt*. Let d be the number of members that may lie or be down. With d+1 receipts, at least one
+correct member has the operation, and will pass it on to the other members. The operation is then
+*safe*. Until then, the client keeps resending it.
+
+An *epoch* is a period in which the cluster's members don't change. A receipt belongs to one epoch.
 """
 
 from __future__ import annotations
@@ -27,7 +30,11 @@ OUTBOX_MAX: Final = 10_000
 
 @dataclass(frozen=True, slots=True)
 class Voters:
-    """The identity keys of an epoch's members, by number, and the scope of their signatures."""
+    """The members of an epoch.
+
+    `keys` has their public keys, indexed by member number. `scope` is included in the signed bytes,
+    so that a signature cannot be reused in another context.
+    """
 
     epoch: int
     scope: Scope
@@ -61,9 +68,10 @@ class _Waiting:
 
 @dataclass(slots=True)
 class Outbox:
-    """An author's operations of one document, until d+1 members of the epoch have stored them.
+    """Holds an author's operations on one document until they are safe.
 
-    Receipts of an earlier epoch no longer count. After a change of members, ask for new ones.
+    Only receipts from the current epoch are accepted. When the epoch changes, the caller must ask
+    for new receipts.
     """
 
     document: str
@@ -77,12 +85,15 @@ class Outbox:
     _waiting: dict[bytes, _Waiting] = field(default_factory=dict)
 
     def add(self, operation: Operation) -> None:
-        """Add an operation. Store the outbox durably before you send it. Raises OutboxFull."""
+        """Add an operation. Save it to disk before you send it. Raises OutboxFull."""
         self.check_capacity()
         self._waiting.setdefault(operation.hash(), _Waiting(operation))
 
     def replace(self, old: Sequence[Operation], new: Sequence[Operation]) -> None:
-        """Replace operations that were signed again. Any that are left out add to `doubtful`."""
+        """Replace the `old` operations with copies that have new signatures.
+
+        Each old operation that has no copy in `new` is counted in `doubtful`.
+        """
         for operation in old:
             del self._waiting[operation.hash()]
         for operation in new:
@@ -90,10 +101,10 @@ class Outbox:
         self.doubtful += len(old) - len(new)
 
     def compacted(self, coverage: Coverage) -> None:
-        """Remove the operations that are covered by a snapshot on which the members have agreed.
+        """Remove the operations that the cluster's new snapshot of the document has replaced.
 
-        They are usually safe. But for very old ones, the snapshot can no longer prove that it
-        contains them (see `coverage`). These add to `doubtful`.
+        These operations are usually safe. But if an operation is very old, we cannot tell whether
+        the snapshot really contains it (see `coverage`). It is then counted in `doubtful`.
         """
         for name, waiting in list(self._waiting.items()):
             dot = dot_of(waiting.operation.author, decode_operation_header(waiting.operation.body))
@@ -120,22 +131,23 @@ class Outbox:
             return False
         waiting.members.add(receipt.member)
         # Up to d members may confirm an operation and then lose it. With d+1 receipts, every quorum
-        # includes a member that has confirmed it. Backups and new members rely on that.
+        # includes a member that has confirmed it. Backups and new members read from a quorum, and
+        # rely on this overlap.
         if len(waiting.members) <= self.voters.faults_max:
             return False
         del self._waiting[receipt.operation]
         return True
 
     def change_epoch(self, voters: Voters) -> None:
-        """Count receipts of the new epoch's members. Operations that are already safe stay safe."""
+        """Switch to a new epoch, and discard the receipts so far. Safe operations stay safe."""
         self.voters = voters
         for waiting in self._waiting.values():
             waiting.members.clear()
 
     def _valid(self, receipt: Receipt) -> bool:
         voters = self.voters
-        # A member's number means another key in another epoch, and removed members no longer
-        # gossip.
+        # Reject receipts from other epochs. The member number may now belong to someone else. Also,
+        # the signer may have been removed, and would then never pass the operation on.
         if receipt.document != self.document or receipt.epoch != voters.epoch:
             return False
         if receipt.member >= len(voters.keys):

@@ -1,27 +1,29 @@
 """Synchronizes one document between two replicas. Replicas with the same version send nothing.
 
 A document is a graph of *operations* (signed edits). Its *heads* are the operations without
-successors, and their digest is its version. `generate` and `receive` do no I/O.
+successors. The digest of the heads is the document's *version*. This module does no I/O.
 
-Each side sends a *summary* of what it has: its heads, and a Bloom filter over the operations beyond
-a version that both have (Kleppmann and Howard 2020, "Byzantine Eventual Consistency", algorithm 2).
-The other side answers with the operations that are missing, in an order in which they can be
-applied. One round trip is usually enough. If the filter wrongly claims that an operation is there,
-the receiver notices a missing predecessor or head, and asks for it by hash.
+Each side sends a *summary* of what it has. A summary contains the sender's heads, and a Bloom
+filter of the operations since the last common version (Kleppmann and Howard 2020, "Byzantine
+Eventual Consistency", algorithm 2). The peer answers with the missing operations, in causal order.
+One round trip is usually enough. A false positive in the filter makes the peer skip an operation.
+The receiver then notices a missing predecessor or head, and asks for it by hash.
 
-A few new operations are sent at once. Many are only announced by a summary, and sent once the
-answer shows that they are missing: after a partition, other peers may have brought them already. A
-summary is sent when the version has changed since the last one, and at the end of each stream of
-operations. It names the last summary that the sender received (`seen`). The other side then knows
-which operations are still on their way and need not be sent again.
+If we have only a few new operations, we send them immediately. If we have many, as after a network
+partition, the peer may already have received them from other replicas. We then send a summary
+first, and the peer's answer shows which operations it still needs.
 
-`again` makes the next `generate` send a summary even if nothing changed. Call it after a loss, and
-periodically. A `SyncState` lasts for one connection. Two replicas may be unable to become equal,
-because one cannot validate the other's operations yet. They then stop sending.
+We send a summary whenever our version has changed, and at the end of each stream of operations. Its
+field `seen` acknowledges the last summary that we received. The peer uses `seen` to work out which
+of its operations are still in flight, and does not resend those.
 
-A lying peer can make us send operations that it already has, or ask us for some that nobody has. It
-cannot make us accept an invalid operation, because `Document.receive` validates each one. A false
-filter only causes a delay, until an honest peer sends the operation.
+`SyncState.again` makes the next `generate` send a summary even if nothing has changed. Call it
+periodically, and when a message was lost. A `SyncState` lasts for one connection. If one replica
+cannot validate the other's operations yet, both stop sending, although their versions still differ.
+
+A lying peer can make us send operations that it already has, or make us ask for nonexistent
+ones. It cannot make us accept an invalid operation, because `Document.receive` validates each one.
+A false filter only delays an operation until an honest peer sends it.
 """
 
 from __future__ import annotations
@@ -43,15 +45,15 @@ OPERATION_OVERHEAD_BYTES: Final = 128
 SHARED_HEADS_MAX: Final = 64
 FLIGHTS_MAX: Final = 256
 PUSH_MAX: Final = 64
-"""The maximum number of new operations that are sent without being asked for.
-
-More are only announced by a summary, because other peers may have brought them already.
-"""
+"""The maximum number of new operations that we send unasked. With more, we send a summary first."""
 
 
 @dataclass(slots=True)
 class Flight:
-    """The operations sent before our summary of `version`. They may still be in flight."""
+    """The operations that we sent before the summary that announced `version`.
+
+    They may still be in flight.
+    """
 
     version: bytes
     numbers: list[int]
@@ -71,13 +73,16 @@ class SyncState:
     """The last version of ours that the peer has heard of."""
     their_compactions: int = 0
     announced: bytes | None = None
-    """The version in our last summary, or None if a summary is due in any case."""
+    """The version in our last summary. None forces a new summary."""
     asked: tuple[bytes, bytes] | None = None
-    """Our version and the peer's at our last summary. We ask only once for each such pair."""
+    """(our version, the peer's version) at the time of our last summary.
+
+    We request missing operations only once for each such pair.
+    """
     expecting: bool = False
     """The peer is in the middle of a stream of operations."""
     queue: deque[int] = field(default_factory=deque)
-    """The local numbers of the operations to send."""
+    """The operations to send, by their numbers in our graph."""
     sending: list[int] = field(default_factory=list)
     """The operations that were sent since our last summary."""
     flights: deque[Flight] = field(default_factory=lambda: deque(maxlen=FLIGHTS_MAX))
@@ -86,9 +91,9 @@ class SyncState:
     from_them: set[int] = field(default_factory=set)
     """New operations that came from this peer, and need not go back to it."""
     retry: bool = False
-    """Our next summary asks the peer to treat its operations in flight as lost."""
+    """If true, our next summary asks the peer to treat all in-flight operations as lost."""
     generation: int = 0
-    """The `Document.generation` in which the local numbers are valid."""
+    """The last known `Document.generation`. It changes when the operations are renumbered."""
 
     def again(self) -> None:
         """Make the next `generate` send a summary even if nothing has changed."""
@@ -98,7 +103,7 @@ class SyncState:
 
 @dataclass(frozen=True, slots=True)
 class SyncResult:
-    """The result of a message: hashes of applied operations, and reasons of refusals."""
+    """The result of a message: which operations were applied, and why others were refused."""
 
     applied: tuple[bytes, ...]
     refused: tuple[str, ...]
@@ -112,7 +117,8 @@ def is_equal(document: Document, state: SyncState) -> bool:
 def generate(document: Document, state: SyncState, *, may_read: bool = True) -> SyncMessage | None:
     """Return the next message for this peer, or None if there is nothing to send.
 
-    A peer that may not read gets only summaries, which it needs for sending its own operations.
+    If the peer has no right to read the document, we send it no operations. It still gets
+    summaries, so that it can work out which of its own operations to send.
     """
     _queue_new_operations(document, state)
     if not may_read:
@@ -127,9 +133,9 @@ def generate(document: Document, state: SyncState, *, may_read: bool = True) -> 
 def receive(
     document: Document, state: SyncState, message: SyncMessage, *, is_under_way: bool = False
 ) -> SyncResult:
-    """Process a peer's message: apply its operations, and queue those that its summary lacks.
+    """Apply the operations in a peer's message, and queue the operations that the peer lacks.
 
-    `is_under_way` says that operations that we have sent are still in the connection.
+    Set `is_under_way` if operations that we sent earlier may still be in transit.
     """
     applied: list[bytes] = []
     refused: list[str] = []
@@ -151,11 +157,11 @@ def receive(
 
 
 def _queue_new_operations(document: Document, state: SyncState) -> None:
-    """Queue operations applied since the last call, unless this peer sent them.
+    """Queue the operations that are new since the last call. Skip any that came from this peer.
 
     Does nothing before the peer's first summary.
     """
-    if state.generation != document.generation:  # the document numbered its operations again
+    if state.generation != document.generation:  # the document has renumbered its operations
         _forget_numbers(document, state)
     count = len(document.graph)
     if state.their_state != ZERO_HASH:
@@ -254,8 +260,8 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
         in_flight = set(state.sending).union(*(flight.numbers for flight in state.flights))
         lacking = _lacking(document, state, summary, known)
         state.queue = deque(number for number in lacking if number not in in_flight)
-    # The peer has the operations that it named, and all their predecessors. Keep the newest ones,
-    # because they stand for the most history.
+    # The peer has the heads that it listed, and all their predecessors. Remember the newest shared
+    # operations, because they cover the most history.
     shared = {graph.numbers[name] for name in (*known, *state.shared) if name in graph}
     newest = sorted(shared, reverse=True)[:SHARED_HEADS_MAX]
     state.shared = [graph.hashes[number] for number in newest]
@@ -264,7 +270,7 @@ def _take_summary(document: Document, state: SyncState, summary: Summary) -> Non
 
 
 def _drop_flights(state: SyncState, summary: Summary) -> None:
-    """Forget the operations in flight that the peer has received, or that are lost."""
+    """Stop tracking the operations that are no longer in flight: they arrived or were lost."""
     if summary.retry:
         state.flights.clear()
         state.sending.clear()
@@ -290,8 +296,8 @@ def _lacking(
     needed = {graph.numbers[name] for name in summary.need if name in graph}
     missing = {number for number in needed if number >= graph.floor}
     for number in candidates:
-        # A peer that lacks an operation also lacks its successors. This corrects errors of the
-        # filter.
+        # A peer that lacks an operation also lacks its successors. This rule catches some of the
+        # filter's false positives.
         builds_on = any(parent in missing for parent in graph.parents[number])
         if builds_on or not may_hold(summary.filter, graph.hashes[number]):
             missing.add(number)
