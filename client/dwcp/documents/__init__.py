@@ -1,1 +1,5 @@
-"""Shared documents: `Doc`, its errors, and resolvers for conflicts. `Client.doc` opens one."""
+"""The client API for shared documents, which several clients can edit at once, even offline.
+
+`Client.doc` opens a document and returns a `Doc`. This package also has the errors for saving
+documents, and the resolvers that choose between conflicting values.
+"""

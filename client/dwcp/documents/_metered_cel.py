@@ -1,13 +1,14 @@
 """Evaluates a user's CEL expression with `cel-python`, and stops it after a number of steps.
 
-Such expressions (Common Expression Language) resolve conflicts in documents: see `resolvers`.
+Users write expressions in CEL (Common Expression Language) to resolve conflicts in documents: see
+`resolvers`. The library has no limit of its own, so an expensive expression could block a process.
 
-A step is one visit of a node of the expression. The input, each node's result and each regular
-expression cost more steps, according to their size. The count depends only on the expression and
-its input, so it is the same on every machine.
+Visiting one node of the syntax tree costs one step. We charge extra steps for the size of the
+input, of each node's result, and of each regular expression. The total depends only on the
+expression and its input, so it is the same on every machine.
 
-The library does not limit its own work. The functions in which one call can take unlimited time or
-memory are replaced here. Importing this module is slow.
+Some of the library's functions can use unlimited time or memory in a single call. This module
+replaces them with safe versions. Importing this module is slow.
 """
 
 from __future__ import annotations
@@ -30,20 +31,20 @@ from dwcp.crdt.values import BadValue, Value
 
 CHARACTERS_PER_STEP: Final = 256
 VALUE_CHARACTERS: Final = 128
-"""Each value inside a list or a map counts like this many characters."""
+"""Each item in a list or a map costs as much as this many characters."""
 INPUT_FACTOR: Final = 4
 """The input costs more than a result, because it has to be converted."""
 MESSAGE_FACTOR: Final = 8
 """An error message costs more than a result, because it can quote all values."""
 DEPTH_MAX: Final = 200
-"""The depth of the syntax tree. A pair of brackets adds about ten levels."""
+"""The maximum depth of the syntax tree. A pair of brackets adds about ten levels."""
 PATTERN_BYTES_MAX: Final = 1 << 20
-"""The memory of a compiled regular expression."""
+"""The memory limit for a compiled regular expression."""
 PATTERN_STEPS_MAX: Final = 4096
 """The cost of trying to compile a regular expression that is invalid or too large."""
 COMPILED_PER_STEP: Final = 16
 MATCHED_PER_STEP: Final = 1024
-"""The work of matching that counts as one step. Work is text length times pattern size."""
+"""A regular expression match costs `text length * pattern size / MATCHED_PER_STEP` steps."""
 TIME_CHARACTERS_MAX: Final = 64
 MESSAGE_CHARACTERS_MAX: Final = 200
 
@@ -51,7 +52,7 @@ _DURATION: Final = re.compile(r"[-+]?(?:[0-9]*+(?:\.[0-9]*+)?[a-z]++)++")
 
 
 class Expression:
-    """A checked expression over `values`. Raises BadValue if it is invalid."""
+    """A parsed expression with one variable, `values`. Invalid text raises BadValue."""
 
     def __init__(self, text: str, steps_max: int) -> None:
         self._steps_max = steps_max
@@ -60,8 +61,8 @@ class Expression:
             self._tree = self._environment.compile(text)
         except CELParseError as error:
             raise BadValue(str(error)) from None
-        # Limit the depth. Otherwise the room on the caller's stack would decide whether the
-        # expression works.
+        # Use a fixed depth limit. Without it, a deep expression could overflow the stack for some
+        # callers and work for others.
         level: list[Any] = [self._tree]
         for _ in range(DEPTH_MAX):
             level = [child for node in level for child in getattr(node, "children", ())]
@@ -94,7 +95,7 @@ class Expression:
 
 
 class _StepsExceeded(BaseException):
-    """Not an Exception, so that CEL's error handling does not turn it into an error value."""
+    """Derives from BaseException, so that the library cannot catch it as an ordinary CEL error."""
 
 
 class _Steps:
@@ -111,7 +112,7 @@ class _Steps:
             raise _StepsExceeded
 
     def take_for(self, value: Any, factor: int = 1) -> None:
-        """Spend steps for a value's size. It is free if a node passes on its child's result."""
+        """Charge for a value's size. A node that just returns its child's result pays nothing."""
         if value is self._last:
             return
         self._last = value
@@ -136,7 +137,7 @@ class _Steps:
 
 
 class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
-    """Counts steps, over all nested evaluators of one evaluation."""
+    """An evaluator that counts its steps. Nested evaluators share the same budget."""
 
     def __init__(self, ast: Any, activation: Any, steps: _Steps) -> None:
         super().__init__(ast, activation=activation)
@@ -160,7 +161,7 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
     def build_ss_macro_eval(self, child: Any) -> Callable[[Any], Any]:
         """For `all` and `exists`: report only the first error.
 
-        The library would quote each error in the next one, which doubles its length every time.
+        The library would quote each error in the next one, doubling the message's length each time.
         """
         condition = super().build_ss_macro_eval(child)
         neutral = celtypes.BoolType(child.children[1] == "all")
@@ -183,7 +184,7 @@ class _Metered(Evaluator):  # type: ignore[misc, unused-ignore]
 def is_metered() -> bool:
     """Test that the step limit works with the installed version of the library."""
     try:
-        # This stays within its steps only if the nodes inside the macro are not counted.
+        # If the nodes inside `all` are counted correctly, this expression exceeds its 300 steps.
         Expression("values.all(a, a == 0)", 300).evaluate([0] * 30)
     except BadValue as error:
         return "needs more" in str(error) and hasattr(Evaluator, "build_ss_macro_eval")

@@ -1,7 +1,8 @@
 """`Doc`, through which an application reads and edits one shared document.
 
 A `Doc` works on the client's local copy. The client's `Synchronizer` exchanges edits with the
-members in the background. An edit is *safe* once enough members have signed that they stored it.
+cluster's members in the background. Each member sends a signed confirmation when it has stored an
+edit. If the cluster tolerates d faulty members, an edit is *safe* after d+1 confirmations.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from dwcp.wire.documents.operations import Kind
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """A version of a document, as `Doc.changes` yields it.
+    """A version of a document. `Doc.changes` yields these.
 
     Attributes:
         heads: The hashes of the latest edits, which identify the version.
@@ -38,11 +39,11 @@ class Change:
 
 @checked
 class Doc:
-    """A shared document: JSON that several clients can edit at the same time, also offline.
+    """A shared document: JSON that several clients can edit at the same time, even while offline.
 
     Get one from `Client.doc`, and use it on the client's event loop. Reading and editing use the
     local copy, and never wait for the network. A path is a key, or a tuple of keys in nested maps.
-    Once the document is deleted, reading, editing and waiting raise `DocumentDeleted`.
+    If the document is deleted, any attempt to read, edit or sync it raises `DocumentDeleted`.
 
     Attributes:
         name: The document's name.
@@ -74,13 +75,16 @@ class Doc:
 
     @property
     def status(self) -> Literal["local", "safe", "deleted"]:
-        """`"local"` until enough members have every edit of this client, then `"safe"`."""
+        """`"safe"` if enough members have stored all edits by this client, otherwise `"local"`.
+
+        The status of a deleted document is `"deleted"`.
+        """
         if self._outbox.is_deleted:
             return "deleted"
         return "local" if self._owner.outbox(self.name).unsafe() else "safe"
 
     def view(self) -> Value:
-        """Read the whole document. The cluster's strategies decide what each conflict shows.
+        """Read the whole document. Conflicts are resolved with the cluster's conflict strategies.
 
         Returns:
             The document as a dictionary of JSON values.
@@ -105,8 +109,8 @@ class Doc:
             kind: Its type, such as `"lww"`, `"text"`, `"list"`, `"or-set"` or `"pn-counter"`.
 
         Returns:
-            The object as JSON, or None if the path has no object of this type. A value that
-            was set includes its later increments and changes of fields.
+            The object as JSON, or None if the path has no object of this type. If a value was
+            written with `set`, the result includes later increments and changes to its fields.
 
         Raises:
             DocumentDeleted: If the document was deleted.
@@ -121,11 +125,11 @@ class Doc:
         return self.document.get(path, kind)
 
     def conflicts(self) -> list[Conflict]:
-        """List the values that several authors wrote without seeing each other's write.
+        """List the conflicts: paths that several authors wrote without seeing each other's write.
 
         Returns:
-            A `dwcp.crdt.Conflict` for each such path. Its `candidates` have a `value` and the
-            name of a `client`, and the last write comes last.
+            A `dwcp.crdt.Conflict` for each such path. Its `candidates` are the conflicting writes,
+            ending with the last write. Each has a `value`, and the writer's name in `client`.
 
         Raises:
             DocumentDeleted: If the document was deleted.
@@ -166,14 +170,14 @@ class Doc:
     def edit(self) -> Iterator[Transaction]:
         """Edit the document in a `with` block. Don't use `await` inside the block.
 
-        At the end of the block, the changes become one signed edit. It is saved in the client's
-        `documents_dir`, if it has one, and sent in the background. If the block raises an
-        exception, the document stays unchanged.
+        At the end of the block, the changes become one signed edit, which is sent in the
+        background. If the client has a `documents_dir`, the edit is saved there first. If the block
+        raises an exception, the document stays unchanged.
 
-        An edit replaces only the values that this copy has seen, so call `synced` before the first
-        edit. Otherwise the edit counts as concurrent with older edits. A value that you set then
-        wins over values from this client's earlier runs, but may lose to another client's value.
-        A `SyncClient` without `documents_dir` calls `synced` itself.
+        Call `synced` before the first edit. An edit replaces only the values that the local copy
+        has received, and conflicts with any others. In such a conflict, your new value beats values
+        from earlier runs of this client, but may lose to an older value from another client.
+        A `SyncClient` without `documents_dir` calls `synced` automatically.
 
         Returns:
             A context manager that gives a `Transaction`.
@@ -207,9 +211,10 @@ class Doc:
             self._owner.publish(self.name, list(document.operations(numbers)))
 
     def settle(self, path: tuple[str, ...], value: Value) -> None:
-        """Resolve a conflict, by writing a value over all of its values. This is an edit.
+        """Resolve a conflict with an edit that overwrites all conflicting values.
 
-        Like `Transaction.set`, it also replaces later increments and changes of single fields.
+        Like `Transaction.set`, this also discards any increments and field changes that were made
+        on top of these values.
 
         Args:
             path: The conflict's path, as a tuple of keys.
@@ -246,7 +251,8 @@ class Doc:
             timeout_ms: How long to wait, in milliseconds.
 
         Returns:
-            True, or False if the cluster did not answer. The old strategies then stay in use.
+            True on success. False if the cluster did not answer, in which case the old strategies
+            stay in use.
 
         Raises:
             Nothing.
@@ -261,7 +267,9 @@ class Doc:
         return await self._owner.strategies.follow(timeout_ms)
 
     async def conflict_report(self) -> dict[str, Any]:
-        """Ask the members about this document's conflicts. The first answer is used unverified.
+        """Ask the members about this document's conflicts.
+
+        The report comes from the first member that answers, and is not verified.
 
         Returns:
             A dictionary with the conflicts that are `waiting` for a person, the `history` of
@@ -280,9 +288,12 @@ class Doc:
     async def synced(self, timeout_ms: int = 15_000) -> None:
         """Wait until a quorum of members has reported the same version as this client.
 
-        The document then has every edit that was safe before this client opened it. Later edits
-        arrive in the background. A safe edit can arrive late in two cases: a lying member confirmed
-        it, or the client's `via` names less than a quorum.
+        The local copy then has every edit that was safe before this client opened the document.
+        Later edits arrive in the background.
+
+        There are two exceptions. A safe edit may still be missing if one of its confirmations came
+        from a lying member. It may also be missing if the client's `via` option lists too few
+        members for a quorum. Such an edit arrives later.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.
@@ -290,7 +301,7 @@ class Doc:
         Raises:
             Refused: If this client may not read the document.
             TimedOut: If no quorum reports this version in time. Syncing continues.
-            NotEnoughReplies: Instead of `TimedOut`, if edits of this client are not safe yet.
+            NotEnoughReplies: If the call times out while this client has edits that are not safe.
 
         Example:
             >>> doc = client.doc("empty")
@@ -305,7 +316,7 @@ class Doc:
         self._owner.mark_read(self.name)
 
     async def safe(self, timeout_ms: int = 15_000) -> None:
-        """Wait until enough members have signed that they stored every edit of this client.
+        """Wait until enough members have confirmed that they stored all edits by this client.
 
         Args:
             timeout_ms: How long to wait, in milliseconds.
@@ -313,8 +324,9 @@ class Doc:
         Raises:
             NotEnoughReplies: If that does not happen in time. The client keeps sending the edits,
                 so don't repeat them. Call `safe` again.
-            Indeterminate: If edits may be lost, because they were held up while 1,024 other runs
-                edited the document with this client's key. Read it before you repeat them.
+            Indeterminate: If some edits were delayed for so long that they may be lost. This can
+                happen after 1,024 later program runs have edited the document with the same signing
+                key. Check the document's content before you repeat the edits.
             DocumentDeleted: If the document was deleted.
 
         Example:
@@ -326,7 +338,7 @@ class Doc:
             'safe'
         """
         goal = f"{self._owner.faulty_max + 1} members hold every edit"
-        reported = self._doubtful  # read first: every caller that waits must get the error
+        reported = self._doubtful  # read before waiting, so all concurrent callers get the error
         await self._until(lambda: self.status == "safe", timeout_ms, goal)
         self._doubtful = self._outbox.reported = self._outbox.doubtful
         if count := self._doubtful - reported:
@@ -336,7 +348,7 @@ class Doc:
             )
 
     async def changes(self) -> AsyncIterator[Change]:
-        """Follow the document: get its current version, and then each new one.
+        """Watch the document: get its current version, and then each new version.
 
         Returns:
             An endless asynchronous iterator of `Change`. It skips versions if you read slowly.
@@ -360,7 +372,8 @@ class Doc:
                 await self._owner.edits.until_none()
                 event.clear()
                 heads = tuple(self.heads)
-                # A compaction can move an edit that came very late, without changing the heads.
+                # Compacting the history can change the content without changing the heads: an
+                # insertion that arrived very late may move to another position.
                 version = (heads, self.document.compactions)
                 if version != seen:
                     seen = version
@@ -374,15 +387,16 @@ class Doc:
     def _check_exists(self) -> None:
         if self._outbox.is_deleted:
             raise errors.DocumentDeleted(
-                f"the document {self.name!r} was deleted, and this copy with all its edits: open "
-                "it again to use the name"
+                f"the document {self.name!r} was deleted, along with this copy and its edits: "
+                "open it again to reuse the name"
             )
 
     def _is_synced(self, seen: set[int]) -> bool:
         if self._owner.is_forbidden(self.name):
             message = f"{MAY_NOT_READ} {self.name!r}: it needs the right to read the key"
             raise errors.Refused(Code.PERMISSION_DENIED, f"{message} {'documents/' + self.name!r}")
-        # While others keep editing, the members rarely have one version at the same moment.
+        # Collect matching members over time. While other clients keep editing, a whole quorum
+        # rarely has our version at the same moment.
         seen.update(self._owner.members_in_sync(self.name))
         return len(seen) >= self._owner.sync_quorum
 
@@ -399,7 +413,9 @@ class Doc:
                     await event.wait()
         except TimeoutError:
             connections = self._owner.describe_connections()
-            message = f"not within {timeout_ms / 1000:g} s: {goal} ({connections})"
+            message = (
+                f"gave up after {timeout_ms / 1000:g} s of waiting until {goal} ({connections})"
+            )
             if self.status == "local":
                 message += ". Edits are sent again while the client runs"
                 raise errors.NotEnoughReplies(message) from None

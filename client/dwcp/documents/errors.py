@@ -1,4 +1,9 @@
-"""Errors of the file in which a client or member saves documents, and a log for failed merges."""
+"""Error reporting for shared documents.
+
+Clients and cluster members save their documents in a local file. The exceptions here report
+problems with that file. If an exception is also a `NotExecuted`, nothing has changed, and it is
+safe to retry. `log_failure` reports internal errors that occur while an edit is merged.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +27,6 @@ class DocumentFileBusy(DocumentFileError, NotExecuted):  # noqa: N818 - a tempor
 
 
 def log_failure(document: str, operation: bytes, error: Exception) -> None:
-    """Log that a bug kept an edit from being merged. Use this as `dwcp.crdt.Rules.on_failure`."""
+    """Log an edit that failed to merge because of a bug. Pass this as `Rules.on_failure`."""
     extra = {"document": document, "operation": operation.hex()}
     _log.error("document-operation-failed", exc_info=error, extra=extra)

@@ -1,12 +1,14 @@
-"""Downloads a document's *image*, the snapshot that replaces its old edits, from the members.
+"""Downloads the snapshot of a document from the cluster's members.
 
-The members have agreed on the image's digest, so any member can be the source. All sources are
-asked for the first part at once. The first to answer gets the *turn* to send the rest, so a source
-that hangs delays nothing.
+The snapshot is called an *image*. A replica needs it when the cluster has deleted the document's
+old edits. The members have agreed on the image's digest, so we can verify a copy from any source.
 
-A liar could answer first, and then send a huge false image slowly. So the other downloads wait for
-the turn only for a limited time, and then continue in parallel. Each waits about as long as it
-would need for the whole image, judging by its first part.
+We ask all sources for the first part in parallel, so that an unresponsive source causes no delay.
+The fastest source gets the *turn*: it sends the remaining parts while the other downloads wait.
+
+A lying source could answer first, and then send a huge false image slowly. The other downloads
+therefore wait only for a limited time, and then continue in parallel. Each download uses the speed
+of its first part to estimate its total duration, and waits about that long.
 """
 
 from __future__ import annotations
@@ -29,14 +31,17 @@ class ImageFetcher:
 
     def __init__(self, send: Callable[[int, ImageRequest], None], part_s: float = 5.0) -> None:
         self._part_s = part_s
-        """The time for a source to answer, in addition to the time for the bytes."""
+        """The timeout for one part. The expected transfer time is added to it."""
         self._send = send
         self._asked: dict[tuple[int, ImageRequest], asyncio.Future[ImagePart]] = {}
 
     async def obtain(
         self, sources: Iterable[int], document: Document, frontier: Frontier
     ) -> bytes | None:
-        """Compute the image that `frontier` names from our own edits. If that fails, fetch it."""
+        """Get the image that `frontier` describes.
+
+        First try to compute it from the edits that we already have. If that fails, download it.
+        """
         if frontier.number == document.compactions + 1:
             with suppress(OperationRefused):
                 compute = document.image_input(frontier.heads).image
@@ -81,7 +86,7 @@ class ImageFetcher:
                 if (whole := download.take(part)) is not None:
                     return whole
                 part = await self._ask(source, download.ask())
-        # Pass the turn on only after a failure. After a success, no other download is needed.
+        # Release the turn only after a failure. After a success, no other download is needed.
         if has_turn:
             turn.release()
         return None

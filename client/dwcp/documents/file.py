@@ -1,4 +1,6 @@
-"""Saves the shared documents of a client or a member in an SQLite file.
+"""Saves shared documents in an SQLite file, so that they survive a restart.
+
+Both clients and cluster members use this file format.
 
 SQLite in WAL mode with synchronous=FULL syncs every commit, so a write is durable when it returns.
 SQLite has no checksums, so our rows carry a CRC-32. A damaged row is skipped and counted, and
@@ -6,12 +8,13 @@ synchronization fetches its content again. A lock file allows only one process a
 two processes would replace each other's rows. The tables are:
 
 - `operations`: the signed edits of all documents.
-- `documents`: each document's *image*, a snapshot that replaces its old operations, and its
-  *incarnation*, a number that tells it apart from deleted documents with the same name.
-- `ages`: when a member received the operations, so that it knows when to compact them.
-- `waiting`: a client's outbox, the operations that not enough members have confirmed yet.
-- `clusters`: the row with the empty name identifies the cluster that a client last used. The other
-  rows list documents that are still from another cluster, such as the one before a restore.
+- `documents`: each document's image and incarnation. The *image* is a snapshot that replaces old
+  operations. The *incarnation* is a number that changes if the document is deleted and recreated.
+- `ages`: the arrival times of operations. A member uses them to decide when to compact.
+- `waiting`: a client's *outbox*. It lists the operations that the cluster has not confirmed yet.
+- `clusters`: the cluster that the documents belong to. The row with the empty name identifies the
+  current cluster. Any other row names a document from an earlier cluster. Such rows appear after a
+  restore from a backup, because the restored cluster has a new identity.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ CREATE TABLE IF NOT EXISTS clusters(name TEXT PRIMARY KEY, genesis BLOB NOT NULL
 
 
 Marks = tuple[tuple[float, bytes], ...]
-"""Pairs of a member's running time in seconds, and the hash of its newest operation then."""
+"""Pairs of (the member's running time in seconds, hash of the newest operation at that time)."""
 _Head = tuple[str, bytes | None, int, int]
 """A row of the table `documents`: (name, image, incarnation, CRC)."""
 _NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_SHMSIZE)
@@ -57,7 +60,10 @@ _NO_SPACE: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQL
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """A file's contents. `damaged` rows were skipped. `waiting` is the outbox, by hash."""
+    """A file's contents.
+
+    `damaged` is the number of skipped rows. `waiting` has the hashes of the outbox's operations.
+    """
 
     store: DocumentStore
     damaged: int
@@ -78,7 +84,7 @@ class DocumentFile:
             self._db = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
             on_failure.callback(self._db.close)
             self._db.execute("PRAGMA fullfsync=ON")  # for macOS, see system.sync_file
-            # Deleted rows give their space back, and the log shrinks after a large image.
+            # Shrink the file when rows are deleted, and shrink the WAL after a large write.
             self._db.execute("PRAGMA auto_vacuum=FULL")
             self._db.execute("PRAGMA journal_mode=WAL")
             self._db.execute(f"PRAGMA journal_size_limit={_WAL_BYTES}")
@@ -102,10 +108,10 @@ class DocumentFile:
         return Loaded(store, damaged, frozenset(row[0] for row in hashes))
 
     def enter(self, genesis: bytes, names: Iterable[str]) -> set[str]:
-        """Note that the file is now used with this cluster. Raises DocumentFileError.
+        """Record that the file now belongs to the cluster `genesis`. Raises DocumentFileError.
 
-        `names` are all documents in the file. Returns the names of those that are from another
-        cluster. A document counts as such until `replace` is called for it.
+        `names` must list all documents in the file. Returns the documents that came from another
+        cluster. Such a document stays marked until `replace` is called for it.
         """
         with self._transaction() as db:
             last = db.execute("SELECT genesis FROM clusters WHERE name = ''").fetchone()
@@ -157,15 +163,15 @@ class DocumentFile:
         waiting: Iterable[bytes] = (),
         incarnations: Mapping[str, int] | None = None,
     ) -> None:
-        """Save pairs of a document's name and an operation. They are durable on return.
+        """Save (document name, operation) pairs. They are durable when this method returns.
 
         The hashes in `waiting` are added to the outbox.
         `incarnations` are saved for the documents that are new to the file.
         Raises DocumentFileError. After DocumentFileFull, nothing was written.
         """
         with self._transaction() as db:
-            # Read `operations` only now, under the lock. Another thread may have removed some from
-            # the list, because it has replaced their document.
+            # Read `operations` only now, under the lock. While we waited, another thread may have
+            # replaced a document, and removed that document's operations from the list.
             _insert(db, list(operations))
             heads = (_head(name, None, number) for name, number in (incarnations or {}).items())
             db.executemany("INSERT OR IGNORE INTO documents VALUES (?, ?, ?, ?)", heads)
@@ -176,9 +182,10 @@ class DocumentFile:
     def replace(
         self, dump: Dump, gone: Iterable[bytes] = (), waiting: Iterable[bytes] = ()
     ) -> None:
-        """Replace a document's rows. Remove the hashes `gone` from the outbox, and add `waiting`.
+        """Replace all rows of a document.
 
-        An empty document without an incarnation leaves no row.
+        The hashes in `gone` are removed from the outbox, and the hashes in `waiting` are added.
+        If the document is empty and its incarnation is 0, it is removed from the file.
         """
         with self._transaction() as db:
             db.execute("DELETE FROM operations WHERE name = ?", (dump.name,))
@@ -209,7 +216,7 @@ class DocumentFile:
             }
 
     def keep_ages(self, name: str, marks: Marks) -> None:
-        """Store when a document's operations arrived, until the document is replaced."""
+        """Save the arrival times of a document's operations. `replace` deletes them."""
         data = msgspec.msgpack.encode(marks)
         with self._transaction() as db:
             row = (name, data, zlib.crc32(data))
@@ -258,8 +265,8 @@ def _as_file_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (sqlite3.Error, msgspec.DecodeError, OSError) as error:
-        # SQLite reports a disk quota or a limit on file sizes only as a failed write. Unlike a
-        # failed sync, that can be tried again.
+        # If a disk quota or a file size limit is reached, SQLite reports a generic write error. We
+        # treat that as a full disk. A failed write is safe to retry, whereas a failed fsync is not.
         if getattr(error, "sqlite_errorcode", 0) in _NO_SPACE:
             raise DocumentFileFull(f"no disk space for documents in {path}") from error
         raise DocumentFileError(f"the documents in {path} cannot be used: {error}") from error
@@ -283,6 +290,6 @@ def _locked(path: Path) -> int:
         os.close(fd)
         raise DocumentFileBusy(
             f"another process or client is using the documents in {path.parent}: give each its own "
-            "folder, or name none to keep documents in memory"
+            "folder, or omit the folder to keep documents in memory"
         ) from None
     return fd

@@ -1,6 +1,7 @@
-"""Loads users' resolvers, which choose the value to show if several authors wrote at once.
+"""Loads custom conflict resolvers for shared documents.
 
-A resolver gets the conflicting values, with the last write last. There are two kinds:
+If several authors write the same field concurrently, a resolver chooses the value to show. It gets
+a list of the conflicting values, which ends with the last write. There are two kinds of resolvers:
 
 - A Python function that an installed package offers in the entry point group `dwcp.resolvers`.
 - An expression in CEL (Common Expression Language), which reads the variable `values`.
@@ -43,10 +44,12 @@ def load_resolvers(installed: Sequence[EntryPoint] | None = None) -> dict[str, C
 
 
 def cel_resolver(name: str, expression: str, steps_max: int = STEPS_MAX) -> Custom:
-    """Make a resolver from a CEL expression. It fails if it needs more than `steps_max` steps.
+    """Build a resolver from a CEL expression.
 
-    `_metered_cel.py` says what a step is. Raises ResolverError if the extra `cel` is
-    not installed, or the expression is invalid, too long or nested too deeply.
+    Each call of the resolver is limited to `steps_max` evaluation steps (see `_metered_cel.py`).
+
+    Raises ResolverError if `cel-python` is not installed, or if the expression is invalid, too long
+    or nested too deeply.
     """
     try:
         import celpy  # noqa: F401

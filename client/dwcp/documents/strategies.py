@@ -1,10 +1,11 @@
-"""Builds the conflict strategies of a client or member from the rules in the cluster's settings.
+"""Turns the conflict rules in the cluster's settings into strategy objects.
 
-If several authors write one value of a document at once, a strategy chooses the value to show. A
-rule names the strategy for some documents and paths.
+If several authors write the same field of a document concurrently, a *strategy* chooses the value
+to show. Each *rule* assigns a strategy to a set of documents and paths.
 
-If a resolver is not installed here, or an expression does not compile, the conflict shows the last
-write and counts as failed. The reason is in `problems`.
+A custom strategy runs the user's Python function (a *resolver*) or CEL expression. The function may
+be missing on this machine, or the expression may be invalid. The affected conflicts then show the
+last write, and are counted as failed. `ChosenStrategies.problems` gives the reason.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class ChosenStrategies:
 
 
 def choose(rules: Iterable[StrategyRule], record: EpochRecord) -> ChosenStrategies:
-    """Build the strategies for these rules. Priority looks up its clients in the record."""
+    """Build the strategies for these rules.
+
+    `record` is the cluster's configuration. It is used to check client names in `Priority` rules.
+    """
     chosen = ChosenStrategies(Strategies())
     for rule in rules:
         strategy = _strategy(rule, record, chosen.problems)
@@ -72,8 +76,9 @@ def _priority(rule: StrategyRule, record: EpochRecord, problems: list[str]) -> S
     priorities: dict[str, int] = {}
     for ranked in rule.priorities:
         names = [ranked.client]
-        # When a cluster is shared between sites, its clients are renamed to NAME.SITE. The rules
-        # are older than that, and mean the clients of the founding site.
+        # A cluster can later be shared between several organizations (sites). Its existing clients
+        # are then renamed from NAME to NAME.SITE, where SITE is the founding site. The rules still
+        # use the old names, so accept both forms.
         if founder:
             names.append(f"{ranked.client}.{founder}")
         priorities |= dict.fromkeys(names, ranked.priority)

@@ -1,1 +1,4 @@
-"""Keeps a client's documents in sync with the members."""
+"""Keeps a client's local copies of shared documents in sync with the cluster.
+
+This work runs in the background, so that reading and editing never wait for the network.
+"""

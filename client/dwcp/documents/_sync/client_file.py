@@ -39,7 +39,7 @@ class ClientFile(DocumentFile):
         self._saving = []
 
     def save_own(self, name: str, operations: Sequence[Operation]) -> None:
-        """Write the client's own operations now, and note that they wait for receipts."""
+        """Write the client's own operations now, and mark them as not confirmed by the cluster."""
         own = [(name, operation) for operation in operations]
         hashes = [operation.hash() for operation in operations]
         # Our operations may build on received ones, and could not be loaded without them.
@@ -48,9 +48,9 @@ class ClientFile(DocumentFile):
         self._queued = []
 
     def drop_queued(self, name: str) -> None:
-        """Forget a document's unsaved operations. Call this before its rows are replaced."""
-        # Change the lists in place. The other thread may still be waiting for the file with one of
-        # them, and must not bring the old rows back.
+        """Forget a document's unsaved operations. Call this before replacing it in the file."""
+        # Change the lists in place. The other thread may already hold one of the lists while it
+        # waits for the file's lock. It must not write the dropped operations afterwards.
         for rows in (self._queued, self._saving):
             rows[:] = [(document, operation) for document, operation in rows if document != name]
 

@@ -1,6 +1,10 @@
-"""Fetches a report on a document's conflicts from the members, for `Doc.conflict_report`.
+"""Fetches a report on a document's conflicts from the cluster, for `Doc.conflict_report`.
 
-Each member keeps its own history of conflicts, so the answers cannot be compared or verified.
+A conflict arises when clients write to the same field concurrently. The report shows users which
+conflicts are open, and how earlier ones were resolved.
+
+Each member keeps its own history of conflicts, so even honest members give different reports. The
+client therefore cannot verify a report by comparing it with others.
 """
 
 from __future__ import annotations
@@ -26,10 +30,10 @@ _decode: Callable[[bytes], dict[str, Any]] = json_decoder_of(dict[str, Any])
 async def conflict_report(
     hooks: Hooks, document: str, via: Collection[str] | None
 ) -> dict[str, Any]:
-    """Return a document's open conflicts, their history, and statistics of the strategies.
+    """Return the open conflicts, the conflict history, and statistics per resolution strategy.
 
-    Asks the members named in `via`, or all members, and uses the first answer. Raises TimedOut if
-    no member answers.
+    Asks the members named in `via`, or all members if `via` is None. Returns the first answer.
+    Raises TimedOut if no member answers.
     """
     expires_ms = time.time_ns() // 1_000_000 + TOKEN_MS
     signer, _ = hooks.author()

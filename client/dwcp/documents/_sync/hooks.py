@@ -1,6 +1,8 @@
-"""The parts of a client that its documents need, such as its key and its way to send requests.
+"""The interface through which the document code uses the rest of the client.
 
-The client's `Driver` passes `Hooks` to the `Synchronizer`, which therefore need not import it.
+The `Synchronizer` keeps shared documents in sync with the cluster. It needs the client's signing
+key, a way to send requests, and more. The client's `Driver` provides all this in a `Hooks` object,
+so that the `Synchronizer` doesn't have to import the `Driver`.
 """
 
 from __future__ import annotations
@@ -38,11 +40,11 @@ class Hooks:
     """The values and callbacks that a client provides for its documents."""
 
     genesis: EpochRecord
-    """The cluster's first record, whose hash identifies the cluster."""
+    """The cluster's initial configuration. Its hash identifies the cluster."""
     author: Callable[[], tuple[Signer, int]]
-    """Returns the key and the epoch with which to sign an edit."""
+    """Returns the signer and the epoch (the version of the configuration) for a new edit."""
     key_problem: Callable[[], str]
-    """Says what is wrong with the client's key, or returns an empty string."""
+    """Returns a description of the problem with the client's signing key, or "" if it is fine."""
     verifier: Verifier
     checker: ReplyChecker
     """Knows the current members and the size of a quorum."""

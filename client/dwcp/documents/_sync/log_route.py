@@ -1,9 +1,12 @@
 """Decides whether a client sends a document's edit through the consensus log or by gossip.
 
-While Raft runs, an edit goes to the log first, with a deadline based on recent latency. If it
-misses the deadline, the client gossips it: it sends the edit straight to the members. Later edits
-are gossiped too, and the log is retried with exponential backoff. An edit that arrives both ways
-counts once. This module does no I/O. The `Synchronizer` reports what has happened.
+When the cluster runs Raft, the client first sends each edit to the log, with a deadline based on
+recent latency. But editing must also work while the log is slow or has no quorum. If the deadline
+passes, the client therefore *gossips* the edit: it sends the edit directly to the members. Later
+edits are gossiped too, and the log is retried with exponential backoff. If an edit arrives by both
+routes, it is applied only once.
+
+This module does no I/O. The caller sends the edits, and reports each outcome to `LogRoute`.
 """
 
 from __future__ import annotations
@@ -38,23 +41,27 @@ class LogRoute:
         return round(min(DEADLINE_MS_MAX, max(DEADLINE_MS_MIN, DEADLINE_FACTOR * self.usual_ms)))
 
     def is_open(self, now_ms: int) -> bool:
-        """True if the log should be tried. After a timeout, only one edit at a time tries it."""
+        """True if the next edit should be sent to the log."""
         return now_ms >= self._closed_until_ms
 
     def sent(self, now_ms: int) -> None:
-        """An edit was sent to the log. While the log is failing, this blocks other attempts."""
+        """Record that an edit was sent to the log.
+
+        If the previous attempt failed, this edit is a probe. Other edits are gossiped while we
+        wait for its result.
+        """
         if self.missed_in_a_row:
             self._closed_until_ms = now_ms + self.deadline_ms
 
     def confirmed(self, took_ms: int) -> None:
-        """The log confirmed an edit."""
+        """Record that the log confirmed an edit."""
         self.usual_ms += (took_ms - self.usual_ms) / NEWEST_SHARE
         self.confirmed_count += 1
         self.missed_in_a_row = 0
         self._closed_until_ms = 0
 
     def missed(self, now_ms: int) -> None:
-        """The log did not confirm an edit in time: back off."""
+        """Record that the log did not confirm an edit in time, and back off."""
         self._closed_until_ms = now_ms + AGAIN.wait_ms(self.missed_in_a_row)
         self.missed_count += 1
         self.missed_in_a_row += 1

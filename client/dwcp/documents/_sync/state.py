@@ -17,26 +17,26 @@ REASONS_MAX: Final = 32
 
 @dataclass(slots=True)
 class TrackedDocument:
-    """How far one document is in sync. The record is dropped when the document is deleted."""
+    """The sync status of one document. It is dropped when the document is deleted."""
 
     outbox: Outbox
-    """This client's edits that not enough members have confirmed yet."""
+    """The edits by this client that are still waiting for confirmation from the members."""
     is_open: bool = False
-    """The application has opened the document. The client's file may contain others, too."""
+    """The application has opened the document. False if it was only loaded from the local file."""
     is_unread: bool = False
-    """The copy began empty in memory, and `Doc.synced` has not returned yet."""
+    """The local copy started out empty, and no call of `Doc.synced` has completed yet."""
     is_behind: bool = False
-    """The document may have been created, compacted or deleted, so the log must be asked."""
+    """We must ask the consensus log whether the document was created, compacted or deleted."""
     is_without_log: bool = False
     """The last request to the log about this document failed."""
     is_foreign: bool = False
-    """The copy is from before the cluster was restored from a backup.
+    """The local copy dates from before the cluster was restored from a backup.
 
-    It is not synced until its edits are signed again for the restored cluster. If members got an
-    edit with both signatures, it could count twice.
+    The copy is not synced until its edits are signed again for the restored cluster. If members got
+    both the old and the new version of an edit, they might apply the edit twice.
     """
     refusing: set[int] = field(default_factory=set)
-    """The members that say that this client may not read the document."""
+    """The members that have denied this client read access to the document."""
     sends_to_log: int = 0
     """How many tasks are sending edits of this document through the log."""
 
@@ -71,7 +71,7 @@ class EditsInProgress:
 
 
 class Denials:
-    """Why the cluster has refused this client's requests. The message of a timeout quotes this."""
+    """Collects the reasons why the cluster refused requests, for use in timeout messages."""
 
     def __init__(self) -> None:
         self.by_reason: Counter[str] = Counter()

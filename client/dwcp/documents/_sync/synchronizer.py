@@ -4,16 +4,21 @@ An edit changes the local copy at once, and becomes a signed *operation*:
 
     edit --> file, if any --> outbox --> the log, or gossip --> d+1 receipts --> safe
 
-The operation stays in the *outbox*, and is sent again, until d+1 members have signed a *receipt*
-for it. Here, d is the number of members that may lie or be down. Other clients' operations arrive
-from the members, which cannot forge them. `Doc.synced` waits for a quorum, because every quorum
-includes one of those d+1 members.
+The operation goes through the cluster's consensus log, or directly to the members (*gossip*). Each
+member that stores it returns a signed *receipt*. Let d be the number of members that may lie or be
+down. With d+1 receipts, the operation is *safe*. Until then, we resend it from the *outbox*.
 
-Two facts about a document come from the cluster's consensus log (`_follow`):
+The members also send us the operations of other clients. Signatures prevent forgery. To get all
+safe operations, `Doc.synced` waits for a quorum: every quorum overlaps with any d+1 members.
 
-- Its *incarnation*, a number that tells it apart from deleted documents with the same name. Edits
-  that are made before the client knows this number are *drafts*, and are signed again later.
-- Its *image*, a snapshot that replaces its old operations.
+`_follow` reads two facts about each document from the log:
+
+- The *incarnation* is a number that distinguishes the document from deleted ones with the same
+  name. Signatures cover this number. Until the client knows it, the local copy is a *draft*. The
+  edits of a draft are signed again later.
+- The *image* is a snapshot that replaces the document's old operations. The log has its digest.
+
+An *epoch* is a version of the cluster's configuration. Its *record* lists the members and clients.
 """
 
 from __future__ import annotations
@@ -82,21 +87,24 @@ PATH: Final = "/dwcp/v1/docs/connect"
 TICK_S: Final = 0.1
 CLAIM_AGAIN_TICKS: Final = 10
 CLAIMED_AGAIN_MAX: Final = 64
-"""How many of the oldest requests for receipts (claims) are repeated.
+"""Only this many requests for receipts (claims) are repeated, starting with the oldest.
 
-Members remember claims, and repeating all of them could fill a slow link.
+That is enough, because members remember claims. Repeating all of them could saturate a slow link.
 """
 FLUSH_S: Final = 3.0
 FOLLOW_MS: Final = 2_000
-"""The timeout for fetching agreed values. After it, the request is retried later."""
+"""The timeout for reading from the log. A request that times out is retried later."""
 FOLLOW_S: Final = 60.0
-"""The interval between checks of the agreed strategies."""
+"""The interval at which we fetch the cluster's conflict strategies."""
 
 _log = logging.getLogger("dwcp")
 
 
 class Synchronizer:
-    """The documents of one client. They use separate connections to the members in `via`."""
+    """Syncs all documents of one client.
+
+    It opens its own connections to the members named in `via`, or to all members if `via` is None.
+    """
 
     def __init__(self, hooks: Hooks, path: Path | None, via: frozenset[str] | None) -> None:
         self._hooks = hooks
@@ -111,8 +119,8 @@ class Synchronizer:
         self.denials = Denials()
         self.log_route = LogRoute()
         self._authors = EpochAuthors(hooks.checker.records.records)
-        # Each start is a new session. An old one cannot be continued safely, because the file may
-        # be a copy, or there may be no file.
+        # A session is an unbroken chain of operations. Each run starts a new one, because we cannot
+        # know where the last one ended: the file may be an outdated copy, or there may be no file.
         session = self._session = secrets.randbelow(STAMP_MAX)
         rules = Rules(
             hooks.genesis.hash(), hooks.verifier, self._authors, log_failure, session, _unix_ms
@@ -125,7 +133,7 @@ class Synchronizer:
         self._connections: dict[int, Connection[ReplicaGossip]] = {}
         self._connecting: dict[int, asyncio.Task[None]] = {}
         self._tracked: dict[str, TrackedDocument] = {}
-        # Listeners are kept apart from the records, because they must also learn of a deletion.
+        # Listeners must be notified of a deletion, so they have to outlive the entry in `_tracked`.
         self._listeners: dict[str, set[asyncio.Event]] = {}
         self._sending: set[asyncio.Task[None]] = set()
         self._loops: tuple[asyncio.Task[None], ...] = ()
@@ -161,7 +169,7 @@ class Synchronizer:
             self._begin_sync(member, name)
 
     def update_members(self) -> None:
-        """Follow the newest epoch record: connect to its members, and count only their receipts."""
+        """Switch to the newest epoch: connect to its members, and accept only their receipts."""
         records = self._hooks.checker.records
         for record in records.records:
             self._authors.add(record)
@@ -184,10 +192,10 @@ class Synchronizer:
                 self._connections[member] = self._connection(member, peer)
 
     def reconnect(self) -> None:
-        """Connect again, with the client's new key.
+        """Reconnect after the client's signing key has changed.
 
-        Edits keep their signatures, and members accept them from the same client. If they were
-        signed again, an edit that a member already has would count twice.
+        Pending edits keep their old signatures, which members still accept. If we signed an edit
+        again, a member that already has the original would apply the edit twice.
         """
         for member in list(self._connections):
             self._disconnect(member)
@@ -206,7 +214,7 @@ class Synchronizer:
         return await conflict_report(self._hooks, name, self._via)
 
     def stop(self) -> None:
-        """Disconnect, end each `Doc.changes`, and close, while the client keeps running."""
+        """Stop syncing, and end all `Doc.changes` iterators. The client itself keeps running."""
         self.is_stopped = True
         for task in (*self._loops, *self._connecting.values()):
             task.cancel()
@@ -215,7 +223,7 @@ class Synchronizer:
         self.close()
 
     async def flush(self) -> None:
-        """Wait briefly until the edits that are only in memory are safe."""
+        """Wait up to FLUSH_S for all edits to become safe. Skipped if they are saved on disk."""
         with suppress(TimeoutError):
             async with asyncio.timeout(FLUSH_S):
                 while self._only_in_memory():  # noqa: ASYNC110 - each document has its own events
@@ -254,9 +262,10 @@ class Synchronizer:
 
     @property
     def sync_quorum(self) -> int:
-        """How many members `synced` waits for: a quorum, unless `via` names fewer.
+        """How many members `Doc.synced` waits for: a quorum, unless `via` names fewer.
 
-        Only d+1 members may have a safe edit yet, so any smaller group could lack it.
+        A safe edit may have reached only d+1 members so far. A group that is smaller than a quorum
+        might include none of them.
         """
         checker = self._hooks.checker
         chosen = len(checker.counted(self._connections))
@@ -265,8 +274,9 @@ class Synchronizer:
     def members_in_sync(self, name: str) -> Iterator[int]:
         """The members that reported the same version as ours.
 
-        A compaction can move a late edit to another place, so we must also have the member's image.
-        We don't insist on that while the log cannot tell us which image is agreed.
+        We must also have the member's latest image. The same operations can give different content
+        with different images, because a very late insertion may end up in another position. We skip
+        this condition while the log is unavailable, because we cannot verify an image then.
         """
         document = self.store.find(name)
         for member in self.connected_members():
@@ -277,13 +287,13 @@ class Synchronizer:
                     yield member
 
     def is_forbidden(self, name: str) -> bool:
-        """True if a quorum refuses to show a document. Fewer may lie, or lag behind."""
+        """True if a quorum denies us read access. A smaller group could be lying or out of date."""
         checker = self._hooks.checker
         refusing = self._track(name).refusing.intersection(checker.current)
         return len(refusing) >= checker.quorum
 
     def ask_again(self, name: str) -> None:
-        """Ask the members that refused to show a document: the rights may have changed."""
+        """Retry the members that denied us read access, because our rights may have changed."""
         tracked = self._find_open(name)
         if tracked is None:
             return
@@ -293,7 +303,7 @@ class Synchronizer:
             self._begin_sync(member, name)
 
     def is_unread(self, name: str) -> bool:
-        """True if the copy began empty in memory, and `Doc.synced` has not returned yet."""
+        """True if the local copy started out empty, and no `Doc.synced` has completed yet."""
         return name in self._tracked and self._tracked[name].is_unread
 
     def mark_read(self, name: str) -> None:
@@ -301,7 +311,7 @@ class Synchronizer:
         self._track(name).is_unread = False
 
     def describe_connections(self) -> str:
-        """Describe which members are connected, or why none can be."""
+        """Say how many members are connected, or why the client cannot connect."""
         if problem := self._hooks.key_problem():
             return problem
         members = self._hooks.checker.counted(self._connections)
@@ -315,8 +325,8 @@ class Synchronizer:
     def publish(self, name: str, operations: list[Operation]) -> None:
         """Store our own operations durably, then send them."""
         self.check_running()  # a forked process must never send edits under its parent's session
-        # Save before sending. After a crash, the client would otherwise sign another operation with
-        # the same counter, which looks like an attack.
+        # Save before sending. Otherwise a crash could make the client forget a sent operation, and
+        # reuse its counter for a different one. To the members, that looks like an attack.
         if self._file is not None:
             try:
                 self._file.save_own(name, operations)
@@ -342,7 +352,10 @@ class Synchronizer:
 
     @contextmanager
     def editing(self, name: str) -> Iterator[None]:
-        """Hold back received changes during an edit. A `SyncClient`'s loop runs meanwhile."""
+        """Delay incoming changes until the edit has ended.
+
+        This matters for a `SyncClient`, whose event loop keeps running on another thread.
+        """
         if self.is_unread(name) and not len(self.store.find(name).graph):
             _log.warning("older values of %r may hide this edit: await doc.synced() first", name)
         self.edits.begin(name)
@@ -358,7 +371,7 @@ class Synchronizer:
         return [member for member, connection in connections.items() if connection.up]
 
     def discard(self, name: str) -> None:
-        """Close a deleted document, and remove its copy. Its `Doc`s raise from now on."""
+        """Remove the local copy of a deleted document. Using its `Doc` then raises an error."""
         outbox = self.outbox(name)
         outbox.is_deleted = True
         if gone := [operation.hash() for operation in outbox.unsafe()]:
@@ -371,7 +384,7 @@ class Synchronizer:
             self._send(member, encode_gossip(Close(name)))
         try:
             self._rewrite(name, gone)
-        except DocumentFileFull as error:  # raising it would say that nothing was deleted
+        except DocumentFileFull as error:  # don't raise: the caller would think the deletion failed
             _log.warning("%r was deleted, but its local copy remains: %s", name, error)
             self._changed(name)
 
@@ -390,7 +403,7 @@ class Synchronizer:
     # --- internals -----------------------------------------------------------------------------
 
     def _track(self, name: str) -> TrackedDocument:
-        """Return a document's record, and create it if necessary."""
+        """Return a document's entry in `_tracked`, and create the entry if necessary."""
         if name not in self._tracked:
             outbox = Outbox(name, self._voters(), self._hooks.verifier)
             self._tracked[name] = TrackedDocument(outbox)
@@ -415,7 +428,7 @@ class Synchronizer:
                     await self._wakeup.wait()
 
     def _is_draft(self, name: str) -> bool:
-        """True if no member would accept the document's edits as they are signed."""
+        """True if the document's edits must be signed again before members can accept them."""
         return self._track(name).is_foreign or not self.store.find(name).incarnation
 
     def _ask_log(self, name: str) -> None:
@@ -425,15 +438,15 @@ class Synchronizer:
             self._wakeup.set()
 
     async def _follow(self, name: str) -> None:
-        """Catch up with what the log says about a document. Its first edit creates it."""
+        """Fetch a document's incarnation and image. If it is a draft with edits, create it."""
         tracked = self._find_open(name)
         if tracked is None:
             return
         outbox = tracked.outbox
         document = self.store.document(name)
-        # Create the document without asking first whether it exists. Then it is created even if the
-        # log answers too late. This also saves the offline edits of a document that a restored
-        # cluster lacks, because the document is newer than the backup.
+        # Send the create request without first asking whether the document exists. A slow log then
+        # creates the document even if our request times out. This also helps after a restore: if
+        # the backup lacked the document, it is created again, and our offline edits survive.
         is_new = self._is_draft(name) and bool(outbox.unsafe())
         request = DocumentCreateRequest(name) if is_new else FrontierGetRequest(name)
         try:
@@ -461,7 +474,7 @@ class Synchronizer:
             self._adopt(name, frontier.incarnation, image)
 
     def _follow_members(self, name: str, error: errors.DWCPError) -> None:
-        """Without the log, take an existing document's incarnation from d+1 members."""
+        """The log is unavailable, so accept an incarnation if d+1 members report the same one."""
         tracked = self._track(name)
         tracked.is_behind = True
         tracked.is_without_log = True
@@ -477,9 +490,10 @@ class Synchronizer:
             self.denials.last = f"{name!r} is new, and creating it failed: {error}"
 
     def _adopt(self, name: str, incarnation: int, image: bytes | None) -> None:
-        """Replace a document's operations by an agreed image. Later ones stay as they are.
+        """Switch a document to the cluster's image. Operations that are not in the image are kept.
 
-        A draft loses all operations. Those that are not confirmed are signed again.
+        A draft is handled differently: all its operations are dropped. Our unconfirmed edits are
+        then signed again and reapplied.
         """
         old = self.store.document(name)
         outbox = self.outbox(name)
@@ -506,7 +520,8 @@ class Synchronizer:
     def _sign_again(self, draft: Document, document: Document) -> None:
         """Repeat a draft's unconfirmed edits in the document that replaces the draft."""
         tracked = self._track(document.name)
-        # No member has the edits of this run, even if the image seems to cover them.
+        # Always repeat the edits from this run of the program. No member has them, even if their
+        # timestamps suggest that they are in the image.
         missing = [
             edit
             for edit in tracked.outbox.unsafe()
@@ -517,7 +532,7 @@ class Synchronizer:
         if lost_count:
             _log.warning("the cluster's backup lacked %d edits of %r", lost_count, document.name)
         signer, epoch = self.author()
-        # A new key is not valid in the epochs for which the old one has signed.
+        # If the signing key has changed, use the current epoch. The new key is invalid in old ones.
         is_same_key = all(edit.author == signer.public_key for edit in missing)
         keeps_epochs = is_same_key and not tracked.is_foreign
         new_epoch = None if keeps_epochs else epoch
@@ -528,7 +543,10 @@ class Synchronizer:
         return decode_operation_header(operation.body).session == self._session
 
     def _rewrite(self, name: str, gone: list[bytes], waiting: Sequence[Operation] = ()) -> None:
-        """Save the whole document again. `gone` leave the saved outbox, and `waiting` join it."""
+        """Save the whole document again, and update the saved outbox.
+
+        The hashes in `gone` are removed from the outbox. The operations in `waiting` are added.
+        """
         if self._file is not None:
             self._file.drop_queued(name)
             waiting_hashes = [operation.hash() for operation in waiting]
@@ -579,7 +597,7 @@ class Synchronizer:
             tracked.sends_to_log -= 1
 
     async def _log_each(self, name: str, operations: list[Operation]) -> None:
-        for operation in operations:  # send each separately: one operation can fill an envelope
+        for operation in operations:  # send each separately: one operation can fill a request
             request = DocumentRequest(name, (encode_document(operation),))
             began_ms = self.now_ms()
             self.log_route.sent(began_ms)
@@ -600,7 +618,7 @@ class Synchronizer:
 
     @property
     def _needs_relay(self) -> bool:
-        """True if fewer than d+1 members are connected, so they must fetch the others' receipts."""
+        """True if fewer than d+1 members are connected. They must then relay the other receipts."""
         return len(self.connected_members()) <= self.faulty_max
 
     def _request_receipts(self, name: str, operations: Sequence[Operation], *only: int) -> None:
@@ -618,7 +636,7 @@ class Synchronizer:
         self.exchanges.add(member)
         self.exchanges.reset_inflow(member)
         names = sorted(self._open_names())
-        if names:  # the log may have named an image before any member was connected
+        if names:  # an image download may have failed because no member was connected
             self._wakeup.set()
         for name in names:
             self._begin_sync(member, name)
@@ -656,7 +674,7 @@ class Synchronizer:
         # Count the bytes exactly as the member does. Otherwise its send window would close.
         size_bytes = len(encode_gossip(message))
         tracked = self._find_open(name)
-        # A member must not be able to fill this client with documents that it never opened.
+        # Drop documents that we never opened. Otherwise a member could fill our memory with them.
         if tracked is None or tracked.is_foreign:
             self.exchanges.dropped(member, size_bytes)
             return
@@ -664,7 +682,9 @@ class Synchronizer:
         if message.incarnation != document.incarnation:
             # One member may lie, so only the log can say that the document was created or deleted.
             self._ask_log(name)
-        if not document.incarnation:  # a liar may have kept the drafts of a deleted document
+        # Accept no operations while the incarnation is unknown. A lying member could replay draft
+        # edits from a deleted document with the same name.
+        if not document.incarnation:
             message = msgspec.structs.replace(message, operations=())
         if self._authors.policy is not None:
             message = msgspec.structs.replace(message, operations=self._vouched(member, message))
@@ -677,10 +697,11 @@ class Synchronizer:
             self._hooks.heard_of(epoch)
 
     def _vouched(self, member: int, message: SyncMessage) -> tuple[Operation, ...]:
-        """The operations that are safe to build on, in a cluster of sites.
+        """Filter a message's operations, in a cluster that is run by several organizations (sites).
 
-        A hostile site could show us edits of its own that all honest members refuse. Our next edits
-        would follow them, and never be confirmed. So we wait until another site sends them.
+        A hostile site could send us edits that all honest members refuse. Our next edits would
+        build on them, and would never be confirmed. We therefore accept an edit from another site
+        only if the sender and the author belong to different sites.
         """
         authors = self._authors
         sender = self._hooks.checker.peers[member].identity
@@ -689,7 +710,7 @@ class Synchronizer:
         kept = []
         for operation in message.operations:
             site = authors.site_of(operation.author)
-            if site is None:  # it comes again when we know its author's record
+            if site is None:  # unknown author: fetch the epoch's record, and wait for a resend
                 with suppress(msgspec.DecodeError):
                     self._hooks.heard_of(decode_operation_header(operation.body).epoch)
             elif site == ours or authors.vouches(sender, operation.author):
@@ -754,12 +775,12 @@ class Synchronizer:
 
 
 def _unix_ms() -> int:
-    """The time for a new edit's stamp. dwcp.crdt.coverage explains what stamps are used for."""
+    """The timestamp for a new edit. `dwcp.crdt.coverage` explains how timestamps are used."""
     return min(time.time_ns() // 1_000_000, STAMP_MAX // 2)
 
 
 class StrategyFollower:
-    """Keeps a client's conflict strategies equal to those that the members agreed on."""
+    """Keeps a client's conflict strategies in sync with the cluster's settings."""
 
     def __init__(self, resolutions: Resolutions, hooks: Hooks) -> None:
         self._resolutions = resolutions
@@ -768,7 +789,7 @@ class StrategyFollower:
         self._clients: tuple[ClientIdentity, ...] = hooks.checker.records.current.clients
 
     async def follow(self, timeout_ms: int) -> bool:
-        """Fetch and apply the agreed strategies. On a timeout, keep the old ones; return False."""
+        """Fetch and apply the strategies. If that fails, keep the old ones and return False."""
         try:
             _, agreed = await self._hooks.ask(
                 StrategiesGetRequest(), StrategiesResponse, timeout_ms
