@@ -56,24 +56,24 @@ class _RetryingStore:
 class Lock:
     """A lock that is held as long as an `async with` block runs. Get one from `Client.lock`.
 
-    Callers get it in the order in which they asked. It is not reentrant. A waiter keeps its place
-    while the cluster cannot be reached. If its lease expires, it joins the queue again.
+    Callers get the lock in the order in which they asked. The lock is not reentrant. A waiter keeps
+    its place in the queue during an outage. If its lease expires, the waiter joins the queue again.
 
     A holder can lose the lock at any moment, for example if its process is paused. Nothing
     interrupts the block then. Protect writes to the cluster with `guard`, and other writes with
     `token`.
 
-    The end of the block raises `LockLost` if the lock was lost, or if `lost` is set and the cluster
-    does not confirm that the lock has lasted. If the block raises an exception of its own, that
-    exception gets a note instead.
+    If the lock was lost, leaving the block raises `LockLost`. This includes the uncertain case:
+    `lost` is set, and the cluster does not confirm that the lock was held throughout. If the block
+    is already raising another exception, a note is added to that exception instead.
 
     Attributes:
         token: The fencing token: a number that is higher for each later holder. It is 0 before the
             block begins.
-        key: The holder's key, `name/` and the ID of its lease. It is empty before the block begins.
-            Its value names the holder's host and process.
+        key: The holder's key, `<name>/<lease ID>`. It is empty before the block begins.
+            The value stored under this key contains the holder's host name and process ID.
         lost: An `asyncio.Event` that is set when the lease has ended or the key was deleted. If the
-            cluster cannot be reached, it is set before the lease can have expired.
+            cluster is unreachable, the event is set as a precaution, before the lease can expire.
 
     Example:
         >>> async with client.lock("locks/report") as first:
@@ -106,7 +106,7 @@ class Lock:
 
     @property
     def guard(self) -> Condition:
-        """A condition for `txn` and `update` that holds only until the lock is lost or released."""
+        """A condition for `txn` and `update`. It is true until the lock is lost or released."""
         own = self._held()
         return Condition(lock_queue.created_at(own.key, own.create_revision))
 
@@ -122,7 +122,7 @@ class Lock:
                     self._keeper = self._new_keeper()
         except BaseException as error:
             if isinstance(error, TimeoutError):
-                self._keeper.revoke()  # the caller has no time left to wait for this
+                self._keeper.revoke()  # in the background, because the timeout has already passed
             await self._release()
             if isinstance(error, TimeoutError):
                 message = f"{self._label} was not acquired within {self._timeout_s:g} s"
@@ -171,10 +171,11 @@ class Lock:
                 await lock_queue.wait_for_change(store, before.key, after=revision)
             elif self._keeper.is_fresh:
                 break
-            else:  # after a pause or an outage, the answer may be older than the lease's end
+            else:  # after a pause or an outage, the lease may have expired since this answer
                 await self._keeper.renew()
-        # The token is what etcdctl passes as ETCD_LOCK_REV. A key's create revision could be below
-        # the token of an etcdctl that held the lock before.
+        # The token is the revision at which we got the lock, like ETCD_LOCK_REV in `etcdctl lock`.
+        # Our key's create revision would not work: if the previous holder was etcdctl, its token
+        # could be higher than that.
         self._own = own
         self.key = own.key
         self.token = revision
@@ -201,12 +202,12 @@ class Lock:
                 if before is None:
                     break
         except errors.DWCPError as error:
-            if not self.lost.is_set():  # closing the client has set it
+            if not self.lost.is_set():  # if the client was closed, `lost` is set: don't warn
                 _log.warning("%s counts as lost: %s", self._label, error)
         self.lost.set()
 
     async def _release(self) -> None:
-        """Revoke the lease. That deletes the key, even if its put is still on its way."""
+        """Revoke the lease. No key remains, even if the request to write it is still in flight."""
         if self._monitor is not None:
             self._monitor.cancel()
         try:
@@ -225,7 +226,7 @@ class Election(Lock):
 
     Attributes:
         token: The fencing token: a number that is higher for each later leader.
-        key: The leader's key, `name/` and the ID of its lease.
+        key: The leader's key, `<name>/<lease ID>`.
         lost: An `asyncio.Event` that is set when this candidate may no longer be the leader.
 
     Example:
@@ -273,11 +274,11 @@ class Election(Lock):
         return leader
 
     async def observe(self) -> AsyncIterator[KeyValue | None]:
-        """Follow the leader and its value. It waits while the cluster cannot be reached.
+        """Watch the leader and its value. During an outage, the iterator waits for the cluster.
 
         Returns:
-            An iterator that gives the result of `leader` at once, and again after each change.
-            Of several quick changes, it may give only the last.
+            An iterator that yields the result of `leader` immediately, and again after each change.
+            If changes happen in quick succession, it may yield only the last result.
 
         Raises:
             DWCPError: If this client may not read the election's keys, or is not running.

@@ -1,8 +1,8 @@
-"""The queue behind locks and elections, shared by the client and the gateway.
+"""The queue behind locks and elections. Both the client and the etcd gateway use it.
 
-It has etcd's layout, so programs for etcd can join the same queue. Each candidate writes the key
-`name/lease`, which is deleted with its lease. The oldest key wins. A candidate watches only the key
-before its own, so a release wakes one of them.
+The keys are laid out as in etcd, so etcd clients can join the same queue. Each candidate writes the
+key `<name>/<lease ID>`, which is deleted when the lease ends. The oldest key wins. Each candidate
+watches only the key just ahead of its own, so releasing a lock wakes only one candidate.
 
 Every request here is safe to repeat.
 """
@@ -52,7 +52,7 @@ def created_at(key: bytes, revision: int) -> Compare:
 
 
 async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> KeyValue:
-    """Add a lease to the queue, and return its key. If it is there already, update its value."""
+    """Add a candidate's key to the queue, and return it. An existing key gets the new value."""
     key = b"%s/%x" % (name, lease)
     put = PutRequest(key, value, lease)
     read = RangeRequest(key, keys_only=True)
@@ -69,7 +69,7 @@ async def join(store: QueueBackend, name: bytes, lease: int, value: bytes) -> Ke
 async def position(store: QueueBackend, name: bytes, own: KeyValue) -> tuple[int, KeyValue | None]:
     """Return the store's revision, and the key just ahead of `own` in the queue.
 
-    That key is `own` itself if `own` is first, and None if `own` is no longer in the queue.
+    If `own` is first in the queue, the returned key is `own`. If `own` was deleted, it is None.
     """
     request = RangeRequest(
         *_interval(name),
@@ -110,9 +110,10 @@ async def observe(store: QueueBackend, name: bytes) -> AsyncIterator[tuple[int, 
 async def wait_for_change(
     store: QueueBackend, key: bytes, range_end: bytes = b"", *, after: int
 ) -> bool:
-    """Wait until keys may have changed after a revision. Returns True if it saw a deletion.
+    """Wait for a change to the keys after the revision `after`. Returns True for a deletion.
 
-    It also returns if a compaction has removed the events, so the caller has to read again.
+    Returns False early if the watch fails temporarily or its events were compacted.
+    If the result is False, the caller must therefore read the keys to learn what has happened.
     """
     with suppress(errors.Compacted, *NO_ANSWER):
         async with store.watch(key, range_end, start_revision=after + 1) as watch:

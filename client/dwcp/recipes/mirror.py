@@ -1,8 +1,11 @@
-"""A local copy of the keys with a prefix: one scan, and then a watch from the scan's revision.
+"""Keeps a local copy of all keys under a prefix, so that reads need no request to the cluster.
 
-A silent watch proves nothing: the keys may be unchanged, or its members may be cut off from the
-others. So the mirror regularly reads the cluster's revision, which takes a quorum, and waits until
-the watch has reached it. The copy then has every write that had finished before that read.
+The mirror scans the keys once, and then watches them from the scan's revision.
+
+A watch without events does not prove that the copy is current. The members that serve the watch may
+be cut off from the rest of the cluster. The mirror therefore regularly gets the cluster's revision
+with a quorum read, and waits until the watch has reached that revision. The copy then contains
+every write that had finished before the quorum read.
 """
 
 from __future__ import annotations
@@ -36,7 +39,8 @@ _log = logging.getLogger("dwcp")
 class Snapshot(Mapping[str | bytes, bytes]):
     """The values of a `Mirror` at one revision: a mapping that never changes.
 
-    Look up whole keys, as strings or bytes. Iterating gives them as bytes, in ascending order.
+    Look up a value by its full key, including the prefix. The key can be a string or bytes.
+    Iteration yields the keys as bytes, in ascending order.
 
     Attributes:
         revision: The revision at which the keys had these values.
@@ -64,13 +68,14 @@ class Snapshot(Mapping[str | bytes, bytes]):
 
 @checked
 class Mirror:
-    """A copy of the keys with a prefix, in this program's memory. Get one from `Client.mirror`.
+    """An in-memory copy of all keys under a prefix. Get one from `Client.mirror`.
 
-    While its `async with` block runs, a watch keeps the copy current. All changes of a transaction
-    appear together. If the watch has missed compacted changes, the mirror reads all keys again.
+    Inside the `async with` block, a watch keeps the copy current. All changes of a transaction
+    appear together. If changes are compacted before they arrive, the mirror reads all keys again.
 
-    It regularly confirms that it is current. If that fails for `max_age_ms`, it logs a warning, and
-    `get` and `snapshot` raise `Stale` until it has caught up.
+    The mirror regularly checks with the cluster that the copy is current. If no check succeeds for
+    `max_age_ms`, the mirror logs a warning. `get` and `snapshot` then raise `Stale` until the
+    mirror has caught up.
 
     Example:
         >>> await client.put("config/colour", "blue")
@@ -88,7 +93,7 @@ class Mirror:
         self._label = f"the mirror of {prefix.decode(errors='backslashreplace')!r}"
         self._values: dict[bytes, bytes] = {}
         self._revision = 0
-        """The revision of the last change, or of the scan that found it."""
+        """The revision at which the copy last changed, through a watch event or a scan."""
         self._snapshot: Snapshot | None = None
         self._confirmed_s = 0.0
         self._watch: Subscription | None = None
@@ -100,7 +105,7 @@ class Mirror:
         if self._tasks:
             raise RuntimeError(f"{self._label} is in use: get a new one for each block")
         while self._watch is None:
-            with suppress(errors.Compacted):  # between two pages
+            with suppress(errors.Compacted):  # retry if a compaction interrupts the scan
                 await self._load()
         self._place = place.here()
         self._failure = None
@@ -131,7 +136,7 @@ class Mirror:
         Raises:
             Stale: If the copy may be older than `max_age_ms`.
             ValueError: If the key does not start with the prefix.
-            DWCPError: If the mirror has ended, for example because the client lost a right.
+            DWCPError: If the mirror has ended, for example because the client lost read access.
 
         Example:
             >>> async with client.mirror("config/") as config:
@@ -163,11 +168,11 @@ class Mirror:
         return self._latest()
 
     async def snapshots(self) -> AsyncIterator[Snapshot]:
-        """Follow the changes. It waits while the cluster cannot be reached.
+        """Iterate over the changes. During an outage, the iterator waits for the cluster.
 
         Returns:
-            An iterator that gives a `Snapshot` at once, and again after each change. Of several
-            quick changes, it may give only the last.
+            An iterator that yields a `Snapshot` immediately, and again after each change. If
+            changes happen in quick succession, it may yield only the last snapshot.
 
         Raises:
             DWCPError: If the mirror has ended.
@@ -195,7 +200,7 @@ class Mirror:
             timeout_ms: How long to wait, in milliseconds. None means no limit.
 
         Returns:
-            True if there is a change, and False if the time has passed.
+            True if there is a change, or False on a timeout.
 
         Raises:
             DWCPError: If the mirror has ended.
@@ -239,7 +244,7 @@ class Mirror:
 
         wait_ms = 0
         while not await self._wait_until(has_reached, wait_ms):
-            # Keep asking, because a compaction replaces the watch that has our request.
+            # Repeat the progress request. It is lost if a compaction forces a new watch.
             wait_ms = int(RETRY_S * 1000)
             if self._watch is not None:
                 self._watch.request_progress(revision)
@@ -287,10 +292,10 @@ class Mirror:
                 async for response in watch:
                     self._apply(response)
         except errors.Refused as refused:
-            # If a revision is too large for a watch, a new scan can still get past it.
+            # One revision may have more changes than a watch can deliver. We then scan again.
             if refused.code != Code.RESOURCE_EXHAUSTED:
                 raise
-            if refused.reason == TOO_MANY_WATCHES:  # poll until there is room
+            if refused.reason == TOO_MANY_WATCHES:  # poll with scans until a watch is accepted
                 await asyncio.sleep(self._max_age_ms / CHECKS_PER_MAX_AGE / 1000)
         finally:
             self._watch = None

@@ -1,4 +1,8 @@
-"""Read-modify-write: write only if nothing that was read has changed, and otherwise try again."""
+"""Atomic read-modify-write without a lock, for `Client.update`.
+
+We read the keys, and call the user's function to compute new values. A transaction writes these
+values on the condition that the keys are unchanged. If another writer came first, we start over.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +24,7 @@ ATTEMPTS: Final = 50
 BACKOFF: Final = Backoff(10, 1000)
 
 Changes = Mapping[Any, str | bytes | None]
-"""New values by key, which is a string or bytes. None deletes the key."""
+"""Maps each key (a string or bytes) to its new value. The value None deletes the key."""
 Modify = Callable[[dict[Any, bytes]], Changes | Awaitable[Changes]]
 
 
@@ -39,8 +43,8 @@ async def update(
         keys = [keys]
     names = {key: as_bytes(key) for key in keys}
     guards = () if guard is None else (guard,)
-    # A guard is the condition that a lock is still held. If the write fails, checking the guard
-    # alone shows whether the lock was lost or a key has changed.
+    # A guard is the condition that a lock is still held. The write can fail because the lock was
+    # lost, or because a key has changed. To tell which, the failure branch tests the guard again.
     check_guard = [Txn(guards)] if guards else []
     left_ms = countdown(timeout_ms)
     for attempt in range(attempts):
@@ -59,8 +63,9 @@ async def update(
             Key(key).mod_revision == (old[key].mod_revision if key in old else 0)
             for key in names.values()
         ]
-        # Indeterminate must reach the caller. Nothing can tell whether this write or an equal one
-        # of another caller has changed the keys, so a retry could apply the change twice.
+        # Don't retry after `Indeterminate`, which means that the write may have been applied.
+        # Reading the keys would not settle that, because another caller may have written the same
+        # values. A retry could therefore apply the change twice.
         done = await calls.txn([*guards, *unchanged], writes, check_guard, timeout_ms=left_ms())
         if done.succeeded:
             return changes
