@@ -1,7 +1,10 @@
-"""Synchronizes documents between the members, without consensus.
+"""Synchronizes shared documents between the cluster's members by gossip.
 
-A member sends new operations to other members at once. In addition, every ROUND_MS it compares its
-documents with up to FANOUT others. This package does no I/O. See docs/concepts/documents.md.
+Documents are CRDTs: their edits can be merged in any order, and need no consensus. A member
+forwards new edits to other members immediately. To recover lost edits, it also compares its
+documents with up to FANOUT peers every ROUND_MS.
+
+This package does no I/O. See docs/concepts/documents.md.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""Tracks from which peers this replica has received all documents since it started.
+"""Tracks whether this replica has caught up with each peer's documents since it started.
 
-Documents are not in the log, so a new member that has executed the log may still lack them. If all
-old members were removed at that moment, the documents would be lost.
+The consensus log does not contain all document edits. A new member may therefore have applied the
+whole log and still lack documents. The old members must stay until it has caught up, or these
+documents could be lost.
 
-Documents are divided into *parts* by the hash of their names, and peers exchange a digest for each
-part. A part is done when the digests are equal. If they differ, we go through the part's documents
-in the order of their names. A document is done once we have all edits of some version that the peer
-has reported. We have caught up with a peer when all parts are done.
+Documents are grouped into *parts* by the hash of their names, and peers exchange a digest for each
+part. A part is done when the digests are equal. If they differ, we check the part's documents in
+name order. For each document, the peer reports its version. The document is done when we have all
+edits in that version. We have caught up with a peer when all parts are done.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ class _Peer:
     """How far this replica has caught up with one peer."""
 
     open: dict[int, str] = field(default_factory=lambda: dict.fromkeys(range(PARTS), ""))
-    """For each part that is not done, the name from which its documents must still be checked."""
+    """For each unfinished part, the document name at which checking continues."""
     heads: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
     """For each document, the hashes of the newest edits that the peer has reported."""
 
 
 class DocumentCatchUp:
-    """Collects in `done` the peers whose documents have all arrived. Any thread may read `done`."""
+    """`done` is the set of peers that we have caught up with. Any thread may read `done`."""
 
     def __init__(self, gossip: Gossip) -> None:
         self._gossip = gossip
@@ -43,7 +44,7 @@ class DocumentCatchUp:
         self.done: frozenset[Link] = frozenset()
 
     def note(self, link: Link, message: Digests | Versions | SyncMessage) -> None:
-        """Learn from a peer's message, after gossip has processed it."""
+        """Update our progress from a peer's message. Call this after `Gossip` has processed it."""
         if link in self.done:
             return
         peer = self._peers.setdefault(link, _Peer())
@@ -82,13 +83,14 @@ class DocumentCatchUp:
             del peer.open[message.part]
 
     def tick(self, now_ms: int) -> None:
-        """Ask for the versions of the parts that are not done."""
+        """Ask the peers for their document versions in all unfinished parts."""
         if now_ms < self._ask_at_ms:
             return
         self._ask_at_ms = now_ms + ASK_MS
         for link in set(self._gossip.members()) - self.done:
             parts = self._peers.setdefault(link, _Peer()).open
-            # A peer answers only for digests that differ from its own, so send false ones.
+            # A peer sends a part's versions only if our digest differs from its own. To force an
+            # answer, send a zero digest for each unfinished part.
             ours = enumerate(self._gossip.parts.digests())
             digests = tuple(ZERO_HASH if part in parts else digest for part, digest in ours)
             self._gossip.send_control(link, Digests(digests))

@@ -1,12 +1,16 @@
-"""Decides when a member wants to compact a document, and how far. This module does no I/O.
+"""Decides when to compact a document's history, and how much of it. This module does no I/O.
 
-Compaction replaces old operations (signed edits) by a snapshot, the *image*. The newest replaced
-operations are the *frontier*. Members vote on it in rounds (see `frontier_voter`). Any operation
-merges on top of any image, so compaction never has to wait for an author who is offline.
+Compaction frees memory by replacing old operations (signed edits) with a snapshot, the *image*. The
+cut-off point is called the *frontier*. It is given by its *heads*: the newest operations to be
+replaced. Members propose frontiers and vote on them in rounds (see `frontier_voter`). Any operation
+can be merged into any image, so compaction never has to wait for an author who is offline.
 
-Each member decides from its own measurements which operations are *due* for compaction. It supports
-another member's frontier only if that is about as large as its own. A liar can therefore neither
-start a compaction, nor delay one by proposing tiny frontiers.
+Each member decides from its own measurements which operations are *due* for compaction. It votes
+for another member's frontier only if two conditions hold:
+
+- All operations up to the frontier are due. A lying member thus cannot force an early compaction.
+- The frontier covers at least half as many operations as the voter's own proposal. A lying member
+  thus cannot slow compaction down by proposing tiny steps.
 """
 
 from __future__ import annotations
@@ -22,19 +26,25 @@ from dwcp_runtime.wire.volume import MIB
 RETENTION_S: Final = 7 * 86_400
 """The default age at which operations are due."""
 WORTH_BYTES: Final = 1_048_576
-"""A document's operations are due at any age once they take this much memory (about 750 edits)."""
+"""If a document's operations use this much memory (about 750 edits), they are due immediately."""
 IDLE_WORTH_BYTES: Final = WORTH_BYTES // 8
-"""This size is enough once nobody edits the document: about 100 small operations."""
+"""A lower threshold for idle documents: about 100 small operations."""
 IDLE_S: Final = 60.0
 IDLE_S_PER_MIB: Final = 10.0
-"""A document is idle after IDLE_S without edits. A large one waits longer, as it costs more."""
+"""A document is idle after IDLE_S without edits.
+
+For a large document, we wait IDLE_S_PER_MIB per MiB instead, because compacting it costs more.
+"""
 STALLED_ROUNDS: Final = 4
-"""After this many rounds without agreement, a member tries half as many operations."""
+"""After this many rounds without agreement, a member proposes half as many operations."""
 
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """The document's first `count` operations are due. The member proposes `wanted` of them."""
+    """`count` is the number of due operations. `wanted` is how many the member proposes to compact.
+
+    Both start from the oldest operation, but `wanted` excludes what is already in the image.
+    """
 
     count: int
     wanted: int
@@ -45,9 +55,9 @@ def due(
 ) -> Due | None:
     """Find out what is due, or return None if nothing is.
 
-    - `old`: how many of the document's first operations have reached the retention age.
-    - `durable`: how many of its first operations are on disk.
-    - `used`: the used fraction of the memory that documents may take.
+    - `old`: how many operations have reached the retention age, counting from the oldest.
+    - `durable`: how many operations are on disk, counting from the oldest.
+    - `used`: the memory use of documents, as a fraction of their limit.
     - `rounds`: how many rounds of voting have passed without agreement.
     - `idle_s`: the time since the document last changed.
     """
@@ -58,19 +68,21 @@ def due(
     is_needed = used >= 7 / 8 or (used >= 1 / 2 and size_bytes >= document.image_bytes / 16)
     is_idle = idle_s >= max(IDLE_S, IDLE_S_PER_MIB * document.image_bytes / MIB)
     is_finished = is_idle and size_bytes >= IDLE_WORTH_BYTES
-    # Members cannot confirm very old ("late") operations. Their authors wait for the next image.
+    # Members don't confirm an operation that arrives very late. Its author learns that it is stored
+    # only when it appears in an image, so we should make the next image soon.
     is_awaited = bool(graph.coverage.closed and graph.late())
     is_urgent = is_large or is_needed or is_finished or is_awaited
     count = durable if is_urgent else min(old, durable)
     operations = count - graph.floor  # those below the floor are in the image already
-    # A failed operation is not in the graph, so our image could differ from those of the others.
+    # If a bug kept us from merging an operation, our image could differ from other members' images.
     if document.failed:
         return None
     frees_nothing = operations == 0 and graph.is_minimal
     if count == 0 or operations < 0 or frees_nothing:
         return None
-    # Full members may be unable to take each other's newest operations. If they don't agree, try
-    # the older half, then a quarter, and so on. Finally start again with all operations.
+    # Members that have reached their memory limit may refuse each other's newest operations. They
+    # can then agree only on an older frontier. If voting stalls, propose the oldest half of the
+    # operations, then the oldest quarter, and so on. Finally start again with all operations.
     halvings = rounds // STALLED_ROUNDS % max(1, operations.bit_length())
     return Due(count, operations >> halvings)
 
@@ -81,14 +93,15 @@ def proposal(document: Document, due_now: Due) -> tuple[bytes, ...]:
     heads = [graph.numbers[name] for name in graph.prefix_heads(graph.floor + due_now.wanted)]
     heads = sorted(number for number in heads if number >= graph.floor)
     if len(heads) > FRONTIER_HEADS_MAX:
-        # Take the oldest heads, so that each gets its turn, and those with the longest histories.
+        # There are too many heads. Fill half of the frontier with the oldest heads, so that no head
+        # waits forever. Fill the other half with the heads that have the longest histories.
         half = FRONTIER_HEADS_MAX // 2
         heads = [*heads[:half], *sorted(heads[half:], key=graph.order)[-half:]]
     return tuple(sorted(graph.hashes[number] for number in heads))
 
 
 def is_acceptable(document: Document, due_now: Due, heads: Collection[bytes]) -> bool:
-    """True if all operations up to these heads are due, and are at least half of our proposal."""
+    """True if this member can vote for the frontier. The module docstring lists the conditions."""
     try:
         numbers = document.numbers_below(heads)
     except OperationRefused:
@@ -98,10 +111,11 @@ def is_acceptable(document: Document, due_now: Due, heads: Collection[bytes]) ->
 
 
 def may_forget(document: Document, heads: Collection[bytes], rounds: int) -> bool:
-    """True if this member wants the next image to forget clients' oldest sessions (their runs).
+    """True if this member agrees that the next image drops the oldest sessions.
 
-    See dwcp.crdt.coverage. Forgetting needs the votes of all members. If they don't agree soon, the
-    compaction goes ahead and keeps the sessions.
+    A session is one run of a client program. An image lists sessions in order to recognize
+    duplicate operations (see `dwcp.crdt.coverage`). Dropping sessions requires a unanimous vote. If
+    the members don't agree soon, the compaction goes ahead and keeps the sessions.
     """
     graph = document.graph
     is_worth = bool(graph.coverage.closed) and rounds <= STALLED_ROUNDS

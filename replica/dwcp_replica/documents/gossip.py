@@ -1,16 +1,19 @@
-"""Spreads the operations (signed edits) of documents from one member to its peers and clients.
+"""Spreads the edits of shared documents to other members and to clients, without consensus.
 
-New operations are sent at once to FANOUT random members, which do the same (rumor mongering: Demers
-and others 1987). Every ROUND_MS, a round finds anything that this has missed (anti-entropy):
+A signed edit is called an *operation*. A member immediately forwards each new operation to FANOUT
+random members, which forward it in turn (rumor mongering: Demers and others 1987). Some members may
+be missed. Each member therefore starts a *round* of comparisons every ROUND_MS (anti-entropy):
 
-1. A member sends one digest of all its documents to FANOUT others.
-2. A member whose digest differs answers with a digest for each *part*, a fixed group of documents.
-3. The first member sends the versions of its documents in the parts that differ.
-4. The two synchronize each document that differs (`dwcp.crdt.replication.exchanges`).
+1. Member A sends a single digest of all its documents to FANOUT peers.
+2. If peer B has a different digest, B replies with one digest per *part* (a group of documents).
+3. For each part that differs, A sends the versions of its documents.
+4. A and B synchronize each document that differs (`dwcp.crdt.replication.exchanges`).
 
-Members also compare their documents when they connect. A *link* is the number of a connection.
-Links below CLIENTS lead to members, and the rest to clients. A client receives the documents that
-it opened, and takes no part in rounds. This module does no I/O.
+Members also compare their documents when they connect. Clients are not involved in rounds, and
+receive only the documents that they have opened.
+
+A *link* is a number that identifies a connection. Members have link numbers below CLIENTS. This
+module does no I/O.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ FANOUT: Final = 3
 CLIENTS: Final = 1 << 20
 """Links with this number or a higher one are clients."""
 CONTROL_MAX: Final = 256
-"""The maximum number of messages, other than `SyncMessage`, that wait for one link."""
+"""The maximum number of `Control` messages that are queued for one link."""
 
 Control = RootDigest | Digests | Versions | ImageRequest | ImagePart | Claim | Receipts | Denied
 
@@ -68,7 +71,7 @@ class Gossip:
             self.parts.note(document)
 
     def on_image(self, handler: Callable[[Link, ImagePart], None]) -> None:
-        """Call `handler` with each part of an image that arrives."""
+        """Call `handler` whenever a piece of an image (a document's snapshot) arrives."""
         self._on_image = handler
 
     # links
@@ -120,7 +123,7 @@ class Gossip:
     ) -> DocumentUpdate:
         """Process a message.
 
-        The caller must save the applied operations before it signs receipts for them.
+        The caller must save the applied operations to disk before it confirms them to a client.
         """
         match message:
             case SyncMessage():
@@ -142,7 +145,7 @@ class Gossip:
         return DocumentUpdate("")
 
     def deliver(self, operation: Operation) -> DocumentUpdate:
-        """Apply an operation that arrived through the log or in a separate request."""
+        """Apply an operation that arrived through the consensus log or in an HTTP request."""
         name = document_of(operation)
         if name is None:
             return DocumentUpdate("", (), ("malformed",))
@@ -153,7 +156,10 @@ class Gossip:
         return update
 
     def epoch_known(self, epoch: int) -> list[DocumentUpdate]:
-        """Try the operations that waited for this epoch. Returns the applied ones by document."""
+        """Retry the operations that were waiting for a new epoch (cluster configuration).
+
+        Returns one update for each document that has changed.
+        """
         updates = []
         for document in self.store:
             update = DocumentUpdate(document.name, document.epoch_known(epoch))
@@ -185,7 +191,7 @@ class Gossip:
         return list(filter(self.exchanges.may_read, self.sources()))
 
     def sources(self) -> list[Link]:
-        """Like `members`, but with removed members that still hand their documents over."""
+        """Like `members`, plus any removed members that are still handing over their documents."""
         return [link for link in self.exchanges.links if link < CLIENTS]
 
     def renewed(self, name: str) -> None:
@@ -222,7 +228,7 @@ class Gossip:
     def _send_image_part(self, link: Link, ask: ImageRequest) -> None:
         """Send a piece of a document's image, the snapshot that replaces its old operations.
 
-        Only one piece waits for each link, however many were requested.
+        If a piece is already queued for this link, the request is ignored.
         """
         control = self._control.get(link)
         if control is not None and not any(isinstance(queued, ImagePart) for queued in control):

@@ -1,8 +1,8 @@
-"""Digests of a member's documents, which two members compare to find differences.
+"""Computes digests of documents, so that two members can cheaply find out which documents differ.
 
-Sending the version of every document in each round of gossip would cost too much. So the documents
-are divided into PARTS groups by the hash of their names, and each part has one digest. Members list
-their versions only for the parts whose digests differ.
+Members compare their documents regularly. Sending the version of every document each time would
+cost too much. The documents are therefore grouped into *parts* by the hash of their names, and each
+part has one digest. Members exchange versions only for the parts whose digests differ.
 """
 
 from __future__ import annotations
@@ -49,12 +49,15 @@ class Parts:
         return None if document is None else document.graph.state()
 
     def names(self, part: int, low: str, high: str) -> list[str]:
-        """The documents of a part with names in [low, high), sorted. "" means no upper limit."""
+        """The part's document names in [low, high), sorted. An empty `high` means no limit."""
         names = sorted(self._documents[part])
         return [name for name in names if low <= name and (not high or name < high)]
 
     def versions(self, part: int) -> Iterator[Versions]:
-        """The versions of all documents in a part, as messages that together cover all names."""
+        """Yield messages with the versions of all documents in a part.
+
+        Each message covers a range of names. There are no gaps between the ranges.
+        """
         documents = self._documents[part]
         names = self.names(part, "", "")
         low = ""

@@ -1,11 +1,18 @@
-"""Limits the operations (signed edits of documents) that a member accepts.
+"""Keeps shared documents from using up a member's memory and disk.
 
-There is a quota for each client, and a *share* of memory for all documents together. Usage differs
-between members, but all must agree on which operations are valid. So an operation above a limit is
-not invalid. It is only refused for now, and its sender repeats it until there is room.
+A member checks each incoming operation (a signed edit) against two limits. Each client has its own
+quota. In addition, all documents together have a memory budget, called the *share*.
 
-Clients may fill 100% of the share. Other members may fill 125%, because they accept operations at
-the same time as we do. Removals may fill 150%, so that users can always free space.
+Usage differs between members, but all members must agree on which operations are valid. An
+operation that exceeds a limit therefore stays valid. The member only refuses it for now, and the
+sender retries until there is room.
+
+How much of the share may be used depends on the operation:
+
+- Operations from clients are accepted up to 100%.
+- Operations from other members are accepted up to 125%. Several members may fill their last free
+  space with different operations, and must still be able to exchange them.
+- Operations that remove content are accepted up to 150%, so that users can free space.
 """
 
 from __future__ import annotations
@@ -24,9 +31,12 @@ from dwcp_replica.store.kv.keystore import KeyStore
 from dwcp_runtime.wire.volume import MIB, documents_file_bytes
 
 SHARE_BYTES_MAX: Final = 256 * MIB
-"""Members hold all documents in memory."""
+"""The upper limit for the share. It is needed because members hold all documents in memory."""
 BEFORE_REMOVAL: Final = 1.125
-"""The limit for edits that come before a removal, which cannot be applied without them."""
+"""The limit for operations that precede a removal in the same batch.
+
+The removal builds on these operations, so refusing them would block the removal too.
+"""
 FROM_MEMBERS: Final = 1.25
 REMOVALS: Final = 1.5
 FULL: Final = (
@@ -35,21 +45,21 @@ FULL: Final = (
 
 
 def share_bytes(quota_bytes: int) -> int:
-    """The share of all documents, by `Document.size_bytes`, for a cluster with this quota."""
-    # Removals may fill 1.5 shares, which is half of the file's space. The other half is for
-    # SQLite's own overhead and its log.
+    """Compute the share from the cluster's storage quota. It limits total `Document.size_bytes`."""
+    # With removals, usage can reach 1.5 times the share. That is half of the disk space for the
+    # documents' SQLite file. The other half is for SQLite's own overhead and its WAL.
     return min(documents_file_bytes(quota_bytes) // 3, SHARE_BYTES_MAX)
 
 
 class Quotas:
-    """Tracks the size of all documents, and of each client's operations that are not compacted.
+    """Tracks the total size of all documents, and the size of each client's uncompacted operations.
 
-    Only the documents' thread changes the counts. Any thread may call `within` and `usage`. Some
-    parameters are used only by the subclass `SiteQuotas`.
+    Only the thread that merges documents may update the totals. Any thread may call `within` and
+    `usage`. Some parameters are used only by the subclass `SiteQuotas`.
     """
 
     refusal = FULL
-    """Why `fitting` leaves an operation out."""
+    """The error message for an operation that `fitting` has rejected."""
 
     def __init__(self, store: DocumentStore) -> None:
         self._store = store
@@ -66,7 +76,10 @@ class Quotas:
             self.renew(document)
 
     def add(self, document: str, operation: Operation) -> None:
-        """Count a stored operation by its client's name, so that a new key brings no new quota."""
+        """Charge a stored operation to its client.
+
+        Usage is tracked by client name, so a client cannot reset it by changing its signing key.
+        """
         client = self._name_of(operation.author)
         self._documents.setdefault(document, Counter())[client] += len(operation.body)
         self._clients[client] += len(operation.body)
@@ -89,7 +102,7 @@ class Quotas:
         self._clients -= self._documents.pop(name, Counter())
 
     def used(self, author: bytes) -> int:
-        """The size of the stored edits of this key's client, in bytes."""
+        """How many bytes of its quota a client has used. `author` is the client's public key."""
         return self._clients[self._name_of(author)]
 
     def usage(self, member: bytes) -> tuple[int, int]:  # noqa: ARG002
@@ -97,11 +110,15 @@ class Quotas:
         return self.used_bytes, self.share_bytes
 
     def fullness(self, document: str) -> float:  # noqa: ARG002
-        """The used fraction of the share that this document counts towards."""
+        """The fraction of the share that is in use."""
         return self.used_bytes / self.share_bytes
 
     def by_urgency(self, documents: Sequence[Document]) -> list[Document]:
-        """Sort documents for compaction, largest first. Rounding helps members to sort alike."""
+        """Sort documents for compaction, largest first.
+
+        Sizes are rounded to a power of two, so that members with slightly different sizes usually
+        get the same order.
+        """
         return sorted(documents, key=lambda document: -document.operations_bytes.bit_length())
 
     def fitting(
@@ -111,7 +128,7 @@ class Quotas:
         from_member: bool,
         sender: bytes = b"",  # noqa: ARG002
     ) -> tuple[Operation, ...]:
-        """The operations for which there is room. `sender` is the sending member's key."""
+        """The operations that fit into the share. `sender` is the sending member's public key."""
         limit = FROM_MEMBERS if from_member else 1.0
         sizes = [OPERATION_BYTES + len(operation.body) for operation in operations]
         if self.used_bytes + sum(sizes) <= limit * self.share_bytes:
@@ -126,7 +143,7 @@ class Quotas:
         return tuple(kept)
 
     def _limits(self, operations: Sequence[Operation], *, from_member: bool) -> list[float]:
-        """For each operation, the multiple of the share up to which it is accepted."""
+        """The limit that applies to each operation, as a multiple of the share."""
         limit = FROM_MEMBERS if from_member else 1.0
         limits = []
         # Go backwards, because a removal raises the limit for the operations before it.
@@ -164,7 +181,7 @@ class Quotas:
 
 
 def edits_of(operation: Operation) -> Sequence[Edit]:
-    """The edits of an operation that was not validated. A malformed one has none."""
+    """Decode the edits of an untrusted operation. Returns no edits if it is malformed."""
     try:
         return decode_metered(operation.body).edits
     except (msgspec.DecodeError, BadValue, OverBudget):
@@ -174,10 +191,11 @@ def edits_of(operation: Operation) -> Sequence[Edit]:
 def _kinds_of_edits(operation: Operation, document: Document) -> set[type]:
     kinds: set[type] = set()
     for edit in edits_of(operation):
-        # The removal of a map's last key comes with a Make that keeps the map, and adds nothing.
+        # Ignore a `Make` for an object that exists, because it uses no space. A client sends such a
+        # `Make` when it removes the last key of a map, in order to keep the empty map.
         if isinstance(edit, Make) and document.find(edit.path, edit.kind):
             continue
-        # A 2P-set remembers every discarded value, so discarding takes room just as adding does.
+        # A two-phase set remembers every discarded value, so a discard uses space like an addition.
         is_2p_set = getattr(edit, "kind", "") == "2p-set"
         kinds.add(Add if is_2p_set else type(edit))
     return kinds

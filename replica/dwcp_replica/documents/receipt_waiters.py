@@ -1,14 +1,15 @@
-"""Delivers receipts for edits to the clients that wait for them, through other members if needed.
+"""Sends receipts to clients, so that they know when their document edits are safely stored.
 
     client ──Claim(others)──> member ──Claim──> other members
     client <────Receipt────── member <─Receipts─┘
 
 A *receipt* is a member's signed promise that an operation (an edit of a document) is on its disk. A
-client asks for receipts with a `Claim`. If it cannot reach enough members, it sets `others`, and
-this member asks them on its behalf. Receipts are signed, so any member can relay them.
+client needs receipts from several members, and asks for them with a `Claim`. If the client cannot
+reach enough members, it sets the flag `Claim.others`. This member then forwards the claim to the
+other members, and relays their receipts. It cannot forge them, because they are signed.
 
-A member remembers a client's claim until the operation is on disk. It does not remember a claim
-that another member has passed on, because the client repeats such claims.
+A claim can arrive before the operation is on disk. If the claim came directly from a client, the
+member remembers it and answers later. Forwarded claims are not remembered: the client retries them.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ from dwcp_runtime.wire.gossip import Receipts
 
 WAITING_MAX: Final = 65_536
 WAITING_RESERVED: Final = 64
-"""Each connection may wait for this many receipts, even if others have filled WAITING_MAX."""
+"""Each client may wait for this many receipts, even if the total has reached WAITING_MAX."""
 
 
 class ReceiptWaiters:
-    """The receipts that clients wait for at one member.
+    """Tracks which clients are waiting for which receipts. A `Link` identifies a connection.
 
     `make` returns this member's receipt for an operation of a document, or None if the operation is
     not durable yet. `send` sends a receipt to a client.
@@ -44,12 +45,12 @@ class ReceiptWaiters:
         self._make = make
         self._send = send
         self._waiting: dict[bytes, dict[Link, str]] = {}
-        """By operation hash: the clients that wait, each with the document that it named."""
+        """Operation hash -> waiting client -> the document name in that client's claim."""
         self._claimed: dict[Link, set[bytes]] = {}
-        """By client: the operations that it waits for."""
+        """Client -> the hashes of the operations that it is waiting for."""
         self._count = 0
         self._passed_on: dict[Link, dict[bytes, set[Link]]] = {}
-        """By client and operation: the members whose receipts we have relayed."""
+        """Client -> operation hash -> the members whose receipts we have already relayed."""
 
     def claim(self, link: Link, claim: Claim) -> None:
         """Send a client the receipts that it asks for, as soon as the operations are durable."""
@@ -67,7 +68,7 @@ class ReceiptWaiters:
             self._pass_on(link, claim)
 
     def _pass_on(self, link: Link, claim: Claim) -> None:
-        """Ask the other members. Only a client's newest CLAIMS_MAX claims are kept."""
+        """Forward a claim to the other members. We track up to CLAIMS_MAX operations per client."""
         asked = self._passed_on.setdefault(link, {})
         for operation in claim.operations:
             asked.pop(operation, None)
@@ -85,7 +86,7 @@ class ReceiptWaiters:
             self._gossip.send_control(member, Receipts(receipts))
 
     def relay(self, member: Link, receipts: Sequence[Receipt]) -> None:
-        """Relay another member's receipts, once per claim. Clients verify them."""
+        """Relay another member's receipts to the clients that asked. The clients verify them."""
         for receipt in receipts:
             for link, asked in self._passed_on.items():
                 relayed_from = asked.get(receipt.operation)
@@ -95,7 +96,7 @@ class ReceiptWaiters:
                     self._send(link, receipt)
 
     def saved(self, operation: bytes) -> None:
-        """Send the receipt for an operation that has become durable to all clients that wait."""
+        """Send receipts to the waiting clients, now that this operation is on disk."""
         for link, document in self._forget(operation).items():
             receipt = self._make(document, operation)
             if receipt is not None:

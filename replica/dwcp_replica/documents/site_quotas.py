@@ -1,15 +1,20 @@
-"""Limits the memory that each site's edits of documents may take (docs/design/documents.md, Sites).
+"""Keeps one site from using up the memory for shared documents (docs/design/documents.md, Sites).
 
 A *site* is one of several organizations that run a cluster together, and it may be hostile. Each
-site *pays* for the operations (signed edits) of its clients out of its *share* of memory.
+site has a memory budget, called its *share*. When a client makes an operation (a signed edit), the
+client's site *pays* for the memory out of that share.
 
-One limit for each site would not be enough. A hostile site could fill it with different edits at
-each member. The members could then never accept each other's edits, nor the honest edits that build
-on them. So the limit depends on the sender:
+A single limit per site would not work. A hostile site could send different edits to each member,
+until its share is full everywhere. Each member would then refuse the edits that the other members
+have accepted. Honest edits that build on the refused edits would be blocked too.
 
-- From a client, the log, or a member of the author's site: the site's share and rights apply.
-- From a member of another site: that member has checked them already, and *vouches* for the edit.
-  A higher limit applies, with room for everything that all members together can have accepted.
+The limit therefore depends on who sends us the edit:
+
+- The sender is a client, the consensus log, or a member of the author's own site. We check that the
+  site may write the document, and that the edit fits into the site's share.
+- The sender is a member of another site. That member has already made these checks, and *vouches*
+  for the edit. We use a higher limit, which suffices even if every member has accepted a full share
+  of different edits.
 """
 
 from __future__ import annotations
@@ -28,11 +33,14 @@ from dwcp_replica.documents.quotas import REMOVALS, Quotas, edits_of
 from dwcp_replica.store.kv.keystore import KeyStore
 
 _KEPT_BYTES: Final = 512
-"""Added to each operation's cost, so that compacting the operation does not raise the bill."""
+"""An extra charge per operation, for the data that a snapshot will keep about it.
+
+With this charge paid in advance, compaction does not increase a site's usage.
+"""
 _UNCHECKED_BYTES_MAX: Final = 1024
-"""Above this size, check the signature first. Decoding the body could take longer than that."""
+"""If an operation is larger than this, check its signature before the more expensive decoding."""
 _NOBODY: Final = ""
-"""The payer for authors without a site, whose edits came from a restored backup."""
+"""The payer for authors that belong to no site. Their edits came from a restored backup."""
 
 
 @dataclass(slots=True)
@@ -40,7 +48,7 @@ class _Bill:
     """The bytes that each site pays for one document."""
 
     generation: int = -1
-    """The `Document.generation` that was counted. A rebuilt document is counted again."""
+    """The last known `Document.generation`. If it changes, the bill is computed from scratch."""
     count: int = 0
     """How many of the document's operations have been counted."""
     total: Counter[str] = field(default_factory=Counter)
@@ -51,7 +59,7 @@ class _Bill:
 
 
 class SiteQuotas(Quotas):
-    """Replaces `Quotas` once the cluster has a policy, which lists its sites."""
+    """Used instead of `Quotas` in a cluster with sites. The cluster's *policy* lists the sites."""
 
     refusal = (
         "the author's site has used up its share of the documents, or may no longer write this "
@@ -66,26 +74,30 @@ class SiteQuotas(Quotas):
 
     @property
     def site_bytes(self) -> int:
-        """A site's share. There is room for one hostile site to fill a share at every member."""
+        """The size of one site's share.
+
+        A hostile site can use one share per member (`policy.size`), by sending different edits to
+        each. The total memory must hold all of these, plus one share for every other site.
+        """
         policy = self._owners.policy
         assert policy is not None, "a cluster never loses its policy"
         return max(1, self.share_bytes // (policy.size + len(policy.sites) - 1))
 
     @property
     def site_bytes_max(self) -> int:
-        """The limit for edits that another site vouches for. It bounds memory if sites collude."""
+        """The higher limit, for vouched edits. It bounds memory use even if two sites collude."""
         assert self._owners.policy is not None, "a cluster never loses its policy"
         return int(self._owners.policy.size * REMOVALS * self.site_bytes)
 
     def follow(self, keys: KeyStore | None) -> None:
-        """Ignore the quota for each client. With sites, nobody could change that setting."""
+        """Do nothing. The per-client quota is ignored, because sites have no way to change it."""
 
     def usage(self, member: bytes) -> tuple[int, int]:
         """The used bytes and the allowed bytes of this member's site."""
         return self.by_site[self._payer(member)], self.site_bytes
 
     def fullness(self, document: str) -> float:
-        """The highest used fraction of a share, among the sites that pay for this document."""
+        """Among the sites that pay for this document, return the highest usage/share ratio."""
         sites = self._bills.get(document, _Bill()).total
         return max((self.by_site[site] for site in sites if site), default=0) / self.site_bytes
 
@@ -103,7 +115,7 @@ class SiteQuotas(Quotas):
     def fitting(
         self, operations: Sequence[Operation], *, from_member: bool, sender: bytes = b""
     ) -> tuple[Operation, ...]:
-        """Return the operations that their sites may write, and have room for."""
+        """Return the operations that pass the checks described in the module docstring."""
         kept = []
         used = self.by_site.copy()
         paid: set[tuple[str, str]] = set()
@@ -111,7 +123,7 @@ class SiteQuotas(Quotas):
         for at, operation in enumerate(operations):
             site = self._owners.site_of(operation.author)
             name = document_of(operation)
-            # Don't keep an unknown key's operation for later, because no site would pay for it.
+            # Drop an operation from an unknown author. If we kept it, no site would pay for it.
             if site is None or name is None:
                 continue
             is_vouched = self._owners.vouches(sender, operation.author)
@@ -119,7 +131,7 @@ class SiteQuotas(Quotas):
                 continue
             bill = self._bills.get(name) or _Bill()
             if operation.hash() in bill.held or self._is_large_forgery(name, operation):
-                kept.append(operation)  # it takes no room: the document has it, or will refuse it
+                kept.append(operation)  # free of charge: duplicates and forgeries are not stored
                 continue
             is_new = site not in bill.total and (site, name) not in paid
             after_bytes = used[site] + _cost_bytes(operation)
@@ -160,7 +172,8 @@ class SiteQuotas(Quotas):
             bill.operations[site] += size_bytes
             self._charge(bill, site, size_bytes)
         bill.count = len(document.graph)
-        # A waiting operation pays in full, because nothing is checked when it is released.
+        # Some operations are held until they can be applied. Charge their full cost now, because
+        # there is no second quota check when they are applied.
         held = document.held
         for name in bill.held.keys() - held.names():
             site, size_bytes = bill.held.pop(name)
