@@ -1,7 +1,8 @@
-"""The messages with which gateways read and replace their users and roles.
+"""Messages that read and replace the gateways' accounts (users and roles).
 
 A gateway serves etcd's API in front of the cluster. The members store the accounts of all gateways
-as one opaque value (dwcp_gateway.auth.accounts). Operations on keys cannot reach that value.
+as one opaque value (dwcp_gateway.auth.accounts). Ordinary key-value operations cannot reach that
+value.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from dwcp.wire.signing import Count
 
 
 class AccountsGetRequest(Struct, frozen=True, array_like=True, tag="accounts_get"):
-    """Ask for the accounts. Their data is left out if the client has this `version` already.
+    """Ask for the accounts. If `version` is still current, the response omits `data`.
 
-    With `serializable`, a member that is behind may answer, so the result can be outdated.
+    With `serializable`, a lagging member may answer, so the result can be outdated.
     """
 
     version: Count = 0
@@ -27,7 +28,7 @@ class AccountsGetRequest(Struct, frozen=True, array_like=True, tag="accounts_get
 class AccountsSetRequest(Struct, frozen=True, array_like=True, tag="accounts_set"):
     """Replace the accounts if they still have this `version`. Requires admin rights.
 
-    `summary` tells the audit trail what has changed.
+    `summary` describes the change for the audit trail.
     """
 
     version: Count
@@ -37,9 +38,10 @@ class AccountsSetRequest(Struct, frozen=True, array_like=True, tag="accounts_set
 
 
 class AccountsResponse(Struct, frozen=True, array_like=True, tag="accounts"):
-    """The accounts' version, which counts from 1, and whether gateways must authenticate callers.
+    """The current accounts.
 
-    `data` contains hashes of passwords, so only administrators get it.
+    `version` starts at 1. If `enabled` is true, gateways must authenticate their callers. Only
+    administrators get `data`, because it contains password hashes.
     """
 
     version: Count = 1

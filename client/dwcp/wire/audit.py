@@ -1,9 +1,9 @@
 """The rows of the audit trail, and the operations that read and archive them.
 
-The *trail* records who changed what. It has separate *logs* for each client, and drops old rows
-when it is full. To keep the rows, an auditor copies them to an *archive*, one *part* at a time. The
-members build each part and keep only its hash, so that even future members can confirm that it is
-genuine.
+The *trail* shows who changed what. The cluster's members store it in separate *logs* for each
+client, and drop old rows when the trail is full. To keep the rows, an auditor copies them to an
+*archive*, one *part* at a time. The members build each part, but keep only its hash. With the
+hashes, even future members can confirm that a part is genuine.
 
     auditor                                    members
     ArchivePrepareRequest  ─────────────────>  build the next part, remember it as prepared
@@ -17,7 +17,7 @@ The parts form binary hash trees, as in a skew-binary list (Myers 1983): if the 
 have the same size, the next part becomes their parent. The members keep O(log n) roots. Each hash
 comes with the range of times and revisions in its tree, so a search can skip whole trees.
 
-All these operations need the right `audit`.
+All these operations need the `audit` permission.
 """
 
 from __future__ import annotations
@@ -34,25 +34,31 @@ from dwcp.wire.signing import Count, Hash, digest
 ARCHIVE_ID_BYTES: Final = 8
 ArchiveId = Annotated[bytes, Meta(min_length=ARCHIVE_ID_BYTES, max_length=ARCHIVE_ID_BYTES)]
 NO_ARCHIVE: Final = "none"
-"""In metrics, this stands for the id of an archive that does not exist yet."""
+"""The placeholder that metrics use as the id of an archive that does not exist yet."""
 
 # --- rows -----------------------------------------------------------------------------------------
 
 CHANGES: Final = 0
 ATTEMPTS: Final = 1
-"""The two kinds of rows. An attempt has changed nothing."""
+"""The two kinds of rows. An attempt is an operation that changed nothing."""
 OK: Final = "ok"
 """The outcome of a TrailChange that took effect."""
 SITE_OWNER: Final = b"site:"
-"""The prefix of an owner that is a site (an organization). No client's name has a colon."""
+"""The prefix of an owner's name if the owner is a site (an organization).
+
+Client names cannot contain a colon, so a client is never mistaken for a site.
+"""
 EXPIRED: Final = "expired:"
-"""Expired leases are logged under a made-up client name: this prefix and the leases' owner."""
+"""Expired leases are logged under a made-up client name: this prefix plus the owner's name."""
 FORGOTTEN: Final = "forgotten:"
-"""The made-up client name of a log that shows how much of former clients' logs was deleted."""
+"""The made-up client name of a placeholder log.
+
+This log has no rows. It only tracks how much was deleted from the logs of former clients.
+"""
 
 
 class Detail(StrEnum):
-    """A code for extra information in a row. The program that shows the row turns it into words."""
+    """A code for extra information in a row. Programs translate it into text for display."""
 
     COMPARISON_FAILED = "comparison-failed"
     TXN_REFUSED = "txn-refused"
@@ -65,10 +71,11 @@ class Detail(StrEnum):
 
 
 class Request(Struct, frozen=True, array_like=True, gc=False):
-    """The request behind some rows: its position in the log, and its sender's name at that time.
+    """The request that caused some rows.
 
-    `wall_ms` is the leader's clock, which nobody checks. `client` and `site` are empty if a lease
-    has expired or the configuration has changed.
+    `index` and `place` locate the request in the consensus log. `wall_ms` comes from the leader's
+    clock and is not verified. `client` and `site` are the sender's names at that time. Both are
+    empty if the cause was an expired lease or a configuration change.
     """
 
     index: int
@@ -83,13 +90,14 @@ class TrailChange(Struct, array_like=True, gc=False):
     """A row of the audit trail: one effect of an operation.
 
     - `position`: the number of the operation in its request, from 1.
-    - `revision`: the revision of the change. If no key changed, the newest revision at that time.
+    - `revision`: the revision of the change. If no key changed, this is the newest revision at that
+      time.
     - `range_end`: set if the row is about a range. With the outcome OK, `count` keys were deleted.
-    - `lease`: the lease that was granted or has ended, or that the key has after a put.
+    - `lease`: the lease that was granted or has ended. For a put, this is the key's lease.
     - `owner`: the client or site whose lease has ended.
     - `outcome`: OK, "no_change", "comparison_failed", or the name of a gRPC code.
-    - `detail`: a Detail, and its value or "".
-    - `user`: for whom the client claims to have acted.
+    - `detail`: a pair of a `Detail` code and its value. The value may be empty.
+    - `user`: the user on whose behalf the client claims to have acted.
     """
 
     revision: int
@@ -105,7 +113,7 @@ class TrailChange(Struct, array_like=True, gc=False):
     position: int = 0
 
     def concerns(self, key: bytes) -> bool:
-        """True if the row is about this key, or about a range that has it."""
+        """True if the row is about this key, or about a range that contains the key."""
         if not self.range_end:
             return self.key == key
         return self.key <= key and (key < self.range_end or self.range_end == b"\0")
@@ -133,7 +141,7 @@ class Span(Struct, frozen=True, array_like=True):
 
     @staticmethod
     def around(spans: Sequence[Span]) -> Span:
-        """The smallest span that contains all of these."""
+        """The smallest span that contains all of the given spans."""
         return Span(
             min(span.revision_min for span in spans),
             max(span.revision_max for span in spans),
@@ -143,7 +151,7 @@ class Span(Struct, frozen=True, array_like=True):
 
 
 class Gap(Struct, frozen=True, array_like=True):
-    """The trail dropped rows of this log before they were read. They were within `span`."""
+    """Rows that were dropped from `log` before they could be read. They were within `span`."""
 
     log: Log
     span: Span
@@ -152,8 +160,8 @@ class Gap(Struct, frozen=True, array_like=True):
 class Cursor(Struct, frozen=True, array_like=True):
     """A reader's position in one log, as byte offsets.
 
-    `start` is the beginning of the log, `block` that of the current block, and `offset` the next
-    byte to read.
+    `start` is where the log begins, and `block` is where the current block of rows begins. `offset`
+    is the next byte to read.
     """
 
     log: Log
@@ -163,10 +171,10 @@ class Cursor(Struct, frozen=True, array_like=True):
 
 
 class TrailPosition(Struct, frozen=True, array_like=True):
-    """How far the trail is read.
+    """A reader's position in the whole trail.
 
-    Each change of a key up to `revision` was read, or is in a gap. `wall_ms` is the time of the
-    last row.
+    Up to `revision`, every change to a key has either been read or been reported in a `Gap`.
+    `wall_ms` is the time of the last row.
     """
 
     cursors: tuple[Cursor, ...] = ()
@@ -177,7 +185,8 @@ class TrailPosition(Struct, frozen=True, array_like=True):
 class TrailRequest(Struct, frozen=True, array_like=True, tag="trail"):
     """Read the next page of the trail.
 
-    The members may leave out rows that do not concern `key`, or are older than `from_revision`.
+    The members may leave out rows that do not concern `key`. They may also leave out rows from
+    before `from_revision`.
     """
 
     position: TrailPosition = TrailPosition()
@@ -188,7 +197,8 @@ class TrailRequest(Struct, frozen=True, array_like=True, tag="trail"):
 class TrailPage(Struct, frozen=True, array_like=True, tag="trail"):
     """A page of the trail.
 
-    `records` is the MessagePack of a list of Record. `span` covers both the rows and the gaps.
+    `records` is a list of `Record`, encoded as MessagePack. `span` covers both the rows and the
+    gaps.
     """
 
     records: bytes
@@ -203,7 +213,11 @@ class TrailPage(Struct, frozen=True, array_like=True, tag="trail"):
 
 
 class PartTree(Struct, frozen=True, array_like=True):
-    """A hash tree whose root is part `number`, from 1. `parts` and `span` cover the whole tree."""
+    """A hash tree of parts.
+
+    `number` identifies the part at the root. Parts are numbered from 1. `parts` and `span` describe
+    the whole tree.
+    """
 
     number: Count
     hash: Hash
@@ -212,7 +226,7 @@ class PartTree(Struct, frozen=True, array_like=True):
 
 
 class Part(Struct, frozen=True, array_like=True):
-    """A page of the trail as it is stored. Its rows follow those of its children."""
+    """An archived page of the trail. Its rows come after all rows in the `children` trees."""
 
     children: tuple[PartTree, ...]
     gaps: tuple[Gap, ...]
@@ -225,9 +239,10 @@ def part_hash(encoded: bytes) -> bytes:
 
 
 class Restore(Struct, frozen=True, array_like=True):
-    """The cluster with the hash `genesis` was restored, and went on at `first_revision`.
+    """A note that the cluster was restored from a backup.
 
-    In the backup, the archive was complete up to `archived_revision`.
+    `genesis` is the hash that identifies the original cluster. The restored cluster starts at
+    `first_revision`. In the backup, the archive was complete up to `archived_revision`.
     """
 
     genesis: Hash
@@ -236,11 +251,11 @@ class Restore(Struct, frozen=True, array_like=True):
 
 
 class Archive(Struct, frozen=True, array_like=True):
-    """What the members know of an archive.
+    """The state that the members keep for an archive.
 
-    `owner` is the name of the client that may add to it. It counts towards the limit of `holder`,
-    which is that client or its site. `is_new` is true until the first run. Rows that were dropped
-    before that run do not count as `gaps`.
+    `owner` is the name of the client that may add parts. `holder` is that client or its site. Each
+    holder may have only a limited number of archives. `is_new` is true until the auditor's first
+    run. `gaps` does not include rows that were dropped before that run.
     """
 
     id: ArchiveId
@@ -255,7 +270,7 @@ class Archive(Struct, frozen=True, array_like=True):
 
     @property
     def parts(self) -> int:
-        """The number of its parts."""
+        """The number of parts in the archive."""
         return self.trees[-1].number if self.trees else 0
 
     def hash(self) -> bytes:
@@ -264,25 +279,31 @@ class Archive(Struct, frozen=True, array_like=True):
 
 
 class ArchiveListRequest(Struct, frozen=True, array_like=True, tag="archive_list"):
-    """Ask for one archive, or with None for all of them without their cursors."""
+    """Ask for one archive. If `id` is None, all archives are returned, without their cursors."""
 
     id: ArchiveId | None = None
 
 
 class ArchiveList(Struct, frozen=True, array_like=True, tag="archive_list"):
-    """The archives that were found or forgotten."""
+    """The archives that a list request found, or that a forget request deleted."""
 
     archives: tuple[Archive, ...]
 
 
 class ArchivePrepareRequest(Struct, frozen=True, array_like=True, tag="archive_prepare"):
-    """Ask for the next part of an archive. A new id creates one, which this client owns."""
+    """Ask for the next part of an archive.
+
+    An unknown `id` creates an archive owned by the sender.
+    """
 
     id: ArchiveId
 
 
 class ArchivePrepared(Struct, frozen=True, array_like=True, tag="archive_prepare"):
-    """The next encoded Part, which is empty if no row is new. `archive` already includes it."""
+    """The next encoded `Part`, and the archive as it will be after the commit.
+
+    `part` is empty if there are no new rows.
+    """
 
     part: bytes
     archive: Archive
@@ -297,7 +318,7 @@ class ArchiveCommitRequest(Struct, frozen=True, array_like=True, tag="archive_co
 
 
 class ArchiveCommitted(Struct, frozen=True, array_like=True, tag="archive_commit"):
-    """The archive after a commit. The members' signatures on this answer prove it offline."""
+    """The archive after a commit. The members sign this answer, so it can be verified offline."""
 
     archive: Archive
 

@@ -1,9 +1,9 @@
 """The headers of the log's entries, and the votes and certificates for them.
 
-A log entry is a header and a body. Clients need only headers, to verify a reply's certificate.
-The leader of the entry's term signs the header (epochs.md: APPEND). Votes name an entry by
-its hash. The hash covers all earlier entries too, so a vote for one entry is a vote for the whole
-log up to there.
+A log entry consists of a header and a body. The leader signs the header (epochs.md: APPEND).
+Clients use headers to verify replies, and never need the bodies. A vote identifies an entry by its
+hash. The hash covers all earlier entries too, so a vote for one entry is a vote for the whole log
+up to that entry.
 
 A *certificate* is a set of votes from a quorum. An *epoch* is a part of the log with fixed members.
 Within an epoch, each leader has a *term*, which PBFT calls a view.
@@ -20,7 +20,7 @@ from msgspec import Meta, Struct
 from dwcp.wire.signing import Count, Hash, Scope, Signature, digest
 
 MemberId = Annotated[int, Meta(ge=0, lt=1024)]
-"""A member's position in the epoch record's list of members."""
+"""A member's position in the epoch's list of members."""
 View = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 Index = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 _POSITION: Final = struct.Struct(">QQQ")
@@ -28,7 +28,7 @@ _POSITION: Final = struct.Struct(">QQQ")
 
 
 class EntryHeader(Struct, frozen=True, array_like=True):
-    """APPEND: an entry's position in the log, signed by the leader of its term.
+    """An entry's position in the log, signed by the leader. The design pages call this APPEND.
 
     `batch` is the digest of the entry's body. `prev` is the hash of the entry at index-1.
     """
@@ -80,8 +80,8 @@ class Certificate(Struct, frozen=True, array_like=True):
     """Votes of one kind, from a quorum, for one entry.
 
     - `prepare`: the first certificate (prepared certificate). The leader's signature on the header
-      counts as its vote.
-    - `commit`: the second certificate. The entry is final.
+      counts as the leader's vote.
+    - `commit`: the second certificate. The entry is final and will never be undone.
     - `checkpoint`: a stable checkpoint, with the digest of the state after the entry.
     """
 

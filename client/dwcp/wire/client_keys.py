@@ -1,7 +1,8 @@
 """Finds the earlier public keys of a client whose key has been rotated.
 
-Each epoch record is one version of the cluster's configuration, and lists the clients' names and
-keys.
+A client's old signatures were made with its earlier keys, so those keys are needed to recognize
+what the client wrote. They are found in the *epoch records*. Each record is one version of the
+cluster's configuration, and lists the name and public key of every client.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from dwcp.wire.records import EpochRecord
 def keys_of_client(records: Sequence[EpochRecord], key: bytes) -> set[bytes]:
     """Return a client's current `key` and all its earlier keys. `records` are sorted oldest first.
 
-    The search goes backwards, and stops at a record without the client. If the same name appears
-    before that, it belonged to a different client.
+    The search goes backwards, and stops at a record that does not list the client. If an even older
+    record has the same name, that name belonged to a different client.
     """
     keys: set[bytes] = set()
     name = None

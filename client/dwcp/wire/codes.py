@@ -7,7 +7,7 @@ from typing import Final
 class Code(IntEnum):
     """A gRPC status code: why an operation was refused.
 
-    A code is encoded as its number, and a decoded one is a plain `int`. Compare codes with `==`:
+    A code is encoded as its number, and is decoded as a plain `int`. Compare codes with `==`:
 
         except dwcp.Refused as refused:
             if refused.code == dwcp.Code.NOT_FOUND: ...

@@ -1,8 +1,9 @@
-"""A reply that carries the proof that its log entry is committed (epochs.md, Clients).
+"""A reply with proof that the request's log entry is committed (epochs.md, Clients).
 
-It is used under *Crash trust*, where members may fail but do not lie. A client then needs only one
-reply, with a *certificate*: votes which show that a majority holds the entry. Any replica that has
-executed the entry can send this reply. An *epoch* is a part of the log with fixed members.
+This reply is used under *Crash trust*, where members may fail but do not lie. A client then needs
+only one reply, with a *certificate*: votes which show that a majority holds the entry. Any replica
+that has executed the entry can send this reply. An *epoch* is a part of the log with fixed members.
+The epoch's *record* lists those members and the log index at which the epoch starts.
 """
 
 from __future__ import annotations
@@ -18,16 +19,19 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.signing import Count, Hash, Scope, Verifier
 
 HEADERS_MAX = 2048
-"""The limit of headers in a proof. It exceeds a checkpoint interval plus the entries in flight."""
+"""The maximum number of headers in a proof.
+
+This is more than the entries of one checkpoint interval plus the entries in flight.
+"""
 
 
 class Committed(Struct, frozen=True, array_like=True, tag="committed"):
     """A reply, and the proof that its entry is committed.
 
-    `headers` link the reply's entry to the certificate's entry. Both are included. There are two
-    exceptions:
+    `headers` is the hash chain from the reply's entry to the certificate's entry, including both
+    ends. There are two exceptions:
 
-    - The log was cut at a stable checkpoint: `headers` is empty and the checkpoint is the
+    - The log was truncated at a stable checkpoint: `headers` is empty and the checkpoint is the
       certificate.
     - The entry is older than the epoch in which the reply was signed: there is no certificate. The
       epoch's record, which the client has verified, is the proof.
@@ -39,7 +43,7 @@ class Committed(Struct, frozen=True, array_like=True, tag="committed"):
 
     @property
     def request(self) -> Hash:
-        """The digest of the request that this answers."""
+        """The digest of the request that is being answered."""
         return self.reply.request
 
     @property
@@ -62,8 +66,8 @@ def proves(record: EpochRecord, scope: Scope, verifier: Verifier, committed: Com
     """True if the reply's entry is certified in this epoch, or is older than the epoch."""
     certificate = committed.certificate
     if certificate is None:
-        # The epoch record proves the log only up to its start. A later entry without a certificate
-        # could still be replaced by a new leader (Ongaro 2014, section 3.6).
+        # The epoch record proves the log only up to the start of the epoch. A later entry without a
+        # certificate could still be replaced by a new leader (Ongaro 2014, section 3.6).
         return not committed.headers and committed.reply.index <= record.start_index
     if not _links_to_certificate(committed, certificate):
         return False
@@ -76,8 +80,8 @@ def _links_to_certificate(committed: Committed, certificate: Certificate) -> boo
         return certificate.kind == "checkpoint" and top.index >= committed.reply.index
     if committed.headers[0].index != committed.reply.index:
         return False
-    # A certificate covers earlier entries only through the hash chain. With a gap, it would say
-    # nothing about the reply's entry.
+    # A certificate covers earlier entries only through the hash chain. If the chain had a gap, the
+    # certificate would say nothing about the reply's entry.
     for below, above in zip(committed.headers, committed.headers[1:], strict=False):
         if (above.index, above.prev) != (below.index + 1, below.hash()):
             return False
@@ -89,14 +93,15 @@ def _is_certified(
 ) -> bool:
     header = certificate.header
     voters = {vote.member: vote.sig for vote in certificate.votes}
-    # Votes name members by number, which is valid only in one epoch. No member may count twice.
+    # A vote identifies its member by a number that is valid only in one epoch. No member may be
+    # counted twice.
     if header.epoch != record.epoch or len(voters) != len(certificate.votes):
         return False
     if any(member >= len(record.members) for member in voters):
         return False
     leader = record.primary(header.term)
     key = record.members[leader].identity
-    # The leader's signature counts as a vote below, so it must be checked like one.
+    # The leader's signature on the header counts as a vote below, so verify it too.
     if not verifier.verify(key, header.signing_bytes(scope), header.sig):
         return False
     message = vote_signing_bytes(scope, certificate.kind, header, certificate.state)

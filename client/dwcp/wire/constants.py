@@ -1,40 +1,53 @@
-"""The numbers that must be equal on all members. They belong to the cluster version.
+"""The limits, costs and batch sizes that must be equal on all members of a cluster.
 
-Members of two releases run side by side during an update. They must accept the same entries, and
-compute the same results and digests. Even a batch size matters: it decides which entry deletes a
-record. So a value here can change only with a new cluster version (docs/design/versions.md).
+During an update, members with two different releases run side by side. They must accept the same
+log entries, and compute the same results and digests. Even a batch size matters, because it
+determines at which log entry a piece of data is deleted. A value here can therefore change only
+with a new cluster version (docs/design/versions.md).
 
-A number that a process may tune, such as a timeout or the size of a cache, is defined where it is
-used. So is an encoding: the width and the bounds of a field are part of its type.
+Numbers that may differ between members, such as timeouts and cache sizes, are defined where they
+are used. The width and the bounds of a message's field are defined in the field's type.
 
-A name that ends in PART is a divisor: 8 means an eighth. Most headings name the module that uses
-the numbers below them, and that module explains their terms.
+A constant whose name ends in PART is a divisor: 8 means one eighth. Most headings name the module
+that uses the constants and explains them in detail. These terms appear throughout:
+
+- An *entry* is an entry of the consensus log. It is *final* when it can no longer be replaced.
+- An *envelope* is a client's signed request, with one or more operations.
+- A *record* is one key-value pair in a member's database.
+- An *epoch record* is something else: one version of the cluster's configuration.
+- A *site* is one of several organizations that run a cluster together under an agreed *policy*.
+- The *history* holds the old versions of keys. It has one *event* for each change to a key.
+- The *meter* counts an operation's work in *units*. Reading one small key costs one unit.
+- A *slice* is a limited portion of a long job, such as deleting old history.
 """
 
 from typing import Final
 
 SIXTEENTHS: Final = 16
-"""The whole, for the shares that are given in sixteenths."""
+"""The denominator for all constants whose names end in SIXTEENTHS."""
 
 # --- Versions -------------------------------------------------------------------------------------
 
 CLUSTER_VERSION: Final = 1
 """The highest cluster version that this code supports (docs/design/versions.md)."""
 STATE_FORMAT: Final = 3
-"""Marks clusters and backups. Data of any other format is refused (docs/design/versions.md)."""
+"""The format number of stored data and backups.
+
+Other formats are refused (docs/design/versions.md).
+"""
 
 # --- Messages and requests ------------------------------------------------------------------------
 
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
-"""A longer frame is counted and closes the connection."""
+"""The receiver of a longer frame counts it as an error and closes the connection."""
 MESSAGE_DEPTH_MAX: Final = 300
-"""No valid message has more levels of arrays and maps. The deepest transaction has about 260."""
+"""The maximum nesting depth of arrays and maps. The deepest transaction has about 260 levels."""
 MAX_ENVELOPE_BYTES: Final = 1_572_864
 """1.5 MiB, like etcd's default request limit."""
 MAX_ENVELOPE_OPERATIONS: Final = 4096
 USER_BYTES_MAX: Final = 64
 REPLICA_WINDOW: Final = 64
-"""How many envelopes of one session may wait for the client to acknowledge their replies."""
+"""The maximum number of replies in one session that the client has not acknowledged yet."""
 MAX_KEY_BYTES: Final = 16 * 1024
 """The maximum length of a key. etcd limits only the size of the request."""
 MAX_TXN_OPERATIONS: Final = 128
@@ -42,74 +55,106 @@ MAX_TXN_OPERATIONS: Final = 128
 MAX_TXN_DEPTH: Final = MAX_TXN_OPERATIONS + 1
 """The maximum depth of nested transactions.
 
-etcd's count of operations leaves one operation less for each level, so at most an empty transaction
-can be nested inside 128 others. Anything deeper is rejected as malformed, because Python versions
-differ in how deep they can decode.
+In etcd, each level of nesting uses up one of the 128 allowed operations. The deepest valid request
+is therefore an empty transaction inside 128 others. Anything deeper is rejected as malformed,
+because Python versions differ in how much nesting they can decode.
 """
 MAX_QUERY_BYTES: Final = 256 * 1024
-"""The maximum size of a query's body. Queries contain only keys, so this is enough for many."""
+"""The maximum size of a query's body. Queries contain only keys, no values, so this is plenty."""
 ACCOUNTS_BYTES_MAX: Final = 1024 * 1024
 ACCOUNTS_SUMMARY_LENGTH_MAX: Final = 256
 
 # --- Which entries and votes a member accepts (consensus/rules/proposals.py) ----------------------
 
 IN_FLIGHT_MAX: Final = 4
-"""The maximum number of proposed entries that are not final yet. A few hide the time of a round."""
+"""The maximum number of proposed entries that are not final yet.
+
+With a few entries in flight, the leader need not sit idle while it waits for votes.
+"""
 BATCH_BYTES_MAX: Final = 2 * 1024 * 1024
 BATCH_ENVELOPES_MAX: Final = 512
 BODY_BYTES_MAX: Final = BATCH_BYTES_MAX + MAX_ENVELOPE_BYTES + 65_536
-"""The maximum size of an entry's body. It must fit into a message."""
+"""The maximum size of an entry's body. The body must fit into a message."""
 WINDOW_INTERVALS: Final = 2
 """The distance between the water marks, in checkpoint intervals (L = 2K in the PBFT paper)."""
 PROPOSED_INTERVALS: Final = 3
-"""A leader waits if the log after the stable checkpoint is this many checkpoint intervals large."""
+"""Limits the size of the log after the stable checkpoint, measured in checkpoint intervals.
+
+At this size, the leader stops proposing until the next checkpoint is stable.
+"""
 ACCEPTED_INTERVALS: Final = 6
-"""The same limit for followers. It is higher, as the leader may see a stable checkpoint first."""
+"""The same limit for followers.
+
+It is higher because a follower may learn of a stable checkpoint later than the leader does.
+"""
 MEMBER_REQUEST_BYTES_MAX: Final = 64 * 1024
 AHEAD_MS: Final = 40_000
 """How far a proposal's time may be ahead of a follower's clock.
 
-It also limits how far a member's clock may run ahead of the last final entry.
+It also limits how far a member's clock may run ahead of the time in the last final entry.
 """
 BEHIND_MS: Final = 20_000
-"""How far a proposal may be behind a backup's clock."""
+"""How far a proposal's time may be behind a follower's clock."""
 INHERITED_MS: Final = 2 * AHEAD_MS
-"""How far an entry of an earlier view may be ahead: the clock that accepted it may be ahead too."""
+"""How far the time of an entry from an earlier view may be ahead of a member's clock.
+
+The limit is doubled because the member that first accepted the entry may itself have been ahead.
+"""
 VIEW_CHANGE_HEADERS_MAX: Final = 8192
-"""The maximum number of headers in a VIEW-CHANGE. A quorum of them must fit into one message."""
+"""The maximum number of headers in a VIEW-CHANGE.
+
+The VIEW-CHANGEs of a whole quorum must fit into one message.
+"""
 TERM_JUMP_MAX: Final = 2**20
-"""How far above its own term a member votes, so that a liar cannot use up the term numbers."""
+"""A member does not vote in a term that exceeds its own term by more than this.
+
+Otherwise a liar could jump to the highest possible term and leave no numbers for later elections.
+"""
 SLOT_VIEWS_MAX: Final = 10_000
-"""No honest member is this many views ahead."""
+"""Limits the view numbers in the *slot*, the PBFT instance that decides the next epoch record.
+
+No honest member is ever this many views ahead.
+"""
 
 # --- Epoch records and sites (site_rules.py) ------------------------------------------------------
 
 CLIENTS_MAX: Final = 256
-"""Each record lists all clients, and many records must fit into one answer."""
+"""Each epoch record lists all clients, and many epoch records must fit into one answer."""
 CLIENTS_BYTES_MAX: Final = 96 * 1024
-"""The size limit of all clients with their rights. One frame must hold many copies of the list."""
+"""The maximum size of the list of clients and their rights. Many copies must fit into a frame."""
 CLIENT_PREFIXES_MAX: Final = 64
 """A client may have this many prefixes for reading, and as many for writing."""
 SITE_MEMBERS_MIN: Final = 3
-"""Three of four sites can evict the fourth. One of them may then lie, and none may be down."""
+"""Three members remain if a cluster of four sites evicts one site.
+
+Such a cluster still gives correct answers if one member lies, but it stops if any member is down.
+"""
 SITES_MAX: Final = 13
-"""The maximum number of sites (organizations), and also of the members of all sites together."""
+"""The maximum number of sites. The total number of members has the same limit."""
 SITE_CLIENTS_MAX: Final = 16
 PREFIXES_MAX: Final = 32
 VALID_MS: Final = 600_000
 """How long a site's or the admin's signature on a change stays valid."""
 MEMBER_BYTES: Final = 16 * 1024**2
-"""What each member adds to the quota, so that a site's shares suffice even with small prefixes."""
+"""In a cluster of sites, the store's quota grows by this much for each member.
+
+Each site then has room for its history and leases, even if the key prefixes have small quotas.
+"""
 QUOTA_PER_PREFIX_BYTE: Final = 2
-"""With sites, the quota is a multiple of the prefixes' quotas, to leave room for history."""
+"""In a cluster of sites, the prefixes' quotas are multiplied by this to leave room for history."""
 CHANGES_AT_ONCE: Final = 10
 CHANGE_EVERY_MS: Final = 3_600_000
-"""Each change pauses the cluster and leaves a record, so a site's own changes are limited.
+"""A site may change its members or clients CHANGES_AT_ONCE times in a burst, then once per hour.
 
-Changes of members and of clients count separately, so that new clients never delay a repair.
+The rate is limited because each change pauses the cluster and adds an epoch record. Member changes
+and client changes are counted separately, so that adding clients never delays a repair.
 """
 CHANGES_PER_POLICY: Final = 50
-"""Invitations and backups contain all these records, and must not outgrow their limits."""
+"""The maximum number of such changes under one version of the policy.
+
+Each change adds an epoch record to every backup, and to the data that a new member needs to join.
+Both have size limits.
+"""
 SITE_LIST_BYTES_MAX: Final = 4096
 POLICY_BYTES_MAX: Final = 8192
 
@@ -119,23 +164,29 @@ CHECKPOINT_PART: Final = 64
 CHECKPOINT_BYTES_MAX: Final = 8 * 1024**2
 """A checkpoint is due when new entries reach this size, or 1/CHECKPOINT_PART of the quota."""
 REPLACED_PER_LOG_BYTE: Final = 4
-"""Ordinary writes add less history than this for each byte of log."""
+"""Ordinary writes add fewer than this many bytes of history per byte of log."""
 PENDING_KEYS_STEP: Final = 16_384
-"""A checkpoint is due after this many keys of large deletes were removed, to keep it small."""
+"""A checkpoint is also due when large deletes have removed this many keys.
+
+This limits the number of changes in one checkpoint.
+"""
 RANGE_SIZE_MAX: Final = 1024 * 1024
-"""A checkpoint splits each larger range, unless it has only one record (see `record_size`)."""
+"""The state is hashed in *ranges* of consecutive records.
+
+At a checkpoint, a range above this size is split if it has several records (see `record_size`).
+"""
 RECORD_EXTRA_BYTES: Final = 2048
-"""What each record adds to a range's size besides its bytes. It limits a range to 512 records."""
+"""Added to the size of each record in a range, so that a range has at most 512 records."""
 PAGE_RANGES: Final = 32
-"""The digest hashes its ranges in groups of this many."""
+"""Ranges are hashed in groups of this many."""
 MERGED_RANGE_PART: Final = 2
-"""Two neighbors are merged if they fit into this part of a full range."""
+"""Two adjacent ranges are merged if together they fit into this fraction of a full range."""
 SPLIT_RANGE_SIXTEENTHS: Final = 12
 """The pieces of a split range are at most this full."""
 REBALANCE_EVERY: Final = 100
-"""A restore makes no checkpoints, so it splits the digest's ranges after this many entries."""
+"""A restore makes no checkpoints. Instead it splits large ranges at this interval, in entries."""
 KEY_BYTES_MAX: Final = MAX_KEY_BYTES + 16
-"""The maximum size of a record's key: a client's key and a prefix."""
+"""The maximum size of a record's key, which is a user's key plus an internal prefix."""
 VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 """The maximum size of a value. A record must fit into a message to another replica."""
 
@@ -144,12 +195,15 @@ VALUE_BYTES_MAX: Final = 8 * 1024 * 1024
 OPERATION_BUDGET: Final = 150_000
 """An operation that needs more work is undone and refused."""
 VOTE_BUDGET: Final = 65_536
-"""After this much work to delete keys, the rest of a vote is ignored. The member repeats it."""
+"""Limits the work of deleting keys when a member votes that leases have expired.
+
+At this limit, the remaining leases in the vote are ignored. The member votes for them again later.
+"""
 ENVELOPE_BUDGET: Final = 70_000
 """After this much work, the remaining operations of an envelope are deferred."""
 ENTRY_BUDGET: Final = 200_000
 SMALL_BUDGET: Final = 256
-"""The budget of each further request of a client that has used up ENTRY_BUDGET."""
+"""After a client has used up ENTRY_BUDGET, each of its further requests gets this budget."""
 
 # --- Costs, in units of work ----------------------------------------------------------------------
 
@@ -159,24 +213,30 @@ SEEK_UNITS: Final = 6
 """The cost of finding the start of a range."""
 READ_BYTES_PER_UNIT: Final = 4096
 WRITTEN_BYTES_PER_UNIT: Final = 512
-"""Written bytes cost more, because they are hashed. Answers count as written."""
+"""Writing costs more than reading, because the bytes are hashed.
+
+Answers cost the same as writes.
+"""
 SCANNED_KEY_BYTES_PER_UNIT: Final = 128
 WRITTEN_KEY_BYTES_PER_UNIT: Final = 64
-"""Keys cost more than values: the database has an entry for each segment of a long key."""
+"""Keys cost more than values: the database stores each segment of a long key separately."""
 UNCHARGED_KEYS_MAX: Final = 32
-"""A list of keys charges the meter after this many."""
+"""While keys are being listed, the meter is updated once for this many keys."""
 LOOKUP_UNITS: Final = 2
 """A lookup costs more than the next step of a scan."""
 GRANTS_PER_UNIT: Final = 32
-"""Comparing a key with this many grants is one unit of work."""
+"""Checking a key against this many permissions is one unit of work."""
 SETTINGS_BYTES_PER_UNIT: Final = 64
 """Decoding and encoding this many bytes of settings is one unit of work."""
 SEEKS_PER_COUNT: Final = 4
-"""The index finds both ends of a range, and passes a few keys at each."""
+"""The cost of counting keys: the index finds both ends of the range and scans a few keys there."""
 COUNTED_PER_UNIT: Final = 2048
 """Counting this many keys is one unit of work, because the index only adds up stored counts."""
 UNCHARGED_BYTES_MAX: Final = 8192
-"""A page charges the meter after this many bytes of keys, because each call takes time."""
+"""While a page is being read, the meter is updated once for this many bytes of keys.
+
+Updating the meter for every key would be slow.
+"""
 OVERLAP_CHECKS_PER_UNIT: Final = 4
 """Checking this many keys of a transaction for duplicate writes is one unit of work."""
 PENDING_LIST_UNITS: Final = 2
@@ -193,9 +253,9 @@ ARCHIVE_CURSORS_PER_UNIT: Final = 4
 RESULT_BYTES_MAX: Final = 8 * 1024**2
 """The maximum size of one operation's result."""
 ENVELOPE_RESULTS_BYTES: Final = 1024**2
-"""Once an envelope's results are larger, its remaining operations are deferred."""
+"""When an envelope's results exceed this size, its remaining operations are deferred."""
 VERSION_OVERHEAD_BYTES: Final = 64
-"""The size of a version in an answer, besides its key and value."""
+"""The size of a key-value pair in an answer, not counting the key and the value themselves."""
 LEASE_ID_BYTES: Final = 9
 LAST_CHANGE_BYTES: Final = 64
 """The sizes that one lease id and one LastChange add to an answer."""
@@ -205,99 +265,137 @@ PREVIEW_BYTES: Final = 512
 """A Preview has at most this many bytes of its value."""
 SMALL_PAGE_BYTES: Final = 16 * 1024
 PAGE_KEYS_MAX: Final = 4096
-"""A member does nothing else while it reads a page. Its limits keep that to about 15 ms."""
+"""A member does nothing else while it reads a page.
+
+The page limits keep that pause to about 15 ms.
+"""
 READ_HELD_BYTES_MAX: Final = 32 * 1024**2
 """A read holds at most about this much in memory, however large its range is."""
 SORTED_KEPT_PART: Final = 2
-"""A sorted read gives up if the best keys so far take more than this part of that memory."""
+"""A sorted read gives up if its results so far exceed this fraction of READ_HELD_BYTES_MAX."""
 DROPPED_BYTES_PER_BYTE: Final = 16
-"""Values that `keys_only` leaves out are still read, so their size counts, divided by this."""
+"""A `keys_only` read still has to load the values. This many bytes of values count as one byte."""
 TOMBSTONES_MAX: Final = 256
 LATER_EVENTS_MAX: Final = 8192
-"""After TOMBSTONES_MAX deleted keys, a read of the past tries up to this many events instead."""
+"""Limits for reading an old revision, which must find the keys that were deleted since then.
+
+The read first scans up to TOMBSTONES_MAX deleted keys. If there are more, it tries to find the keys
+in the later events instead, and reads at most LATER_EVENTS_MAX events.
+"""
 BROWSE_BYTES_MAX: Final = 16 * 1024**2
-"""An answer ends early once the values that were read for it have this size."""
+"""An answer is cut short after this many bytes of values have been read."""
 HISTORY_KEY_WEIGHT: Final = 8
-"""In a history, keys count more, because the answer contains them whole."""
+"""When a key's history is read, each byte of the key counts this many times.
+
+The reason is that the answer shortens values, but contains keys in full.
+"""
 LIST_UNITS_MAX: Final = 40_000
-"""A list ends early after this much work (meter.py), which also limits the size of its keys."""
+"""A listing is cut short after this much work. This also limits the total size of its keys."""
 
 # --- Sessions (store/sessions.py) -----------------------------------------------------------------
 
 SESSION_PROTECTED_MS: Final = 60 * 1000
-"""A session is not evicted for this long after a request."""
+"""After each request, a session is *protected* from eviction for this long."""
 SESSION_IDLE_MS: Final = 60 * 60 * 1000
 SESSIONS_PER_CLIENT: Final = 1024
-"""From this many sessions on, a new one replaces one that is not protected."""
+"""If a client has this many sessions, a new session replaces an unprotected session."""
 SESSION_REPLY_BYTES: Final = 1024 * 1024
 SHORT_REPLY_PART: Final = 8
-"""A shortened answer keeps at most this fraction of a session's limit."""
+"""Sessions store their answers in case a request is repeated, and shorten the large answers.
+
+A shortened answer takes at most this fraction of the session's size limit.
+"""
 SESSION_BYTES: Final = 512
-"""The size of a session without its answers, as it counts towards the budget."""
+"""The size that each session adds to the total, not counting its answers."""
 REPLY_RECORD_BYTES: Final = 200
 """The stored size of an answer without its results."""
 SESSIONS_BUDGET_PART: Final = 8
 SESSIONS_BUDGET_BYTES_MIN: Final = 8 * 1024**2
-"""All sessions together may take 1/SESSIONS_BUDGET_PART of the quota, and at least this size."""
+"""The budget for all sessions is 1/SESSIONS_BUDGET_PART of the quota, but at least this size."""
 SESSIONS_RESERVED_PART: Final = 4
-"""This part of all sessions is reserved, in equal shares for each client."""
+"""This fraction of the sessions is reserved, and is divided equally among the clients."""
 REPLIES_KEPT_SIXTEENTHS: Final = 14
-"""Once the answers exceed their budget, they are cut to this much of it."""
+"""When the stored answers exceed their budget, they are trimmed to this share of the budget."""
 REPLIES_KEPT_PART: Final = 2
-"""Each round of cutting answers shrinks the largest sessions to this part of their size."""
+"""Each round of trimming shrinks the largest sessions to this fraction of their size."""
 
 # --- The quota (store/kv/quota.py, store/sites) ---------------------------------------------------
 
 RECORD_OVERHEAD_BYTES: Final = 80
-"""What the database and the digest add to each record, besides a second copy of its key."""
+"""A record's overhead in the database and the digest. In addition, its key is counted twice."""
 TOMBSTONE_BYTES: Final = 160
-"""What the deletion of a key adds, besides a third copy of the key."""
+"""The overhead of marking a key as deleted. In addition, the key is counted a third time."""
 LEASE_BYTES: Final = 512
-"""The size of a lease for the quota. It has room for the votes of seven members."""
+"""How much of the quota one lease uses.
+
+This includes room for the expiry votes of seven members.
+"""
 FULL_SIXTEENTHS: Final = 15
 RECOVERED_SIXTEENTHS: Final = 14
-"""A store is full above FULL_SIXTEENTHS of its quota, until it is down to RECOVERED_SIXTEENTHS."""
+"""A store becomes full above FULL_SIXTEENTHS of its quota, and recovers at RECOVERED_SIXTEENTHS."""
 QUOTA_EXCESS_BYTES: Final = 4 * 1024**2
-"""History is compacted after each request. Until then, the size may exceed the quota by this much.
+"""How far the store may exceed its quota during a request, before the history is compacted.
 
-That is more than a request's overwrites add, unless they copy large values with `ignore_value`.
+This normally covers all the history that one request adds by overwriting keys. The exception is a
+request with `ignore_value`, which can copy large values.
 """
 HISTORY_SIXTEENTHS: Final = 12
-"""History may take this much of the room that the data leaves."""
+"""The history may use this share of the space that is not occupied by current data."""
 HISTORY_ROOM_PART: Final = 16
-"""The room for history counts as at least this part of the quota, even in a full store."""
+"""Even in a full store, that space is taken to be at least this fraction of the quota."""
 SITES_SIXTEENTHS: Final = HISTORY_SIXTEENTHS - 1
 """The share of the quota for the sites' prefixes and history. One sixteenth is for leases."""
 SITE_BURST_PART: Final = 2
 SITE_WINDOW_MS: Final = 5000
-"""A site may write 1/SITE_BURST_PART of its share of the history at once, and again per window."""
+"""A site's writes may add 1/SITE_BURST_PART of the site's share of the history in one burst.
+
+This allowance refills over a period of at least SITE_WINDOW_MS.
+"""
 USAGE_SLICE_BYTES: Final = 2 * 1024**2
-"""An entry counts keys of this size for their prefixes. That is at most 8,192 keys."""
+"""The size of a slice when the store measures how much data a new prefix holds.
+
+One slice has at most 8,192 keys.
+"""
 TURN_MS_MIN: Final = 30_000
 COPIED_BYTES_PER_MS: Final = 20_000
-"""A member's turn to defragment is long enough to copy the whole quota at this rate."""
+"""Members take turns to defragment. A turn is long enough to copy the whole quota at this rate."""
 
 # --- History and its compaction (store/kv/event_log.py, store/kv/compaction.py) -------------------
 
 BLOCK_REVISIONS: Final = 32
 BLOCK_EVENT_BYTES_MAX: Final = 1024
-"""A larger event has its own record. Otherwise a write or a read would copy too much."""
+"""Small events share a record, called a *block*.
+
+An event above this size gets its own record. Otherwise each access to a block would copy too much.
+"""
 BLOCK_PLACE_MIN: Final = 4
-"""A revision with at most this many events gets no block of its own, as that saves nothing."""
+"""A revision needs more than this many events to get its own block.
+
+A smaller block saves nothing.
+"""
 EVENTS_PER_SLICE: Final = 512
 IDLE_EVENTS_PER_SLICE: Final = 2048
-"""Ordering an entry costs as much as deleting hundreds of events, so an empty one deletes more."""
+"""An entry without requests deletes a larger slice, so that fewer such entries are needed.
+
+Agreeing on an entry costs as much as deleting hundreds of events.
+"""
 SLICES_PER_REQUEST: Final = 512
 """Enough to free QUOTA_EXCESS_BYTES, even if the history consists of the smallest events."""
 URGENT_SLICES_MAX: Final = 32
-"""A nearly full store weighs this many slices of a delete at once, to make room for puts."""
+"""In a nearly full store, one entry processes up to this many slices of a large delete.
+
+This makes room for new writes sooner.
+"""
 COMPACT_AHEAD_PART: Final = 64
 COMPACT_AHEAD_BYTES_MAX: Final = 32 * 1024
-"""A request frees a little more than it must, so that most small ones need not compact."""
+"""A request frees a little extra space, so that most small requests need not compact."""
 RETENTION_STEPS: Final = 16
-"""A retention period is compacted in this many steps."""
+"""Old history is compacted this many times per retention period."""
 RETENTION_MARKS_MAX: Final = 2 * RETENTION_STEPS
-"""After a change of the period, the marks of the old one remain for a while."""
+"""At each of those times, the store saves its current revision as a *mark*.
+
+The limit is doubled because old marks remain for a while after the retention period is changed.
+"""
 COMPACT_BYTES_MAX: Final = 8 * 1024**2
 """`Mvcc.collect` stops after this many bytes of events."""
 
@@ -305,42 +403,53 @@ COMPACT_BYTES_MAX: Final = 8 * 1024**2
 
 DELETE_AT_ONCE_KEYS_MAX: Final = 256
 DELETE_AT_ONCE_BYTES_MAX: Final = 4 * 1024**2
-"""A revision removes keys up to these limits at once. Further keys are *pending* until later."""
+"""Up to these limits, a delete removes its keys immediately.
+
+Any further keys become *pending*: they are written to *lists*, hidden from reads, and removed
+later.
+"""
 PENDING_KEYS_MAX: Final = 1_000_000
 """Each pending key needs memory: its name, and about 130 bytes."""
 PENDING_KEYS_BYTES_MAX: Final = 128 * 1024**2
 """The maximum size of the names of all pending keys."""
 PENDING_LIST_KEYS_MAX: Final = 128
 PENDING_LIST_BYTES_MAX: Final = 16 * 1024
-"""A list ends once its keys have this size, because finishing one key writes the whole list."""
+"""The size at which a list is full. Lists are small because removing one key rewrites its list."""
 COUNTED_LISTS_MAX: Final = 16_384
-"""A count reads at most this many lists. That is enough for PENDING_KEYS_MAX short keys."""
+"""Counting keys reads at most this many lists. That is enough for PENDING_KEYS_MAX short keys."""
 KEY_OVERHEAD_BYTES: Final = 48
-"""The size of a pending key or of a gap's edge, besides its length."""
+"""The overhead of a pending key in memory. It also applies to each end of a run of pending keys."""
 HIDDEN_PASSED_MAX: Final = 8
-"""A scan pays for this many hidden records in a row. Then it jumps to the end of their gap."""
+"""A scan is charged for this many pending keys in a row, and then skips the rest of the run."""
 DELETE_SLICE_KEYS_MAX: Final = 2048
 DELETE_SLICE_BYTES_MAX: Final = 4 * 1024**2
 WEIGHED_PER_FINISHED: Final = 4
-"""A slice weighs this many times more keys than it finishes, because that is faster."""
+"""Measuring (*weighing*) a pending key is faster than removing (*finishing*) it.
+
+A slice that only measures keys is therefore larger by this factor.
+"""
 SHORT_SLICES_PER_SLICE: Final = 4
-"""An entry with requests finishes only a short slice, because its clients wait."""
+"""If an entry has requests, its slice is this many times smaller, because clients are waiting."""
 KEY_BYTE_WEIGHT: Final = 8
-"""Towards the size of a slice, a byte of a key counts as much as this many bytes of a value."""
+"""In the size of a slice, one byte of a key counts as much as this many bytes of a value."""
 
 # --- Leases (store/kv/leases.py) ------------------------------------------------------------------
 
 TTL_MIN: Final = 2
-"""In seconds. etcd also raises shorter TTLs, to a value that depends on its election timeout."""
+"""In seconds. Shorter TTLs are rounded up. etcd does the same, based on its election timeout."""
 TTL_MAX: Final = 9_000_000_000
 """In seconds. This is etcd's limit."""
 CREDITS_PER_RENEWAL: Final = 2
 CREDITS_PER_VOTE: Final = 32
-"""Each vote earns a few credits, so that leases still end after outages have used up the rest."""
+"""A member spends one *credit* for each lease in its expiry vote, which limits a liar's votes.
+
+Members earn credits when leases are renewed. Each vote also earns a few credits, so that leases can
+still expire after an outage has used up all other credits.
+"""
 RENEWALS_PER_VOTE: Final = 1024
 LEASES_MAX: Final = 131_072
 LEASES_RESERVED_PART: Final = 8
-"""This part of all leases is reserved, so that one owner cannot take them all."""
+"""This fraction of all leases is reserved, so that one owner cannot take them all."""
 QUOTA_BYTES_PER_LEASE: Final = 16 * 640
 """Sixteen times the size of a lease, rounded up."""
 
@@ -350,23 +459,30 @@ TRAIL_CHANGES_PART: Final = 32
 TRAIL_CHANGES_BYTES_MAX: Final = 64 * 1024**2
 TRAIL_ATTEMPTS_PART: Final = 128
 TRAIL_ATTEMPTS_BYTES_MAX: Final = 16 * 1024**2
-"""Changes and attempts each get a part of the quota, up to a maximum."""
+"""Successful changes and failed attempts each get a fraction of the quota, up to a maximum."""
 AUDITED_KEYS_MAX: Final = 1024
 """A larger delete is audited as a range, because a row for each key could fill the trail."""
 TRAIL_BLOCK_BYTES: Final = 15 * 1024
-"""A block of this size takes no further record. Only a record with one row can be larger."""
+"""The trail is stored in blocks, which are full at this size.
+
+A block can be larger only if it holds a single large row.
+"""
 TRAIL_BLOCKS_MIN: Final = 2
 TRAIL_SHRINK_FACTOR: Final = 2
-"""A trail that is too large shrinks by this many times the block that was just written."""
+"""While the trail is over its limit, writing a block frees this many times the block's size."""
 FORMER_LOGS_MAX: Final = 256
-"""If former clients have this many logs of one kind, each new log replaces one of them."""
+"""The trail has separate logs for each client, and keeps them when the client is removed.
+
+This is the maximum number of such leftover logs of one kind. At the limit, each new log replaces a
+leftover log.
+"""
 TRAIL_PAGE_BYTES: Final = 768 * 1024
-"""After this many bytes, a page ends with the current request."""
+"""After this many bytes, a page ends as soon as the rows of the current request are complete."""
 TRAIL_PAGE_BYTES_MAX: Final = 896 * 1024
-"""After this many bytes, a page ends even within a request, so that a session can store it."""
+"""After this many bytes, a page ends immediately, so that a session can still store the page."""
 ARCHIVES_MAX: Final = 64
 HELD_ARCHIVES_MAX: Final = 4
-"""The maximum number of archives of one client. In a cluster of sites, it applies to each site."""
+"""The maximum number of archives per client, or per site if the cluster has sites."""
 
 # --- Machines and failed steps (store/machine.py, store/failed_steps.py) --------------------------
 
@@ -380,14 +496,18 @@ FAILED_TASK_PAUSE_MS: Final = 10_000
 # --- The choice of the protocol and the leader (store/modes.py) -----------------------------------
 
 REPORTS_LIVE: Final = 12
-"""A report counts for this many measuring intervals."""
+"""A member's report on its network stays valid for this many measuring intervals."""
 HAND_OVER_GAP_MS_MIN: Final = 30_000
 HAND_OVER_GAP_TIMEOUTS: Final = 15
-"""A hand-over to a faulty member stops the service for a few request timeouts."""
-FIRST_DWELL_MS: Final = 12_000
-"""How long another mode must be better before the first switch of a cluster.
+"""The minimum time between two requested leader changes, in request timeouts.
 
-A new cluster has no clients yet that a switch could disturb, and should soon run the right mode.
+If the new leader is faulty, each such change stops the service for a few request timeouts.
+"""
+FIRST_DWELL_MS: Final = 12_000
+"""How long the measurements must favor another mode before a cluster switches for the first time.
+
+The time is short so that a new cluster soon runs the right protocol. The cluster has no clients
+yet, so the switch disturbs nobody.
 """
 
 # --- Which operations on documents are valid (crdt/meter.py) --------------------------------------
@@ -402,16 +522,22 @@ MAX_DEPTH: Final = 32
 AMOUNT_MAX: Final = 2**53
 NAME_MAX: Final = 256
 KEY_MAX: Final = 256
-"""The lengths of a document's name, and of a key in a document."""
+"""The maximum lengths of a document's name, and of a key in a document."""
 OPERATION_STEPS_MAX: Final = 400_000
 CONTAINER_STEPS: Final = 3
-"""For an array or a map in the body. Every other MessagePack item is one step."""
+"""The cost of an array or a map in an operation's body.
+
+Work on documents is counted in *steps*. All other MessagePack items cost one step each.
+"""
 KEY_STEPS: Final = 3
-"""The extra cost of each key of a path, because it can create a map."""
+"""The extra cost of each key in a path, because each key can create a map."""
 SPAN_STEPS: Final = 10
-"""The extra cost of an insertion, a deleted range, and each SPAN_ELEMENTS_MAX deleted elements."""
+"""The extra cost of an insertion or a deleted range.
+
+A deletion costs this much again for every SPAN_ELEMENTS_MAX elements.
+"""
 OPERATION_LEVELS_MAX: Final = MAX_DEPTH + 5
-"""Arrays and maps inside each other: the body, its edits, an edit, its content, and a value."""
+"""The maximum nesting depth of an operation: a value, plus the arrays and maps that wrap it."""
 SPAN_ELEMENTS_MAX: Final = 1024
 
 # --- Conflicts in documents -----------------------------------------------------------------------
@@ -422,10 +548,13 @@ EXPRESSION_MAX: Final = 4096
 RULES_BYTES_MAX: Final = 32_768
 """The maximum size of all encoded rules together.
 
-It limits the size of answers that contain them.
+This also limits the size of an answer that contains the rules.
 """
 BASE_VALUES_MAX: Final = 1024
-"""A conflict of more values has no base. Finding it takes memory for each pair of values."""
+"""If more values than this are in conflict, they are merged without a common ancestor (*base*).
+
+The search for the ancestor needs memory for each pair of values.
+"""
 MERGE_STEPS_MAX: Final = 400_000
 MERGE_KEY_STEPS: Final = 4
 MERGE_BYTES_PER_STEP: Final = 16
@@ -434,14 +563,17 @@ MERGE_BYTES_PER_STEP: Final = 16
 
 FRONTIER_HEADS_MAX: Final = 64
 IMAGE_BYTES_MAX: Final = 268_435_456
-"""The limit of an image, compressed or not: 256 MiB."""
+"""The maximum size of an *image* (a snapshot of a document), compressed or not: 256 MiB."""
 COMPRESSION_RATIO_MAX: Final = 16
 """Limits decompression bombs: an image must be decompressed before its digest can be checked."""
 AUTHOR_SESSIONS_MAX: Final = 1024
-"""An image keeps this many of an author's newest sessions open."""
+"""How many editing sessions of one author stay open in an image. The newest sessions are kept."""
 CONTRIBUTION_MAX: Final = 2**62
-"""A counter's contribution has 64 bits. A larger sum takes several."""
+"""An image stores a counter as a sum of 64-bit amounts. An amount above this limit is split."""
 FRONTIER_VOTES_MAX: Final = 64
 FRONTIER_DOCUMENTS_MAX: Final = 65_536
 QUOTA_BYTES_PER_DOCUMENT: Final = 24 * 1024
-"""These two limit the number of documents. Even an empty one takes 4 KiB of their space."""
+"""Each document requires this much quota, and a cluster has at most FRONTIER_DOCUMENTS_MAX.
+
+The number of documents is limited because even an empty document takes 4 KiB.
+"""

@@ -12,28 +12,32 @@ import msgspec
 from dwcp.wire.constants import MESSAGE_DEPTH_MAX
 
 _building: Final = threading.Lock()
-"""msgspec caches a type's description before it is complete. If a second thread builds a decoder
-meanwhile and uses it, the process crashes."""
+"""Lets only one thread at a time build a decoder.
+
+msgspec caches a type's description before the description is complete. If a second thread built and
+used a decoder at that moment, the process would crash.
+"""
 
 
 def decoder_of(shape: Any) -> Callable[[bytes], Any]:
     """Make a function that decodes MessagePack into `shape`, or raises msgspec.DecodeError.
 
     msgspec itself raises RecursionError for deeply nested unknown fields, and UnicodeDecodeError
-    for text that isn't UTF-8. Callers can treat both like any other malformed message.
+    for text that isn't UTF-8. The returned function turns both into DecodeError.
 
-    Unknown fields are skipped, so that older clients can talk to newer members. For anything that
-    is signed or agreed, use `canonical_decoder_of`.
+    Unknown fields are skipped, so that older clients can talk to newer members. Use
+    `canonical_decoder_of` instead if the bytes are signed, or if the members must agree on them.
     """
     return _guarded(lambda: msgspec.msgpack.Decoder(shape).decode, "MessagePack")
 
 
 def canonical_decoder_of(shape: Any) -> Callable[[bytes], Any]:
-    """Like `decoder_of`, but accept only the bytes that encoding the value would produce.
+    """Like `decoder_of`, but require that re-encoding the decoded value gives the same bytes.
 
-    Use it for bytes on which members must agree. Other decoders skip unknown fields, as deeply
-    nested as the stack allows. That depends on the caller and on the version of Python, so one
-    member could accept what another refuses. Unknown fields could also hide megabytes of padding.
+    Use this when all members must agree on whether the bytes are valid. An ordinary decoder skips
+    unknown fields, but runs out of stack if such a field is nested too deeply. The available stack
+    depends on the caller and on the Python version, so one member could accept a message that
+    another member refuses. Unknown fields could also hide megabytes of padding.
 
     If `shape` is recursive, the caller must also limit the depth, to less than MESSAGE_DEPTH_MAX.
     """
@@ -55,7 +59,7 @@ def json_decoder_of(shape: Any) -> Callable[[bytes], Any]:
 def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[[bytes], Any]:
     """Wrap a decoder so that bad input raises only DecodeError.
 
-    The decoder is built at its first use. This speeds up the start of programs that use only a few.
+    The decoder is built on first use. A program that needs only a few decoders thus starts faster.
     """
     decode: Callable[[bytes], Any] | None = None
 
@@ -67,10 +71,11 @@ def _guarded(make: Callable[[], Callable[[bytes], Any]], form: str) -> Callable[
         try:
             return decode(data)
         except RecursionError:
-            # Find out whose fault this is, by decoding the deepest valid message. If that raises
-            # too, our own stack is too full, and we must not call the sender's message invalid.
+            # Either the message is nested too deeply, or our own stack was already nearly full. To
+            # find out, decode a test message with the maximum valid depth. If the test also raises
+            # RecursionError, let that error propagate: the sender is not to blame.
             msgspec.msgpack.decode(b"\x91" * MESSAGE_DEPTH_MAX + b"\xc0")
-            _descend(MESSAGE_DEPTH_MAX)  # from 3.12 on, Python's calls have another limit than C's
+            _descend(MESSAGE_DEPTH_MAX)  # since 3.12, Python and C have separate recursion limits
             raise msgspec.DecodeError(f"{form} nested too deeply") from None
         except ValueError as error:
             raise msgspec.DecodeError(f"{form} with a bad value: {error}") from None

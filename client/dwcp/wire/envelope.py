@@ -1,12 +1,12 @@
-"""Client requests and their answers: signed envelopes and signed replies.
+"""The signed requests that clients send, called *envelopes*, and the replicas' signed answers.
 
-A client signs an envelope with one or more operations. Replicas order envelopes in batches, one
-batch per log entry, and answer with a signed `Reply`. A replica that does not accept an envelope
-answers `BusyReply` or `Rejected`.
+An envelope contains one or more operations. Each log entry holds a batch of envelopes. After
+executing an envelope, a replica answers with a `Reply`. If a replica does not accept an envelope,
+it answers with `BusyReply` or `Rejected`.
 
 A client numbers its envelopes within a *session*, so that a repeated envelope is executed only
-once. An *epoch* is a part of the log with fixed members. Replies name their member by its number
-there.
+once. An *epoch* is a part of the log with fixed members. The `member` field of a reply is the
+sender's position in the epoch's list of members.
 """
 
 from __future__ import annotations
@@ -36,12 +36,17 @@ from dwcp.wire.signing import (
 )
 
 LARGE_REPLY_BYTES: Final = 64 * 1024
-"""A reply with larger results is signed and sent alone, and only one member has to send them."""
+"""A reply counts as large if its results exceed this size.
+
+A large reply is signed and sent on its own. Only one member has to send the full results, and the
+other members can send a hash.
+"""
 
 SAMPLE_MS: Final = 250
-"""A client that sends only to the leader also sends a *sample* request to all members at times.
+"""The interval between *samples*, which are requests that a client sends to all members.
 
-It does so whenever its waits for the leader add up to this time.
+This applies to a client that normally sends only to the leader. The client adds up the time that it
+spends waiting for the leader, and sends a sample each time the total reaches this value.
 """
 SAMPLE_EVERY_MIN: Final = 3
 """Even on slow links, at most one request in this many is a sample."""
@@ -51,11 +56,12 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
     """The part of an envelope that the client signs: operations, and their place in a session.
 
     The sequence numbers of a session start at 1. `acked` is a sequence number: the client has
-    received all replies up to there, so replicas can forget them. `time_ms` is the cluster's time
-    as the client last heard it. If the session was evicted before that time, the members know that
-    this envelope was never executed.
+    received all replies up to that number, so replicas can forget those replies. `time_ms` is the
+    latest time that the client has heard from the cluster. If the members evicted the session
+    before that time, the envelope was created after the eviction and cannot have been executed.
 
-    In `users`, a gateway names the user of each operation. Only the audit trail uses them.
+    A gateway is a client that acts for many users. It lists the user of each operation in `users`.
+    This field is only for the audit trail.
     """
 
     session: Count
@@ -67,7 +73,7 @@ class EnvelopeBody(Struct, frozen=True, array_like=True):
 
 
 class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
-    """A signed envelope. `body` is the MessagePack of an EnvelopeBody, exactly as it was signed."""
+    """A signed envelope. `body` is the encoded `EnvelopeBody`, exactly as it was signed."""
 
     client: PublicKey
     body: bytes
@@ -92,10 +98,10 @@ class Envelope(Struct, frozen=True, array_like=True, tag="envelope", dict=True):
 
 
 class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
-    """Tells a replica that this connection uses a session. It replaces any earlier claim.
+    """Tells a replica which session this connection uses. A new claim replaces the previous claim.
 
-    The connection then gets the session's replies. With `shared`, they may come as SharedReplies.
-    With `hash_only`, large ones may come as a ReplyHash.
+    The connection then gets the session's replies. With `shared`, several replies may arrive under
+    one signature, as `SharedReplies`. With `hash_only`, a large reply may arrive as a `ReplyHash`.
     """
 
     session: Count
@@ -106,8 +112,8 @@ class ClaimSession(Struct, frozen=True, array_like=True, tag="claim-session"):
 class Reply(Struct, frozen=True, array_like=True, tag="reply"):
     """A replica's signed answer to an executed envelope.
 
-    `results` is the MessagePack of a tuple of Result. Two replies match if `request`, `index`,
-    `revision` and `results` are equal. `member`, `epoch` and `view` are not compared.
+    `results` is a tuple of `Result`, encoded as MessagePack. Two replies match if `request`,
+    `index`, `revision` and `results` are equal. `member`, `epoch` and `view` are not compared.
     """
 
     request: Hash
@@ -121,10 +127,10 @@ class Reply(Struct, frozen=True, array_like=True, tag="reply"):
 
 
 class ReplyHash(Struct, frozen=True, array_like=True, tag="reply-hash"):
-    """A signed reply without its results, and their `results_hash`.
+    """A signed reply in which the results are replaced by their hash.
 
-    A write cannot be repeated to get its results. So the replica keeps them until `ReleaseReply`,
-    or until the connection ends.
+    The client may still need the results, and it cannot execute a write again to get them. The
+    replica therefore keeps the results until it receives `ReleaseReply` or the connection ends.
     """
 
     reply: Reply
@@ -136,12 +142,18 @@ class ReplyHash(Struct, frozen=True, array_like=True, tag="reply-hash"):
         return cls(msgspec.structs.replace(reply, results=b""), results_hash(reply.results))
 
     def with_results(self, results: bytes) -> Reply:
-        """The whole reply. Its signature is valid only with the right results."""
+        """Put the results back into the reply.
+
+        With wrong results, the signature will not verify.
+        """
         return msgspec.structs.replace(self.reply, results=results)
 
 
 class ReleaseReply(Struct, frozen=True, array_like=True, tag="release-reply"):
-    """Answers a ReplyHash. The replica sends the whole reply if it `is_wanted`, and forgets it."""
+    """A client's answer to a `ReplyHash`, which lets the replica forget the reply.
+
+    If `is_wanted` is true, the replica first sends the whole reply.
+    """
 
     request: Hash
     is_wanted: bool = False
@@ -152,7 +164,7 @@ class BusyReply(Struct, frozen=True, array_like=True, tag="busy"):
 
     The client should send the envelope again after `retry_after_ms`.
 
-    The member signs this answer like `Rejected`, see `refusal_signing_bytes`.
+    This answer is signed in the same way as `Rejected`. See `refusal_signing_bytes`.
     """
 
     request: Hash
@@ -165,9 +177,9 @@ class BusyReply(Struct, frozen=True, array_like=True, tag="busy"):
 class Rejected(Struct, frozen=True, array_like=True, tag="rejected"):
     """The replica will never accept this envelope.
 
-    `reason` is a fixed word for programs and `message` explains it to people. A single replica
-    could lie, so a client gives up only if more replicas reject the envelope than may be faulty. If
-    the replica could not decode the envelope, `request` is zero, and clients ignore the answer.
+    `reason` is a code for programs, and `message` is for people. A replica could lie, so a client
+    gives up only when the rejections outnumber the replicas that may be faulty. If the replica
+    could not decode the envelope, `request` is zero, and clients ignore the answer.
     """
 
     request: Hash
@@ -183,7 +195,10 @@ _decode_body: Callable[[bytes], EnvelopeBody] = canonical_decoder_of(EnvelopeBod
 
 
 def envelope_scope(genesis: bytes) -> Scope:
-    """The scope of client signatures: the whole cluster, so that sessions survive a new epoch."""
+    """The scope in which client signatures are valid.
+
+    It covers all epochs of the cluster, so that sessions survive the start of a new epoch.
+    """
     return Scope(genesis, ZERO_HASH)
 
 
@@ -193,7 +208,7 @@ def envelope_signing_bytes(genesis: bytes, body: bytes) -> bytes:
 
 
 def results_hash(results: bytes) -> bytes:
-    """The hash of a reply's results, as its signature covers it."""
+    """The hash of a reply's results. A replica signs this hash instead of the full results."""
     return digest("results", results)
 
 
@@ -202,8 +217,7 @@ def reply_signing_bytes(scope: Scope, reply: Reply) -> bytes:
 
     `view` is only a hint and isn't signed.
     """
-    # The request's digest is signed, so that nobody can present this answer as that of another
-    # request.
+    # The request's digest is signed, so that nobody can reuse this answer for a different request.
     numbers = struct.pack(">3Q", reply.index, reply.revision, reply.epoch)
     payload = reply.request + numbers + results_hash(reply.results)
     return scope.signing_bytes("reply", payload)
@@ -216,7 +230,8 @@ def refusal_signing_bytes(
 
     They include the client's signature (`envelope_sig`, 64 bytes, or zeros if the envelope could
     not be decoded). Otherwise an attacker could damage the signature on a copy of a request, have
-    the copy rejected, and show this rejection to the client: both copies have the same digest.
+    the copy rejected, and show this rejection to the client. The client would believe the
+    rejection, because the copy has the same digest as the original.
     """
     parts = [refusal.request, envelope_sig, refusal.epoch.to_bytes(8, "big")]
     if isinstance(refusal, BusyReply):

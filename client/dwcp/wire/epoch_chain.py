@@ -1,18 +1,19 @@
 """The chain of epoch records, which proves who the members are without trusting any replica.
 
-An *epoch* is a part of the log with fixed members and settings, which its *record* lists. The first
-record is the *genesis*. When an epoch ends, its members agree on the next record in a round of
-voting called the *slot*. A quorum signs that record, so anyone who trusts one record can verify all
-later ones (epochs.md, Changing members).
+An *epoch* is a part of the log with fixed members and settings. They are listed in the epoch's
+*record*. The first record is the *genesis*. When an epoch ends, its members agree on the next
+record in a single instance of PBFT, called the *slot*. A quorum signs that record, so anyone who
+trusts one record can verify all later ones (epochs.md, Changing members).
 
-A chain may have gaps. Members, clients, settings, the cluster version and the admin key are an
-epoch's *configuration*. While it stays the same, the same keys certify every record, so any of them
-can be verified directly. A chain therefore keeps only the records that changed it, and the most
-recent ones.
+A chain may skip epochs. An epoch's *configuration* consists of its members, clients, settings,
+cluster version and admin key. As long as the configuration stays the same, the same members sign
+every record. Each of these records can be verified without the records in between. A chain
+therefore keeps only the records that changed the configuration, plus the most recent records.
 
-Stolen keys of removed members could sign a different successor of their old epoch. A client that
-was offline therefore starts from a fresh anchor: the hash of the current record, signed with the
-admin key. Without an anchor, the chain can be trusted only if no quorum of old keys was stolen.
+An attacker who steals the signing keys of former members could fork the chain at an old epoch. A
+client that was offline therefore starts from a fresh *anchor*. An anchor is the hash of the current
+record, signed with the admin key. Without an anchor, the client must assume that nobody has stolen
+a quorum of old keys.
 
 Clients and replicas both use this module. It uses no clock, no randomness and no I/O.
 """
@@ -51,9 +52,9 @@ SlotPhase = Literal["slot-prepare", "slot-commit"]
 """The two rounds of votes. The name is also part of the signed bytes."""
 
 RECENT_MAX: Final = 64
-"""A chain keeps this many of the newest records, besides those that changed the configuration."""
+"""How many recent records a chain keeps even though they did not change the configuration."""
 PLAIN_BYTES_MAX: Final = 64 * 1024
-"""A larger file of records is compressed."""
+"""A file of records is compressed if it exceeds this size."""
 FILE_BYTES_MAX: Final = 256 * 1024 * 1024
 """A compressed file of records may expand to at most this size."""
 PAGE_BYTES: Final = 256 * 1024
@@ -85,7 +86,7 @@ class RecordsPage(Struct, frozen=True, array_like=True, tag="records"):
 
 
 class PackedClient(Struct, frozen=True, array_like=True):
-    """A client's name and key, and the place of its rights in `PackedRecords.rights`."""
+    """A client's name and key, and the index of its rights in `PackedRecords.rights`."""
 
     name: ClientName
     key: PublicKey
@@ -93,9 +94,9 @@ class PackedClient(Struct, frozen=True, array_like=True):
 
 
 class PackedRecords(Struct, frozen=True, array_like=True):
-    """Epoch records in the form in which they are kept: in logs, files, backups and receipts.
+    """Epoch records in a compact form, for storage in logs, files, backups and receipts.
 
-    Each record lists all clients with their rights, although few of them change. To save space,
+    Each record lists all clients with their rights, although these rarely change. To save space,
     `rights` and `clients` store each distinct value once, and `records` are stored without clients.
     For each record, `places` has the positions of its clients in `clients`.
     """
@@ -116,7 +117,8 @@ class PackedRecords(Struct, frozen=True, array_like=True):
             or any(certified.record.clients for certified in self.records)
         ):
             raise ValueError("the clients do not match the epoch records")
-        # Shared by all clients, huge rights would make a small file expand to gigabytes.
+        # Many clients can refer to the same rights. If those rights were huge, a small file could
+        # expand to gigabytes.
         if any(len(msgspec.msgpack.encode(rights)) > CLIENTS_BYTES_MAX for rights in self.rights):
             raise ValueError("the rights of a client are too large")
 
@@ -140,7 +142,7 @@ class PackedRecords(Struct, frozen=True, array_like=True):
         return cls(tuple(rights_places), tuple(clients), tuple(records), tuple(places))
 
     def unpacked(self) -> tuple[CertifiedRecord, ...]:
-        """The records with their clients, which they share in memory. They are not verified."""
+        """Restore the full records, without verifying them. Equal clients share one object."""
         clients = [
             ClientIdentity(client.name, client.key, self.rights[client.rights_place])
             for client in self.clients
@@ -152,7 +154,7 @@ class PackedRecords(Struct, frozen=True, array_like=True):
 
 
 def _sharing_rights(certified: CertifiedRecord, before: EpochRecord) -> CertifiedRecord:
-    """An equal record that uses the memory of `before` for unchanged rights."""
+    """Return an equal record that saves memory by sharing unchanged rights with `before`."""
     known = {client.rights: client.rights for client in before.clients}
     clients = tuple(
         ClientIdentity(client.name, client.key, known.get(client.rights, client.rights))
@@ -183,10 +185,11 @@ class Anchor(Struct, frozen=True):
 
 
 class AnchorFile(Anchor, frozen=True):
-    """An anchor with all that is needed to check it offline, also against an older receipt.
+    """An anchor, plus the records that are needed to verify it offline.
 
-    `genesis` is the genesis hash in hex, and `genesis_record` the encoded record with that hash.
-    `records` is a `records_file` that ends at the anchor.
+    `genesis_record` is the encoded genesis, and `genesis` is its hash in hex. `records` is the
+    output of `records_file`, and ends with the anchored record. With these records, the anchor can
+    also confirm a receipt (a proof of a write) from an older epoch.
     """
 
     genesis: str
@@ -195,10 +198,10 @@ class AnchorFile(Anchor, frozen=True):
 
 
 class Invitation(Struct, frozen=True):
-    """What a new replica needs to join: genesis, the records since, and an anchor of the newest.
+    """The data that a new replica needs to join: the genesis, the later records, and an anchor.
 
-    With the anchor, the admin vouches for the records. Without one, they could have been forged
-    with stolen old keys.
+    With the anchor, the admin vouches for the records. Without an anchor, the records could have
+    been forged with stolen old keys.
     """
 
     genesis: SignedGenesis
@@ -207,11 +210,14 @@ class Invitation(Struct, frozen=True):
 
 
 class RecordsFile(Struct, frozen=True, array_like=True, tag="records"):
-    """Records after genesis, as stored in a file. A file may hold more than a wire message."""
+    """The records after the genesis, as stored in a file. A file may be larger than a message."""
 
     records: PackedRecords = PackedRecords()
     compressed: bytes = b""
-    """If this is set, `records` is empty, and this is the real file compressed with zlib."""
+    """For a large file, this holds another `RecordsFile`, compressed with zlib.
+
+    `records` is then empty.
+    """
 
 
 _decode_file: Callable[[bytes], RecordsFile] = canonical_decoder_of(RecordsFile)
@@ -240,7 +246,10 @@ def read_records(file: bytes) -> tuple[CertifiedRecord, ...]:
 
 
 def first_page(certified: Sequence[CertifiedRecord]) -> tuple[CertifiedRecord, ...]:
-    """As many of these records as fit into one answer. Rights and sites can make them large."""
+    """Return as many leading records as fit into one answer, but at least one.
+
+    Records can be large because they list the clients' rights and the sites (organizations).
+    """
     for count, size_bytes in enumerate(accumulate(map(variable_bytes, certified))):
         if size_bytes > PAGE_BYTES:
             return tuple(certified[: max(1, count)])
@@ -254,15 +263,15 @@ def variable_bytes(certified: CertifiedRecord) -> int:
 
 
 def _configuration(record: EpochRecord) -> tuple[object, ...]:
-    # The settings and the version belong here, because they affect the results of entries. Without
-    # them, a chain with gaps could hide that a rule was lifted for a while. Stolen old keys could
-    # also pair the real log with other settings.
+    # The settings and the version belong here, because they affect the results of entries. If they
+    # were left out, a chain could skip the epochs in which a rule was turned off. An attacker with
+    # stolen old keys could also present the real log with false settings.
     owners = record.admin, record.encoded_sites
     return (record.members, record.clients, *owners, record.encoded_settings, record.version)
 
 
 def _configuration_digest(previous: EpochRecord, record: EpochRecord) -> bytes:
-    """The digest that `record` has if no epoch between the two changed the configuration."""
+    """Compute `record.configuration`, assuming that the skipped epochs changed nothing."""
     if _configuration(record) == _configuration(previous):
         return previous.configuration
     change = msgspec.msgpack.encode((record.epoch, _configuration(record)))
@@ -277,7 +286,7 @@ def _contradicts_itself(record: EpochRecord) -> bool:
 
 
 def successor(previous: EpochRecord, **changes: Any) -> EpochRecord:
-    """The record of the next epoch, with other values for the fields in `changes`."""
+    """Build the record of the next epoch. `changes` has the fields that get new values."""
     record = msgspec.structs.replace(
         previous, epoch=previous.epoch + 1, previous=previous.hash(), **changes
     )
@@ -295,12 +304,14 @@ def successor_fault(
     is_next = record.epoch == previous.epoch + 1
     if record.epoch <= previous.epoch or (is_next and record.previous != previous.hash()):
         return f"record {record.epoch} does not follow record {previous.epoch}"
-    # Only the members of the epoch just before may decide. After a change of members, a quorum of
-    # the earlier ones may have voted for a record that was never decided (epochs.md, The chain of
-    # records).
+    # Only the members of the directly preceding epoch may decide a record, so the chain must not
+    # skip a change of members. Otherwise we would count the votes by an outdated list of members. A
+    # quorum of that list may have voted for a record that was never decided (epochs.md, The chain
+    # of records).
     if record.configuration != _configuration_digest(previous, record):
         return f"record {record.epoch} needs a record after {previous.epoch} that is missing"
-    # `trust` must never change. Otherwise stolen old keys could give the real log other results.
+    # `trust` (Byzantine or Crash) must never change. Otherwise an attacker with stolen old keys
+    # could make the real log produce different results.
     if (record.cluster_id, record.trust) != (genesis.cluster_id, genesis.trust):
         return f"record {record.epoch} belongs to another cluster"
     if (fault := admin_fault(genesis, previous, record, verifier)) is not None:
@@ -315,8 +326,8 @@ def successor_fault(
     # One liar must not fill a quorum by repeating its vote.
     if len(set(voters)) != len(voters) or any(voter >= len(members) for voter in voters):
         return f"record {record.epoch} has votes of non-members, or duplicate votes"
-    # Two quorums share an honest member, so an epoch cannot get two successors. The size comes from
-    # the old record: a forger chooses the new one.
+    # Two quorums share an honest member, so an epoch cannot get two successors. Take the quorum
+    # size from the old record, because a forger could put anything into the new record.
     if len(voters) < quorum(len(members), previous.trust):
         return f"record {record.epoch} has {len(voters)} votes, fewer than a quorum"
     for vote in certified.votes:
@@ -328,12 +339,12 @@ def successor_fault(
 def admin_fault(
     genesis: EpochRecord, previous: EpochRecord, record: EpochRecord, verifier: Verifier
 ) -> str | None:
-    """Check that a record keeps the admin key, or that the previous key has handed over."""
+    """Check that any change of the admin key is signed by both the old key and the new key."""
     change = record.admin_change
     if (record.admin, change) == (previous.admin, previous.admin_change):
         return None
-    # A quorum alone must not replace the key. A thief of former members' keys could otherwise
-    # appoint an admin, and sign anchors for a false chain.
+    # A quorum of members must not be able to replace the admin key. Otherwise an attacker with the
+    # keys of former members could become the admin and sign anchors for a false chain.
     if (
         change is None
         or (change.epoch, change.key) != (record.epoch, record.admin)
@@ -344,7 +355,10 @@ def admin_fault(
 
 
 def signer_name(member: Member, newest: EpochRecord) -> str:
-    """The name to show for a key. A replaced key may be stolen, so it is marked as a former key."""
+    """The name to display for a member that has signed something.
+
+    If the member's key has since been replaced, the name says so, because that key may be stolen.
+    """
     number = newest.member_named(member.name)
     is_replaced = number is not None and newest.members[number].identity != member.identity
     return f"{member.name}'s former key" if is_replaced else member.name
@@ -356,7 +370,7 @@ _EPOCH: Final = attrgetter("epoch")
 class RecordChain:
     """Verified records in the order of their epochs, from genesis on.
 
-    It has every record that changed the configuration, and at most RECENT_MAX others. With
+    The chain has every record that changed the configuration, and at most RECENT_MAX others. With
     `keeps_all`, records stay until `prune` is called.
     """
 
@@ -377,7 +391,7 @@ class RecordChain:
 
     @property
     def records(self) -> Sequence[EpochRecord]:
-        """The records that are kept, genesis included. Positions are not epochs."""
+        """The records that are kept, including the genesis. A list index is not an epoch number."""
         return self._records
 
     def at(self, epoch: int) -> EpochRecord | None:
@@ -392,7 +406,7 @@ class RecordChain:
         return record if record is not None and record.epoch == epoch else None
 
     def after(self, epoch: int, count: int) -> tuple[CertifiedRecord, ...]:
-        """Return up to `count` of the kept records that follow `epoch`."""
+        """Return up to `count` records from the epochs after `epoch`."""
         first = self._position(max(0, epoch))
         return tuple(self.certified[first : first + count])
 
@@ -400,10 +414,11 @@ class RecordChain:
         return bisect_right(self._records, epoch, key=_EPOCH) - 1
 
     def record_for_proof(self, epoch: int, shown: bytes) -> EpochRecord | None:
-        """The record under which to check a proof that a member lied in this epoch, or None.
+        """Find the record that is needed to verify a proof that a member lied in `epoch`.
 
-        If the chain lacks the record, `shown` is used, which came with the proof. It must have the
-        right configuration. It needs no certificate, because the liar's signatures cover its hash.
+        `shown` is the encoded record that came with the proof. It is used if the chain lacks the
+        epoch's record, and it must have that epoch's configuration. `shown` needs no votes, because
+        the liar's own signatures cover its hash. Returns None if there is no usable record.
         """
         if (known := self.record(epoch)) is not None:
             return known
@@ -419,7 +434,7 @@ class RecordChain:
         return known is not None and _configuration(known) == _configuration(record)
 
     def shortest(self) -> list[CertifiedRecord]:
-        """The records that are needed to verify the newest one, which comes last."""
+        """Return only the newest record and the earlier records that are needed to verify it."""
         pairs = zip(self._records, self.certified, strict=False)
         return [
             certified
@@ -429,9 +444,9 @@ class RecordChain:
         ]
 
     def extend(self, certified: Iterable[CertifiedRecord]) -> str | None:
-        """Add records. Returns why the first invalid one fails, or None.
+        """Verify and add records. Returns what is wrong with the first invalid record, or None.
 
-        Known records are skipped. Earlier ones that are missing are added only with `keeps_all`.
+        Known records are skipped. A record that fills a gap is added only if `keeps_all` is set.
         """
         before = self.current
         fault = self._insert_valid(certified)
@@ -454,7 +469,7 @@ class RecordChain:
         return None
 
     def gap_fault(self, certified: CertifiedRecord) -> str | None:
-        """Check a missing record of an earlier epoch. Returns what is wrong, or None."""
+        """Check a record that would fill a gap in the chain. Returns what is wrong, or None."""
         record = certified.record
         position = self._position(certified.record.epoch)
         following = self._records[position + 1]
@@ -466,7 +481,7 @@ class RecordChain:
         return successor_fault(self.genesis, self._records[position], certified, self._verifier)
 
     def add(self, certified: CertifiedRecord) -> None:
-        """Insert a verified record that is missing."""
+        """Insert a new record that the caller has already verified."""
         self._insert(certified)
         if not self._keeps_all:
             self.prune(RECENT_MAX)
@@ -479,9 +494,10 @@ class RecordChain:
         self._records.insert(position + 1, certified.record)
 
     def prune(self, recent: int, index: int | None = None) -> None:
-        """Drop all but the `recent` newest records and those that changed the configuration.
+        """Drop old records that did not change the configuration.
 
-        The records of the log entries from `index` on stay too.
+        The newest records are kept, and `recent` says how many. If `index` is given, a record is
+        also kept if its epoch has log entries at or after that index.
         """
         records = self._records
         unneeded = [
@@ -496,16 +512,17 @@ class RecordChain:
     def anchor_fault(self, anchor: Anchor) -> str | None:
         """Check that the admin's anchor confirms all records. Returns what is wrong, or None."""
         signed = anchor.signing_bytes(self.genesis.hash())
-        # Only the newest key counts: a replaced key may have leaked.
+        # Accept only the newest admin key, because a replaced key may have leaked.
         if not self._verifier.verify(self.current.admin, signed, anchor.sig):
             since = self.current.admin_epoch
             hint = f": the key was replaced in epoch {since}, so get a new anchor" if since else ""
             return f"the anchor's signature is not the admin's{hint}"
         record = self.current
-        # Stolen keys of the anchored epoch can append records, and the signature would still match.
+        # The chain must end at the anchor. An attacker with stolen member keys could append further
+        # records, and the anchor's signature would still be valid.
         if record.epoch != anchor.epoch:
             return f"the admin has signed epoch {anchor.epoch}, the records end at {record.epoch}"
-        # Stolen keys of former members can sign another valid chain, but not the anchor.
+        # An attacker with the keys of former members can forge a valid chain, but not its anchor.
         if (record.hash(), record.configuration) != (anchor.record, anchor.configuration):
             return f"epoch {anchor.epoch} of this chain is not the one that the admin signed"
         return None

@@ -1,11 +1,11 @@
-"""How a client or member proves its key when it connects: the first frame in each direction.
+"""The handshake in which a client or member proves its identity to a replica.
 
-The replica sends a random nonce and its public key. The client signs both. A signature is therefore
-valid only for one connection to one replica.
+The replica sends a random nonce and its own public key. The client signs both. A signature is
+therefore valid only for one connection to one replica.
 
-This module also has the small unsigned messages that follow on the connection. A *note* goes to the
-replica, and a *notice* comes from it. Some are only for *gateways*, the clients that serve etcd's
-API.
+This module also has the small unsigned messages that are sent after the handshake. A *note* goes to
+the replica, and a *notice* comes from the replica. Some of these messages are only for *gateways*,
+the clients that serve etcd's API.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ _Url = Annotated[str, Meta(max_length=300)]
 class ServerHello(Struct, frozen=True, omit_defaults=True):
     """A replica's first frame: a random nonce, its public key, and the newest epoch that it knows.
 
-    An epoch is one version of the cluster's configuration. With `traces`, the replica accepts
-    TraceNote. `stamp_ms` is the cluster's recent time, which a client needs to open a session.
+    An epoch is one version of the cluster's configuration. If `traces` is true, the replica accepts
+    `TraceNote`. `stamp_ms` is a recent time on which the members have agreed. A client needs this
+    time to open a session.
     """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
@@ -39,9 +40,10 @@ class ServerHello(Struct, frozen=True, omit_defaults=True):
 
 
 class EpochNotice(Struct, frozen=True, array_like=True, tag="epoch"):
-    """Updates the epoch and the agreed time of `ServerHello`.
+    """Gives the client newer values for the `epoch` and `stamp_ms` of `ServerHello`.
 
-    The first notice of an epoch has its record. A client that misses one fetches the records.
+    The first notice in each epoch carries the new configuration in `certified`. If a client misses
+    that notice, it fetches the configuration separately.
     """
 
     epoch: Count
@@ -57,9 +59,10 @@ class ClientHello(Struct, frozen=True):
 
 
 class TraceNote(Struct, frozen=True, array_like=True, tag="trace"):
-    """Names the W3C trace of the envelope with the digest `request`, if ServerHello asked for it.
+    """Links a request to a W3C trace. `request` is the digest of the request.
 
-    A note is not signed, not answered, and never enters the log.
+    A client sends this note only if `ServerHello.traces` is true. The note gets no answer and never
+    enters the log.
     """
 
     request: Hash
@@ -69,21 +72,24 @@ class TraceNote(Struct, frozen=True, array_like=True, tag="trace"):
 GatewayLimit = Literal[
     "gateway-queue", "watches", "logins", "open-calls", "too-many-connections", "too-much-memory"
 ]
-"""The limits that a gateway reports to the members. Members have some of them too."""
+"""The limits at which a gateway refuses callers. Some of these limits also exist on members."""
 
 
 class RefusalNote(Struct, frozen=True, array_like=True, tag="refusal"):
-    """Tells a replica that a gateway has just refused a caller. It is not answered.
+    """Tells a replica that a gateway has just refused a caller. The replica does not answer.
 
-    The note names nobody. The replica lists it under the connection's client, so a client can only
-    report itself.
+    The note does not say which gateway refused. The replica attributes the refusal to the client
+    that opened the connection, so no client can report in another client's name.
     """
 
     limit: GatewayLimit
 
 
 class GatewayNote(Struct, frozen=True, array_like=True, tag="gateway"):
-    """Introduces a gateway. It gets a GatewayNotice at once, and then every GATEWAY_NOTICE_S."""
+    """Tells a replica that this client is a gateway.
+
+    The replica sends a `GatewayNotice` immediately, and then every GATEWAY_NOTICE_S seconds.
+    """
 
     group: Hash
     url: _Url
@@ -100,7 +106,10 @@ class GatewayNotice(Struct, frozen=True, array_like=True, tag="gateways"):
 
 
 def client_hello_signing_bytes(genesis: bytes, hello: ServerHello) -> bytes:
-    """What a client signs to connect. `genesis` is the hash of the genesis record."""
+    """The bytes that a client signs to connect.
+
+    `genesis` is the hash that identifies the cluster.
+    """
     payload = hello.nonce + hello.identity
     return envelope_scope(genesis).signing_bytes("client-hello", payload)
 

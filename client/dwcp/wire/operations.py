@@ -1,9 +1,9 @@
 """The operations that can be sent to the store, and their results.
 
 Clients send operations in an *envelope*, a signed request (envelope.py), and get one result for
-each. The requests come first in this module, then the results. If etcd v3 has the same operation,
-the field names are those of its rpc.proto. As in etcd, a *revision* numbers the changes of the
-whole store.
+each operation. The requests come first in this module, then the results. If etcd v3 has the same
+operation, the field names are taken from etcd's rpc.proto. As in etcd, the *revision* is a counter
+that increases with each change to the store.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ PageSize = Annotated[int, Meta(ge=1, le=1000)]
 
 
 class PutRequest(Struct, frozen=True, array_like=True, tag="put"):
-    """Write `value` under `key`, like etcd's PutRequest. A lease other than 0 must exist."""
+    """Write `value` under `key`, like etcd's PutRequest. `lease` is an existing lease, or 0."""
 
     key: bytes
     value: bytes = b""
@@ -97,10 +97,11 @@ class RangeRequest(Struct, frozen=True, array_like=True, tag="range"):
 
 
 class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
-    """Like a RangeRequest, but read only the first keys: up to `size_bytes`, and at least one key.
+    """Read the first keys of a range, up to a total of `size_bytes`.
 
-    Members send at most MAX_PAGE_BYTES. A `small` page has at most 16 KiB, and may be empty.
-    `count` asks for the number of all keys in the range, if the page ends at `limit`.
+    A page has at most MAX_PAGE_BYTES, and normally at least one key. A `small` page has at most 16
+    KiB, and may be empty. If `count` is true and the page ends at `limit`, the response also says
+    how many keys the whole range has.
     """
 
     key: bytes
@@ -115,9 +116,10 @@ class PageRequest(Struct, frozen=True, array_like=True, tag="page"):
 
 
 class ListRequest(Struct, frozen=True, array_like=True, tag="list"):
-    """List a page of the keys that begin with `prefix`, from the key `start` on.
+    """List a page of the keys that begin with `prefix`, starting at the key `start`.
 
-    With `folders`, keys that have a slash after the prefix are listed as one Folder.
+    With `folders`, keys that have a slash after the prefix are grouped as in a directory listing.
+    Each group is returned as one `Folder`.
     """
 
     prefix: bytes
@@ -127,7 +129,7 @@ class ListRequest(Struct, frozen=True, array_like=True, tag="list"):
 
 
 class HistoryRequest(Struct, frozen=True, array_like=True, tag="history"):
-    """Read one key, and its newest changes that are not compacted."""
+    """Read one key and its most recent changes. Compacted changes are not returned."""
 
     key: bytes
     limit: PageSize = 100
@@ -142,8 +144,8 @@ class LastChangesRequest(Struct, frozen=True, array_like=True, tag="last_changes
 class ChangesRequest(Struct, frozen=True, array_like=True, tag="changes"):
     """Read a page of the changes in [key, range_end), from `revision` up to `last_revision`.
 
-    The page begins at `position` among the events of `revision`. Unlike a watch, this reads a
-    revision of any size with little memory. The revision before `revision` must not be compacted.
+    The page begins at `position` among the events of `revision`. Unlike a watch, this request needs
+    little memory even for a huge revision. The revision before `revision` must not be compacted.
     """
 
     key: bytes
@@ -211,7 +213,7 @@ class CompactionRequest(Struct, frozen=True, array_like=True, tag="compaction"):
 
 
 class LeaseGrantRequest(Struct, frozen=True, array_like=True, tag="lease_grant"):
-    """Create a lease of `ttl` seconds, which belongs to the client that asks.
+    """Create a lease of `ttl` seconds. The requesting client owns the lease.
 
     With id 0 the store chooses the id.
     """
@@ -227,7 +229,7 @@ class LeaseRevokeRequest(Struct, frozen=True, array_like=True, tag="lease_revoke
 
 
 class LeaseKeepAliveRequest(Struct, frozen=True, array_like=True, tag="lease_keep_alive"):
-    """Restart a lease's full time to live."""
+    """Reset a lease's time to live to its full length."""
 
     id: Int64
 
@@ -273,10 +275,11 @@ class DefragmentRequest(Struct, frozen=True, array_like=True, tag="defragment"):
 
 
 class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
-    """Send document operations to every member through the log.
+    """Send edits of a document (a CRDT) to every member through the log.
 
     `operations` are encoded Operation structs (wire/documents). The store checks only that the
-    sender is their author. Each member's document engine checks the rest, with the same result.
+    sender is their author. Each member's document engine does the remaining checks, and all members
+    reach the same result.
     """
 
     document: Annotated[str, Meta(min_length=1, max_length=256)]
@@ -284,10 +287,12 @@ class DocumentRequest(Struct, frozen=True, array_like=True, tag="document"):
 
 
 class OpenSession(Struct, frozen=True, array_like=True, tag="open_session"):
-    """Open a client session. This must be the only operation of its envelope, with session 0.
+    """Open a client session.
 
-    `nonce` is 16 random bytes, and `time_ms` is the agreed time that the members last named (see
-    `ServerHello`). To prevent replays, `time_ms` must be recent, and a nonce opens only one
+    This must be the only operation in its envelope, and the envelope's `session` must be 0.
+
+    `nonce` is 16 random bytes, and `time_ms` is the latest time that the members have announced
+    (see `ServerHello`). To prevent replays, `time_ms` must be recent, and a nonce opens only one
     session.
     """
 
@@ -353,7 +358,7 @@ KeyOperation = (
 """Operations that the key-value store executes."""
 MemberOperation = NetworkReport | FrontierVote | LeaseVote | FailureReport | DiskReport
 MEMBER_KINDS: Final = frozenset(get_args(MemberOperation))
-"""Operations that only members send, each alone in its envelope and without a session."""
+"""Operations that only members send. Each has its own envelope and needs no session."""
 Operation = KeyOperation | OpenSession | CloseSession | Command | HandOverRequest | MemberOperation
 
 
@@ -378,7 +383,10 @@ class KeyValue(Struct, frozen=True, array_like=True):
 
 
 class PutResponse(Struct, frozen=True, array_like=True, tag="put"):
-    """etcd's PutResponse without its header. `prev_kv` is set if it was requested and existed."""
+    """etcd's PutResponse without its header.
+
+    `prev_kv` is set if the request asked for it and the key already existed.
+    """
 
     prev_kv: KeyValue | None = None
 
@@ -394,7 +402,7 @@ class RangeResponse(Struct, frozen=True, array_like=True, tag="range"):
 class PageResponse(Struct, frozen=True, array_like=True, tag="page"):
     """A page of a range. If `next_key` is not empty, the next page begins there.
 
-    `kvs` is the MessagePack of a list of KeyValue, which has `length` items.
+    `kvs` is a list of `KeyValue`, encoded as MessagePack. `length` is the number of its items.
     """
 
     kvs: bytes
@@ -420,7 +428,8 @@ class Folder(Struct, frozen=True, array_like=True, tag="folder"):
 class ListResponse(Struct, frozen=True, array_like=True, tag="list"):
     """Keys and folders in ascending order. `count` is the number of all keys with the prefix.
 
-    `following` is the `start` of the next page, or empty. A page ends early if values are large.
+    `following` is the `start` of the next page. It is empty on the last page. A page ends early if
+    values are large.
     """
 
     entries: tuple[Preview | Folder, ...] = ()
@@ -429,10 +438,11 @@ class ListResponse(Struct, frozen=True, array_like=True, tag="list"):
 
 
 class HistoryResponse(Struct, frozen=True, array_like=True, tag="history"):
-    """A key, or None if it does not exist, and its changes, newest first.
+    """A key and its changes, newest first. `kv` is None if the key does not exist.
 
-    `more` is true if older changes are left out, because of the limit or of large values.
-    `compact_revision` is the oldest revision that can be read, or 0 if nothing was compacted.
+    `more` is true if older changes were left out. This happens when the request's `limit` is
+    reached, or when the values are large. `compact_revision` is the oldest revision that can be
+    read, or 0 if nothing was compacted.
     """
 
     kv: KeyValue | None = None
@@ -453,7 +463,7 @@ class LastChange(Struct, frozen=True, array_like=True):
 
 
 class LastChangesResponse(Struct, frozen=True, array_like=True, tag="last_changes"):
-    """The last change of each key, in order. With large values, it may end after the first keys."""
+    """The last change of each key, in order. If the values are large, later keys may be missing."""
 
     changes: tuple[LastChange, ...] = ()
 
@@ -461,7 +471,8 @@ class LastChangesResponse(Struct, frozen=True, array_like=True, tag="last_change
 class KeyChange(Struct, frozen=True, array_like=True):
     """A key's value and lease before a change, and its `mod_revision` afterwards.
 
-    `old_value` is None if the change created the key. `mod_revision` is 0 if it deleted the key.
+    `old_value` is None if the change created the key. `mod_revision` is 0 if the change deleted the
+    key.
     """
 
     key: bytes
@@ -471,7 +482,10 @@ class KeyChange(Struct, frozen=True, array_like=True):
 
 
 class ChangesResponse(Struct, frozen=True, array_like=True, tag="changes"):
-    """Changes, oldest first. Any page may be empty. The last one has the `next_revision` 0."""
+    """A page of changes, oldest first. Any page may be empty.
+
+    On the last page, `next_revision` is 0.
+    """
 
     changes: tuple[KeyChange, ...] = ()
     next_revision: Count = 0
@@ -486,7 +500,11 @@ class DeleteRangeResponse(Struct, frozen=True, array_like=True, tag="delete_rang
 
 
 class TxnResponse(Struct, frozen=True, array_like=True, tag="txn"):
-    """Whether the comparisons held, and the results of the executed branch, in order."""
+    """The outcome of a transaction.
+
+    `succeeded` is true if all comparisons held. `responses` has the results of the executed branch,
+    in order.
+    """
 
     succeeded: bool = False
     responses: tuple[TxnResult, ...] = ()
@@ -496,7 +514,7 @@ TxnResult = PutResponse | RangeResponse | DeleteRangeResponse | TxnResponse
 
 
 class CompactionResponse(Struct, frozen=True, array_like=True, tag="compaction"):
-    """The compaction was accepted. Reads below its revision fail from now on."""
+    """The compaction was accepted. Older revisions can no longer be read."""
 
 
 class LeaseGrantResponse(Struct, frozen=True, array_like=True, tag="lease_grant"):
@@ -509,7 +527,7 @@ class LeaseGrantResponse(Struct, frozen=True, array_like=True, tag="lease_grant"
 class LeaseRevokeResponse(Struct, frozen=True, array_like=True, tag="lease_revoke"):
     """The number of keys that were deleted with the lease. etcd does not report this number.
 
-    If there were none, the operation created no revision.
+    If no keys were deleted, the operation created no revision.
     """
 
     deleted: int = 0
@@ -523,7 +541,7 @@ class LeaseKeepAliveResponse(Struct, frozen=True, array_like=True, tag="lease_ke
 
 
 class LeaseTimeToLiveResponse(Struct, frozen=True, array_like=True, tag="lease_time_to_live"):
-    """The remaining and the granted seconds of a lease, and its keys if they were requested.
+    """A lease's remaining and original time to live in seconds, and its keys if requested.
 
     `ttl` is -1 if the lease does not exist.
     """
@@ -549,10 +567,13 @@ class StatusResponse(Struct, frozen=True, array_like=True, tag="status"):
     leases: int
     alarms: tuple[str, ...] = ()
     file_bytes: int = 0
-    """The size of the state's file, as the members last reported it; 0 below about 1 MiB."""
+    """The size of the database file, as last reported by the members.
+
+    The value is 0 if the file is smaller than about 1 MiB.
+    """
     is_defragmenting: bool = False
     freed_revision: int = 0
-    """The newest compaction whose old versions are all deleted."""
+    """The revision of the newest compaction that has finished deleting old versions."""
 
 
 class HashKVResponse(Struct, frozen=True, array_like=True, tag="hash_kv"):
@@ -581,7 +602,7 @@ class DocumentResponse(Struct, frozen=True, array_like=True, tag="document"):
 
 
 class SessionOpened(Struct, frozen=True, array_like=True, tag="session_opened"):
-    """The number of the new session, or of the session that this request had opened before."""
+    """The number of the new session. A repeated request gets the same number again."""
 
     session: Count
 
@@ -594,7 +615,7 @@ class CommandResult(Struct, frozen=True, array_like=True, tag="command"):
     """The answer of the user's own state machine.
 
     `checksum` covers the machine's writes. If the members have written different things, their
-    answers therefore differ, and the client accepts none.
+    answers differ too, and the client does not accept them.
     """
 
     payload: bytes
@@ -618,24 +639,29 @@ class Failure(Struct, frozen=True, array_like=True, tag="failure"):
 
 
 class Deferred(Struct, frozen=True, array_like=True, tag="deferred"):
-    """The operation was not executed, because those before it used up the request's budget.
+    """The operation was not executed, because earlier operations used up the work budget.
 
-    The client sends it again. All later operations of the request are deferred too. The first one
-    is deferred only if the client's other requests used up its budget for the log entry.
+    The client sends the operation again. All later operations in the envelope are deferred too.
+    Each client also has a budget per log entry. If the client's other envelopes have used up that
+    budget, even the first operation of an envelope can be deferred.
     """
 
 
 class Dropped(Struct, frozen=True, array_like=True, tag="dropped"):
-    """In a repeated answer: the operation was executed, but its result was too large to keep.
+    """The operation was executed earlier, but its result was too large to keep.
 
-    `wrote` is true if it created a revision.
+    This appears only in the answer to a repeated request. `wrote` is true if the operation created
+    a revision.
     """
 
     wrote: bool
 
 
 class EnvelopeFailure(Struct, frozen=True, array_like=True, tag="envelope_failure"):
-    """The only result if an envelope was not executed, or if its results were deleted."""
+    """Replaces all results of an envelope.
+
+    Either the envelope was not executed, or its results are no longer stored.
+    """
 
     code: Annotated[int, Meta(ge=1, le=16)]
     reason: str
@@ -709,7 +735,7 @@ def nests_too_deep(operations: Iterable[Operation]) -> bool:
 
 
 def writes(result: Result) -> int:
-    """The number of revisions that the operation with this result created: 0 or 1."""
+    """Return how many revisions an operation created (0 or 1), given its result."""
     if type(result) is PutResponse:
         return 1
     if type(result) is TxnResponse:

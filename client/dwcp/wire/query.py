@@ -1,7 +1,7 @@
-"""Reads that do not go through the log.
+"""The messages for *queries*: read requests that save time by bypassing the consensus log.
 
-The client sends a signed query to the replicas, and each answers from the state that it has
-executed. The client then compares their signed replies.
+The client sends a signed query to the replicas, and each replica answers from its current state. A
+replica may lie or lag behind, so the client compares the signed replies.
 """
 
 from __future__ import annotations
@@ -19,15 +19,18 @@ from dwcp.wire.operations import KeyOperation, Nonce, Operation, TxnRequest, nes
 from dwcp.wire.signing import Count, Hash, PublicKey, Scope, Signature, digest
 
 SMALL_RESULTS_BYTES: Final = 4096
-"""Every member sends results up to this size in full, so the client depends on no single one."""
+"""Results up to this size are always sent in full, never as a hash.
+
+The client then does not depend on one particular member to deliver them.
+"""
 
 
 Read = KeyOperation
-"""An operation in a query. Members refuse the query unless `reads_only` is true for each."""
+"""An operation in a query. Members accept only operations for which `reads_only` is true."""
 
 
 class QueryBody(Struct, frozen=True, array_like=True):
-    """The part of a query that the client signs: reads that are answered from the same state.
+    """The part of a query that the client signs. All its operations read the same state.
 
     `nonce` is 16 bytes that the client never uses again, so that the reply to an older query cannot
     be replayed.
@@ -38,10 +41,10 @@ class QueryBody(Struct, frozen=True, array_like=True):
 
 
 class Query(Struct, frozen=True, array_like=True, tag="query"):
-    """A signed query. `body` is the MessagePack of a QueryBody, exactly as it was signed.
+    """A signed query. `body` is the encoded `QueryBody`, exactly as it was signed.
 
-    `hash_only` asks a member to send only the hash of large results over a WebSocket. This flag is
-    not signed, so the client can vary it between members without signing again.
+    On a WebSocket, `hash_only` asks the member to replace large results with their hash. This flag
+    is not signed, so the client can vary it between members without signing again.
     """
 
     client: PublicKey
@@ -55,15 +58,16 @@ class Query(Struct, frozen=True, array_like=True, tag="query"):
 
 
 class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
-    """A replica's signed answer to a query, from its executed state.
+    """A replica's signed answer to a query.
 
-    `results` is the MessagePack of a tuple of Result. Two replies match if `request`, `revision`
-    and `results` are equal. `index` is the last entry that the replica executed. It is signed but
-    not compared, because entries without writes increase it as well. `age_s` is the time since the
-    replica executed that entry, in whole seconds. It is not compared either.
+    `results` is a tuple of `Result`, encoded as MessagePack. Two replies match if `request`,
+    `revision` and `results` are equal. `index` is the last entry that the replica executed. It is
+    signed but not compared, because two replicas can have the same data at different indexes.
+    `age_s` is the time since the replica executed its last entry, in whole seconds. It is not
+    compared either.
 
-    `hash` is the `results_hash` of large results. The signature covers only that hash, so it stays
-    valid if the results are left out.
+    `hash` is the `results_hash` of large results. The signature covers only that hash, so the
+    signature stays valid if the results are left out.
     """
 
     request: Hash
@@ -89,7 +93,7 @@ class QueryReply(Struct, frozen=True, array_like=True, tag="query-reply"):
 
 
 def may_be_old(operations: Sequence[Operation]) -> bool:
-    """True if all operations are serializable reads, which a replica that is behind may answer.
+    """True if all operations are serializable reads. Even a lagging replica may answer those.
 
     As in etcd, this includes a transaction whose ranges are all serializable. It does not include a
     transaction that has only comparisons.

@@ -1,4 +1,4 @@
-"""How many members must agree. Clients and replicas take all quorum sizes from this module.
+"""Computes how many members must agree. Clients and replicas get all quorum sizes from here.
 
 Under *Crash* trust, members may fail but never lie, and a quorum is a majority. Under *Byzantine*
 trust, some members may also lie:
@@ -7,11 +7,16 @@ trust, some members may also lie:
     may lie (f)         1  1  1  2  2  2   3   3   3   4
     may be down (d)     1  1  2  2  2  3   3   3   4   4
 
-Answers are correct while at most f members lie, however many are down. The cluster makes progress
-while at most d members are faulty in all: a liar can stay silent, so it counts as one of the d.
+Answers are correct as long as at most f members lie, no matter how many are down. The cluster makes
+progress as long as at most d members are faulty in total. Liars count towards d, because a liar can
+stay silent.
 
-To believe something, ask f+1 members: one of them is honest. If members that are down, cut off or
-behind could give the same answer, ask d+1: one of them works. Never wait for more than a quorum.
+Three rules say how many members to ask:
+
+- To believe a claim, hear it from f+1 members. At least one of them is honest.
+- Some claims could also come from an honest member that is cut off or lagging. Hear such a claim
+  from d+1 members. At least one of them is working properly.
+- Never wait for more than a quorum.
 """
 
 from __future__ import annotations
@@ -23,11 +28,14 @@ from typing import Final, TypeVar
 T = TypeVar("T", bound=Hashable)
 
 SIZES: Final = {"Byzantine": tuple(range(4, 14)), "Crash": (1, 3, 5)}
-"""The possible numbers of members, by trust."""
+"""The supported cluster sizes for each kind of trust."""
 
 
 def size_problem(n: int, trust: str = "Byzantine") -> str | None:
-    """Why a cluster cannot have n members, or None. The text continues a sentence about n."""
+    """Return why a cluster cannot have n members, or None if the size is supported.
+
+    The text is the second half of a sentence. The caller puts the size in front of it.
+    """
     advice = "1, 3 or 5" if trust == "Crash" else "4 to 13"
     return None if n in SIZES[trust] else f"is not possible with {trust} trust: use {advice}"
 
@@ -37,15 +45,15 @@ def faults(n: int) -> int:
 
     See Castro and Liskov 1999, §2. n may be 0 while the members are not known yet.
     """
-    # Three members remain if four organizations evict one of them. One of the three may still lie,
-    # so f stays 1, and a quorum needs all three.
+    # If four organizations run a cluster and one is evicted, three members remain. One of the three
+    # may still lie, so f stays 1, and a quorum needs all three.
     return 1 if n == 3 else max(0, n - 1) // 3
 
 
 def liars(n: int, trust: str = "Byzantine") -> int:
     """The number of members that may lie: f under Byzantine trust, 0 under Crash trust.
 
-    Raises ValueError if `trust` is neither.
+    Raises ValueError for any other value of `trust`.
     """
     if trust == "Byzantine":
         return faults(n)
@@ -55,11 +63,14 @@ def liars(n: int, trust: str = "Byzantine") -> int:
 
 
 def quorum(n: int, trust: str = "Byzantine") -> int:
-    """The number of votes that decide. Any two quorums share at least one honest member.
+    """The number of votes needed for a decision. Any two quorums share at least one honest member.
 
-    Byzantine: (n + f) // 2 + 1, so that two quorums share f + 1 members. This is 2f + 1 if n = 3f +
-    1, but for n = 5, 6, 8, 9, 11 or 12, 2f + 1 votes would not be enough. Crash: a majority. Either
-    way, the honest members can form a quorum alone. Raises ValueError if `trust` is neither.
+    Under Byzantine trust, a quorum is `(n + f) // 2 + 1`, so that two quorums share f+1 members. If
+    `n = 3f+1`, this equals the familiar 2f+1. For other sizes, such as 5 or 6, a quorum must be
+    larger than 2f+1. Under Crash trust, a quorum is a majority.
+
+    In both cases, the honest members can form a quorum on their own. Raises ValueError for any
+    other value of `trust`.
     """
     return (n + liars(n, trust)) // 2 + 1
 
@@ -78,9 +89,9 @@ def faulty_max(n: int, trust: str = "Byzantine") -> int:
 
 
 def agreed_values(claims: Iterable[T], f: int) -> list[T]:
-    """The values that more than f members claim, and so at least one honest member.
+    """Return each value that more than f members claim. At least one of those members is honest.
 
-    Pass each value at most once for each member, and only what the member has signed.
+    Pass only signed claims, and do not pass the same claim from the same member twice.
     """
     return [value for value, count in Counter(claims).items() if count > f]
 
@@ -88,7 +99,8 @@ def agreed_values(claims: Iterable[T], f: int) -> list[T]:
 def agreed_highest(claims: Iterable[T], f: int, default: T) -> T:
     """The (f+1)-th highest claim, or `default` if there are not that many claims.
 
-    Liars cannot raise it above the claims of all honest members. Pass one claim for each member.
+    Liars cannot raise the result above the claims of all honest members. Pass one claim for each
+    member.
     """
     ascending = sorted(claims)  # type: ignore[type-var]
     return ascending[-1 - f] if len(ascending) > f else default

@@ -1,10 +1,11 @@
 """The reasons why an operation or a request can fail, and the error message for each.
 
-Members sign results and keep them in sessions, so every byte must be equal on all of them. A
-failure therefore has only a reason and its values. The client turns them into a sentence.
+Members sign and store the results of operations, so a result must be identical on all members, even
+if they run different releases. A failure therefore contains no text. It has only a reason code and
+some values, from which the client builds the message.
 
-Any release may reword a sentence, except for those of etcd. A reason and the order of its values
-are part of the cluster version (docs/design/versions.md).
+Any release may reword a message, except for the messages copied from etcd. Changing a reason code
+or the order of its values needs a new cluster version (docs/design/versions.md).
 """
 
 from __future__ import annotations
@@ -21,10 +22,11 @@ CHARACTERS_SHOWN_MAX: Final = 2000
 class Reason(StrEnum):
     """Why the cluster has refused an operation or a request.
 
-    A decoded reason is a plain `str`, and a newer cluster may send others. Compare with `==`.
+    A decoded reason is a plain `str`, so compare it with `==`. A newer cluster may send reasons
+    that are not listed here.
     """
 
-    # etcd's errors, whose wording programs rely on
+    # etcd's errors. Programs rely on their exact wording.
     KEY_NOT_PROVIDED = "key-not-provided"
     KEY_NOT_FOUND = "key-not-found"
     VALUE_PROVIDED = "value-provided"
@@ -117,7 +119,7 @@ ADMISSION_ONLY: Final = frozenset(
         Reason.OPERATION_TOO_NEW,
     }
 )
-"""A member gives these reasons before a request is in the log. No replicated result has them."""
+"""Reasons for refusing a request before it enters the log. They never appear in a stored result."""
 
 SENTENCES: Final[dict[str, str]] = {
     Reason.KEY_NOT_PROVIDED: "etcdserver: key is not provided",
@@ -158,11 +160,11 @@ SENTENCES: Final[dict[str, str]] = {
         "quota in the policy"
     ),
     Reason.TOO_MANY_SITE_LEASES: (
-        "this site has used its share of {0} leases: revoke some, or share one among keys"
+        "this site has used its share of {0} leases: revoke some, or reuse a lease for many keys"
     ),
     Reason.TOO_MANY_LEASES: (
-        "the limit of leases is reached, and this client has {0} of them: revoke some, or share "
-        "one among keys"
+        "the limit of leases is reached, and this client has {0} of them: revoke some, or reuse "
+        "a lease for many keys"
     ),
     Reason.NO_MACHINE: (
         "this cluster runs no state machine of its own, only the key store: set spec.machine"
@@ -173,7 +175,7 @@ SENTENCES: Final[dict[str, str]] = {
     Reason.COMMAND_REFUSED: "{0}",
     Reason.TOO_MANY_DOCUMENTS: "the quota allows {0} documents: delete some, or raise the quota",
     Reason.DUPLICATE_RULE: "two rules apply to the same documents and path: keep one",
-    Reason.RULES_TOO_LARGE: "{0} bytes of rules, at most {1}: use fewer",
+    Reason.RULES_TOO_LARGE: "{0} bytes of rules exceed the limit of {1} bytes: use fewer rules",
     Reason.RULE_NEEDS_RESOLVER: (
         "Custom needs either a resolver (an entry point's name) or a CEL expression"
     ),
@@ -182,7 +184,9 @@ SENTENCES: Final[dict[str, str]] = {
     Reason.RULE_NEEDS_PRIORITIES: (
         "Priority needs priorities: list the clients, each with its priority"
     ),
-    Reason.RULE_NEEDS_DOCUMENT: "a rule without a document is a prefix: it is for all of them",
+    Reason.RULE_NEEDS_DOCUMENT: (
+        "the rule names no document: give a name, or use an empty prefix to match all documents"
+    ),
     Reason.ACCOUNTS_TOO_LARGE: "users and roles would take more than 1 MiB",
     Reason.ACCOUNTS_CHANGED: "users or roles were changed at the same time",
     Reason.TOO_MANY_ARCHIVES: (
@@ -223,8 +227,8 @@ SENTENCES: Final[dict[str, str]] = {
         "every request a sequence number of its own"
     ),
     Reason.SEQUENCE_COLLECTED: (
-        "sequence {0} of session {1} is already answered and collected; nothing was executed now: "
-        "go on with the next sequence number"
+        "sequence {0} of session {1} was already answered, and the answer was deleted; nothing "
+        "was executed now: go on with the next sequence number"
     ),
     Reason.SEQUENCE_AHEAD: (
         "sequence {0} of session {1} is more than {2} above the acknowledged ones, so the request "
@@ -239,7 +243,8 @@ SENTENCES: Final[dict[str, str]] = {
         "answer is no longer kept: read what you need, and acknowledge answers as they arrive"
     ),
     Reason.SESSION_NOT_PROVIDED: (
-        "session 0 is for one OpenSession, alone, at sequence 0 and acked 0: nothing was executed"
+        "session 0 is for one OpenSession only, and `sequence` and `acked` must be 0: nothing "
+        "was executed"
     ),
     Reason.OPEN_IN_SESSION: (
         "OpenSession must be the only operation in an envelope with session 0: nothing was executed"
@@ -249,23 +254,24 @@ SENTENCES: Final[dict[str, str]] = {
         "acked must be below the envelope's own sequence number: nothing was executed"
     ),
     Reason.ONLY_FOR_MEMBERS: (
-        "only members report and vote, alone and in no session: nothing was executed"
+        "only members report and vote, with one operation per envelope and no session: nothing "
+        "was executed"
     ),
     Reason.CLOSE_NOT_LAST: (
         "CloseSession must be the last operation of its envelope: nothing was executed"
     ),
     Reason.UNKNOWN_CLIENT: "this key is not one of the cluster's clients: use a declared identity",
     Reason.ONLY_FOR_CLIENTS: (
-        "a member sends nothing but a report of its network or a vote, alone: nothing was executed"
+        "a member's envelope must contain exactly one report or vote: nothing was executed"
     ),
     Reason.KEY_OF_MEMBER: "this is the key of a member, not of a client: use a declared identity",
     Reason.BODY_NOT_DECODED: "the body is not valid MessagePack for an EnvelopeBody: {0}",
     Reason.OPERATION_TOO_NEW: (
         "update all members before you use this operation: nothing was executed"
     ),
-    Reason.ENVELOPE_TOO_LONG: "{0} operations in one envelope, {1} at most: split it",
+    Reason.ENVELOPE_TOO_LONG: "the envelope has {0} operations, but the limit is {1}: split it",
 }
-"""A number in braces stands for the value at that position."""
+"""The message for each reason. `{0}` stands for the failure's first value, and so on."""
 
 
 def sentence(reason: str, values: Values = ()) -> str:

@@ -1,11 +1,13 @@
 """The format of a receipt: a file that proves offline that the cluster has executed a write.
 
-It contains the client's signed request (the *envelope*), the results, and the members' signatures
-on them. It also has the *epoch records*, which prove who the members were, from the first
-(*genesis*) on.
+A receipt contains the client's signed request (the *envelope*), the results, and the members'
+signatures on those results. It also contains a chain of *epoch records*, which prove who the
+members were. Each record lists the members for one period (*epoch*). The first record is the
+*genesis*.
 
-docs/reference/receipts.md describes the format. People keep receipts for years, so a change to any
-struct in them needs a new version. A hash or a signature covers every field.
+docs/reference/receipts.md describes the format. People keep receipts for years, so changing any
+struct that a receipt contains requires a new format version. Every field is protected by a hash or
+a signature.
 """
 
 from __future__ import annotations
@@ -27,7 +29,11 @@ FIRST_LINE: Final = MAGIC + b"2\n"
 
 
 class ReplySignature(Struct, frozen=True, array_like=True):
-    """One member's signature. If it covers several replies, `shared` has the salt and digests."""
+    """One member's signature on its reply.
+
+    A member can sign several replies at once. In that case, `shared` has the `salt` and the
+    `digests` of the `SharedReply`.
+    """
 
     epoch: Count
     member: Count
@@ -36,7 +42,7 @@ class ReplySignature(Struct, frozen=True, array_like=True):
 
 
 class ReceiptFile(Struct, frozen=True, array_like=True):
-    """The content after FIRST_LINE. The last epoch record decides whose signatures count."""
+    """The content after FIRST_LINE. Signatures count only from members in the last epoch record."""
 
     genesis: EpochRecord
     records: PackedRecords
@@ -47,7 +53,10 @@ class ReceiptFile(Struct, frozen=True, array_like=True):
     signatures: tuple[ReplySignature, ...]
 
     def reply(self, signed: ReplySignature) -> Reply:
-        """The reply that a member signed. Its view is 0, because views are not signed."""
+        """Rebuild the reply that a member signed.
+
+        Its `view` field is not signed, and is set to 0.
+        """
         answer = (self.envelope.digest(), self.index, self.revision, self.results)
         fields = (*answer, signed.epoch, 0, signed.member, signed.sig)
         return SharedReply(*fields, *signed.shared) if signed.shared else Reply(*fields)
@@ -59,9 +68,10 @@ def make_receipt(
     envelope: Envelope,
     replies: Sequence[Reply],
 ) -> bytes:
-    """Encode replies that were accepted under the chain's newest record.
+    """Build a receipt from replies that the client has verified against the newest epoch record.
 
-    `earlier` has the records, by epoch, that the chain may have dropped since a reply arrived.
+    A reply may come from an older epoch, and `chain` may have dropped that epoch's record.
+    `earlier` supplies such records, by epoch number.
     """
     known = dict(earlier)
     known.update((certified.record.epoch, certified) for certified in chain.certified)

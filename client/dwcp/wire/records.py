@@ -1,11 +1,12 @@
-"""Epoch records: the members of an epoch with their keys, the protocol, and the settings.
+"""Defines and checks *epoch records*, which hold the cluster's configuration.
 
-An *epoch* is a part of the log in which all of these stay the same. Clients and replicas use its
-record to check signatures. Changes are ordered with the *admin* key. If several organizations
-(*sites*) run the cluster, their common *policy* replaces that key (sites.py).
+An *epoch* is a part of the log in which the members, the protocol and the settings stay the same.
+The epoch's record lists the public keys of all members and clients, so it is needed to verify any
+signature. A request to change the configuration must be signed with the *admin key*. If several
+organizations (*sites*) run the cluster, an agreed *policy* takes the place of that key (sites.py).
 
-Genesis is epoch record 0. The admin and all members sign it when the cluster is created, and it
-never changes (epochs.md, Bootstrapping).
+The *genesis* is the record of epoch 0. The admin and all members sign it when the cluster is
+created, and it never changes (epochs.md, Bootstrapping).
 """
 
 from __future__ import annotations
@@ -49,15 +50,21 @@ Name = Annotated[str, Meta(min_length=1, max_length=63, pattern=r"^[a-z0-9]([a-z
 ClientName = Annotated[str, Meta(max_length=127, pattern=r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$")]
 """A client's name. In a cluster of sites, it has the form NAME.SITE."""
 EncodedSettings = Annotated[bytes, Meta(max_length=4096)]
-"""Settings travel as bytes, so that code that lacks some of them computes the same hashes."""
+"""Settings are passed around in encoded form.
+
+An older release thus computes the same hashes even if it does not know all the settings.
+"""
 
 MACHINE_NAME: Final = r"^([A-Za-z][A-Za-z0-9_]*[.])*[A-Za-z][A-Za-z0-9_]*:[A-Za-z][A-Za-z0-9_]*$"
 """MODULE:CLASS. No part starts with an underscore, since importing a `__main__` runs a program."""
 CLUSTER_ID_BYTES: Final = 16
 ADDED_IN: Final[dict[str, int]] = {"append_only": 1, "keep_all": 1, "log_retention_bytes": 1}
-"""The settings that a record may leave out, each with its first cluster version."""
+"""The optional settings, each with the cluster version that introduced it."""
 NO_ADMIN: Final = digest("no-admin")
-"""The admin key of a cluster of sites. It is a hash, so nobody has its private key."""
+"""The placeholder for the admin key in a cluster of sites.
+
+The value is a hash, so nobody has a matching private key.
+"""
 OTHER_FORMAT: Final = (
     "another version of DWCP wrote this data, and this version cannot read it: use that version. "
     "The changelog shows how to copy the keys to a new cluster with `dwcp migrate`"
@@ -67,9 +74,9 @@ OTHER_FORMAT: Final = (
 class Member(Struct, frozen=True, array_like=True):
     """A replica: its name (never reused), keys and addresses.
 
-    `identity` is the public key of its signatures. `certificate` is the SHA-256 of its TLS
-    certificate (DER). `peer` is the "host:port" for other members, and `client` is the base URL of
-    the client API.
+    `identity` is the public key that verifies the replica's signatures. `certificate` is the
+    SHA-256 of its TLS certificate (DER). `peer` is the "host:port" for other members, and `client`
+    is the base URL of the client API.
     """
 
     name: Name
@@ -82,7 +89,8 @@ class Member(Struct, frozen=True, array_like=True):
 class ClientIdentity(Struct, frozen=True, array_like=True):
     """A client: its name, the key that signs its requests, and its rights.
 
-    With sites, the policy limits these rights further: `dwcp.wire.sites.rights_in` has the result.
+    With sites, the policy limits these rights further. `dwcp.wire.sites.rights_in` computes the
+    effective rights.
     """
 
     name: ClientName
@@ -98,12 +106,14 @@ def protocol_of(mode: str) -> Protocol:
 class ModePolicy(Struct, frozen=True, array_like=True):
     """How the members choose the cluster's mode. Every member must use the same values.
 
-    - `first` is the initial mode. With `detect` off, it stays until the admin orders another.
-    - Datacenter needs a round trip below `rtt_low_us` and at least `rate_bps`. Internet follows
-      from a round trip above `rtt_high_us` or a rate below `rate_bps`. Everything else is Hybrid.
-    - A value must pass its threshold by `hysteresis_permille` thousandths, for `dwell_ms`. The last
-      switch must be `cooldown_ms` ago.
-    - Links are measured every `measure_ms`, and short ones with a probe of `probe_bytes`.
+    - `first` is the initial mode. If `detect` is false, only the admin can change the mode.
+    - The mode is `Datacenter` if the round trip is below `rtt_low_us` and the bandwidth is at least
+      `rate_bps`. It is `Internet` if the round trip is above `rtt_high_us` or the bandwidth is
+      below `rate_bps`. Otherwise it is `Hybrid`.
+    - To cause a switch, a measurement must stay beyond its threshold for `dwell_ms`, by a margin of
+      `hysteresis_permille` thousandths. Switches are at least `cooldown_ms` apart.
+    - Links are measured every `measure_ms`. On links with a short round trip, the bandwidth is
+      measured by sending `probe_bytes`.
     """
 
     detect: bool = False
@@ -119,7 +129,7 @@ class ModePolicy(Struct, frozen=True, array_like=True):
 
     @property
     def fixed(self) -> Mode | None:
-        """The mode that the spec names, or None if the network decides."""
+        """The mode that the user has chosen, or None if the mode is detected automatically."""
         return None if self.detect else self.first
 
     @property
@@ -129,14 +139,14 @@ class ModePolicy(Struct, frozen=True, array_like=True):
 
 
 class MachineSetting(Struct, frozen=True, array_like=True):
-    """A user's machine: a subclass of `dwcp.machine.Machine`, and the version to execute."""
+    """A user's state machine: a subclass of `dwcp.machine.Machine`, and the version to execute."""
 
     name: Annotated[str, Meta(max_length=253, pattern=MACHINE_NAME)]
     version: Annotated[int, Meta(ge=1)]
 
 
 def machine_change_problem(old: MachineSetting | None, new: MachineSetting | None) -> str | None:
-    """Why `new` cannot continue with the data of `old`, or None if it can."""
+    """Return why the machine `new` cannot take over the data of `old`, or None if it can."""
     if old is None or (new and new.name == old.name and new.version >= old.version):
         return None
     return (
@@ -151,13 +161,14 @@ class Settings(Struct, frozen=True):
     - `checkpoint_interval` is a number of log entries.
     - `modes` says how links are measured and how the mode is chosen.
     - `quota_bytes` limits the size of the store.
-    - `keep_ms` and `keep_revisions` schedule compactions: the store compacts history that is older
-      than this much agreed time, or this many revisions. 0 turns that schedule off.
+    - `keep_ms` and `keep_revisions` say how much history to keep, by age or by number of revisions.
+      Older history is compacted. A value of 0 turns that limit off.
     - `keep_all` keeps the history until a client compacts it.
-    - `machine` executes the commands in this epoch's entries.
+    - `machine` is the user's state machine, which executes the commands in this epoch's entries.
     - `append_only` has the prefixes whose keys can be created, but not changed or deleted.
-    - `log_retention_bytes` is recorded so that a restore can bring it back. Members take it from
-      their command line, because each site chooses its own. With sites, it is 0.
+    - `log_retention_bytes` is stored here only so that it survives a restore from a backup. Members
+      use the value from their command line, because each site chooses its own value. In a cluster
+      of sites, this field is 0.
     """
 
     checkpoint_interval: Annotated[int, Meta(ge=1, le=1000)] = 100
@@ -173,14 +184,18 @@ class Settings(Struct, frozen=True):
 
     @property
     def has_retention(self) -> bool:
-        """True if the user has chosen which history to keep. Otherwise the free space decides."""
+        """True if the user has chosen which history to keep.
+
+        Otherwise the amount of history depends on the free space.
+        """
         return self.keep_all or self.keep_ms > 0 or self.keep_revisions > 0
 
     def encoded(self, version: int = CLUSTER_VERSION) -> bytes:
-        """The only valid encoding in this cluster version: a map, sorted by name.
+        """Encode the settings as a map, sorted by name. No other encoding is valid in `version`.
 
-        A setting from ADDED_IN is left out before its version, and while it has its default. That
-        default must therefore mean the behavior without the setting, and can never change.
+        A setting in ADDED_IN is omitted if it is newer than `version`. It is also omitted if it has
+        its default value. Such a default can therefore never change, and it must match how the
+        cluster behaved before the setting existed.
         """
         values = msgspec.structs.asdict(self)
         for name, added in ADDED_IN.items():
@@ -195,11 +210,11 @@ decode_settings: Callable[[bytes], Settings] = lru_cache(maxsize=64)(decoder_of(
 
 
 def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
-    """Why these bytes are not settings of this cluster version, or None if they are.
+    """Return why `data` does not hold valid settings for this cluster version, or None.
 
-    Older and newer code agree on every version that both support, because both refuse unknown
-    settings. A version above CLUSTER_VERSION may have unknown settings. Only clients get that far,
-    because a member stops at a version that it does not support.
+    Unknown settings are refused, so all releases that support a version agree on what is valid. The
+    exception is a version above CLUSTER_VERSION, in which unknown settings are expected. Only
+    clients encounter this case, because a member stops when it reaches an unsupported version.
     """
     with suppress(msgspec.DecodeError):
         if decode_settings(data).encoded(version) == data or version > CLUSTER_VERSION:
@@ -208,13 +223,16 @@ def settings_problem(data: bytes, version: int = CLUSTER_VERSION) -> str | None:
 
 
 def settings_change_problem(record: EpochRecord, data: bytes) -> str | None:
-    """Why these settings cannot follow those of the record, or None if they can."""
+    """Return why the settings in `data` cannot replace the record's settings, or None."""
     problem = settings_problem(data, record.version)
     return problem or machine_change_problem(record.settings.machine, decode_settings(data).machine)
 
 
 class AdminChange(Struct, frozen=True, array_like=True):
-    """The admin key is `key` from `epoch` on. `sig` is by the old key, `proof` by the new."""
+    """Makes `key` the admin key, starting with `epoch`.
+
+    `sig` is the old key's signature, and `proof` is the new key's signature.
+    """
 
     epoch: Count
     key: PublicKey
@@ -227,7 +245,10 @@ class AdminChange(Struct, frozen=True, array_like=True):
         return Scope(genesis, ZERO_HASH).signing_bytes("admin-change", payload)
 
     def is_signed(self, genesis: bytes, previous_key: bytes, verifier: Verifier) -> bool:
-        """True if both keys have signed, or the previous one has handed over to a policy."""
+        """True if the old and the new key have signed.
+
+        A change to NO_ADMIN needs only the old key.
+        """
         signed = self.signing_bytes(genesis)
         # Without the proof, a mistyped key would lock everybody out forever.
         is_held = self.key == NO_ADMIN or verifier.verify(self.key, signed, self.proof)
@@ -237,21 +258,23 @@ class AdminChange(Struct, frozen=True, array_like=True):
 class EpochRecord(Struct, frozen=True, array_like=True):
     """The record of one epoch. A member's number is its position in `members`.
 
-    - `start_index`, `start_hash` and `start_term` name the entry after which the epoch's log
-      begins. In genesis they are 0, the result of `start_hash`, and 0.
-    - `leader` leads term 1.
-    - `previous` is the hash of the record before. It is zero in genesis, or names the Origin if the
-      cluster was created from a backup.
-    - `seals` is the digest of the SEAL messages with which the members ended the previous epoch. It
-      is zero in genesis.
-    - `barred` are members that were proven to have lied as leaders, and the other members of their
-      sites. They never lead in this epoch.
-    - `configuration` is a digest of all changes of members, clients, settings, version and admin
-      key since genesis, where it is zero. It shows that a chain with gaps lacks none of them.
+    - `start_index`, `start_hash` and `start_term` identify the last log entry before the epoch. In
+      the genesis, the index and the term are 0, and the hash is derived from the cluster id.
+    - `leader` is the number of the member that leads the first term.
+    - `previous` is the hash of the previous record. In the genesis it is normally zero. If the
+      cluster was restored from a backup, the genesis has the hash of the `Origin` here.
+    - `seals` is a digest of the SEAL messages, in which the members reported their logs at the end
+      of the previous epoch. It is zero in the genesis.
+    - `barred` lists the members that may not lead in this epoch. A leader that is proven to have
+      lied is barred, together with all other members of its site.
+    - `configuration` is a running digest of every change to the members, clients, settings, version
+      or admin key. It is zero in the genesis. A verifier may skip records, and this digest proves
+      that the skipped records made no such change.
     - `admin_change` is the change that made `admin` the admin key, or None for the first key.
-    - `version` is the cluster version. Later versions add settings, never fields: older code would
-      refuse the record.
-    - `encoded_sites` has the policy and the sites' lists, if the cluster has sites.
+    - `version` is the cluster version. Later versions may add settings. They must not add fields to
+      this struct, because older code would refuse the record.
+    - `encoded_sites` has the policy, and each site's members and clients. It is empty if the
+      cluster has no sites.
     """
 
     cluster_id: Annotated[bytes, Meta(min_length=CLUSTER_ID_BYTES, max_length=CLUSTER_ID_BYTES)]
@@ -278,7 +301,10 @@ class EpochRecord(Struct, frozen=True, array_like=True):
 
     @property
     def settings(self) -> Settings:
-        """The settings of a verified record, as far as this code knows them."""
+        """The settings of a verified record.
+
+        Settings that this release does not know are skipped.
+        """
         return decode_settings(self.encoded_settings)
 
     @property
@@ -288,7 +314,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
 
     @property
     def admin_epoch(self) -> int:
-        """The first epoch of the admin key."""
+        """The epoch in which the current admin key took effect."""
         return 0 if self.admin_change is None else self.admin_change.epoch
 
     def hash(self) -> bytes:
@@ -296,7 +322,7 @@ class EpochRecord(Struct, frozen=True, array_like=True):
         return digest("epoch-record", msgspec.msgpack.encode(self))
 
     def primary(self, view: int) -> int:
-        """The leader of `view`, or in Raft the owner of the term. Views and terms start at 1."""
+        """The member that may lead this PBFT view or Raft term. Views and terms start at 1."""
         assert view >= 1, f"views start at 1, got {view}"
         n = len(self.members)
         if not self.barred:
@@ -325,21 +351,22 @@ class EpochRecord(Struct, frozen=True, array_like=True):
 
 
 class Origin(Struct, frozen=True, array_like=True):
-    """The cluster from which this one was restored, and the log entry of the restored state.
+    """Describes the backup from which this cluster was restored.
 
-    - `genesis` and `record` are the hashes of that cluster's genesis and of its newest known
-      record, the one of `epoch`.
-    - `entry` is the hash of the log entry at `index`.
+    - `genesis` is the hash of the old cluster's genesis.
+    - `record` is the hash of the old cluster's newest known record, which belongs to `epoch`.
+    - `index` and `entry` are the index and the hash of the last restored log entry.
     - `state` is the digest of the initial state. In this digest, the new cluster's own genesis hash
       is replaced by zeros.
     - `revision` is the new cluster's first revision. All earlier ones are compacted.
-    - `data_bytes` is how much of the quota the initial state uses. `size_bytes` includes its old
-      history, which the members still have to delete. `documents_bytes` is the documents' size.
-    - `loss` says which data may be lost, as confirmed by the admin after a loss of the quorum.
-      Otherwise it is empty.
+    - `data_bytes` is how much of the quota the initial state uses. `size_bytes` also includes the
+      old history, which the members still have to delete. `documents_bytes` is the documents' size.
+    - `loss` is normally empty. If the old cluster lost its quorum, this text describes the possible
+      data loss that the admin has accepted.
     - `machine` is the user's state machine that executed the last command, if there was one.
     - `append_only` has the prefixes that were append-only at `index`.
-    - `commands_skipped_from` is the first entry whose commands to the machine were left out.
+    - `commands_skipped_from` is set if the restore skipped commands for the state machine. It is
+      the index of the first affected entry.
     """
 
     genesis: Hash
@@ -365,8 +392,8 @@ class Origin(Struct, frozen=True, array_like=True):
 class SignedGenesis(Struct, frozen=True, array_like=True):
     """The genesis with the signatures of the admin and the members.
 
-    `member_sigs` are in the order of the members, with b"" for those still missing. `origin` is
-    None if the cluster started empty.
+    `member_sigs` are in the order of the members. A missing signature is `b""`. `origin` is None if
+    the cluster started empty.
     """
 
     record: EpochRecord
@@ -379,8 +406,8 @@ class Identity(Struct, frozen=True):
     """What a new replica reports about itself before it joins a cluster (JSON, bytes in base64).
 
     `proof` is the replica's signature over name and keys. `mac` is an HMAC-SHA256 over the same
-    bytes. Its key is the one-time token that the replica got from its creator.
-    `cluster_version` is the highest one that it supports.
+    bytes. The HMAC key is the one-time token that the replica got from its creator.
+    `cluster_version` is the highest version that the replica supports.
     """
 
     name: str
@@ -405,14 +432,14 @@ def start_hash(cluster_id: bytes, state_format: int = STATE_FORMAT) -> bytes:
 
 
 class OtherFormatError(msgspec.DecodeError):
-    """The bytes are the genesis of another state format."""
+    """The genesis was written by a release that uses a different state format."""
 
 
 _decode_genesis: Callable[[bytes], SignedGenesis] = canonical_decoder_of(SignedGenesis)
 
 
 def has_other_format(genesis: bytes) -> bool:
-    """True for a stored genesis of another state format, whatever its fields are."""
+    """True if a stored genesis uses a different state format. This works without decoding it."""
     # In every format, the cluster id is the first binary value of 16 bytes.
     _, _, after_marker = genesis.partition(b"\xc4\x10")
     cluster_id = after_marker[:CLUSTER_ID_BYTES]
@@ -421,14 +448,14 @@ def has_other_format(genesis: bytes) -> bool:
 
 
 def decode_genesis(data: bytes) -> SignedGenesis:
-    """Decode a stored genesis, unverified. Raises OtherFormatError, msgspec.DecodeError."""
+    """Decode a stored genesis without verifying it. Raises OtherFormatError or DecodeError."""
     if has_other_format(data):
         raise OtherFormatError(OTHER_FORMAT)
     return _decode_genesis(data)
 
 
 def version_problem(version: int, supported: int = CLUSTER_VERSION) -> str | None:
-    """Why this code cannot execute the log of this cluster version, or None if it can."""
+    """Return why this release cannot run the given cluster version, or None if it can."""
     if version <= supported:
         return None
     return (
@@ -443,7 +470,7 @@ def genesis_signing_bytes(record: EpochRecord) -> bytes:
 
 
 def scope_of(genesis: EpochRecord, record: EpochRecord) -> Scope:
-    """The scope of signatures made under `record`, in the cluster of this `genesis`."""
+    """The scope that ties a signature to the cluster of `genesis` and to the epoch of `record`."""
     return Scope(genesis.hash(), record.hash())
 
 
@@ -459,12 +486,12 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return "a genesis record must have epoch 0 and start at index 0"
     if record.seals != ZERO_HASH or record.barred or record.admin_change is not None:
         return "a genesis record must not refer to SEALs, bar members or change the admin key"
-    # The origin is not signed by itself. Only this hash keeps it from being replaced.
+    # The origin has no signature of its own. Only this hash protects it from being replaced.
     if record.previous != (ZERO_HASH if signed.origin is None else signed.origin.hash()):
         return "a genesis record must not follow another record, except its own origin"
     if record.start_hash != start_hash(record.cluster_id):
         return "the genesis record's start hash does not match its cluster id"
-    # With one key for two members, its holder would have two votes in every quorum.
+    # If two members shared a key, the holder of that key would have two votes.
     names = {member.name for member in record.members}
     identities = {member.identity for member in record.members}
     if len(names) != n or len(identities) != n:
@@ -474,7 +501,8 @@ def check_genesis(signed: SignedGenesis, verifier: Verifier) -> str | None:
         return f"a genesis record with {n} members {problem}"
     if record.leader >= n:
         return f"the genesis record's leader is member {record.leader} of {n}"
-    # Sites sign through their members, each of which accepts a genesis only from its own site.
+    # A cluster of sites has no admin signature. A member accepts a genesis only from its own site,
+    # so the member's signature shows that the site agrees.
     if record.admin != NO_ADMIN and not verifier.verify(record.admin, message, signed.admin_sig):
         return "the admin's signature on the genesis record does not verify"
     if len(signed.member_sigs) != n:

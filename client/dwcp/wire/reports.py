@@ -1,13 +1,14 @@
-"""The operations with which members report through the log, and requests for another leader.
+"""The reports that members write to the log, and the request to change the leader.
 
 Members report facts that only they can observe, such as their network, their disk or the expiry of
 a lease. Every replica sees the same reports at the same point of the log, and draws the same
 conclusions.
 
-A member sends each report alone in an *envelope*, a request that it signs with its identity key.
-The envelope is ordered like a client's, so a leader cannot ignore it for long.
+A member sends each report in a separate signed request, called an *envelope*. The envelope is
+treated like a client's request, so a leader cannot ignore it for long.
 
-Clients send no reports. They are in this package because an envelope can contain any `Operation`.
+Clients never send reports. The reports are still defined in the client package, because they are
+part of the `Operation` type that envelopes contain.
 """
 
 from __future__ import annotations
@@ -27,20 +28,22 @@ Renewals = Annotated[tuple[Renewal, ...], Meta(max_length=RENEWALS_PER_VOTE)]
 
 
 Step = tuple[Count, Count, Count]
-"""A part of an entry's execution: (log index, place in the entry, operation).
+"""One step in the execution of a log entry: (log index, place, operation).
 
-Envelopes and housekeeping tasks each have a place. Operations count from 1, and 0 means the whole
-envelope or task.
+The *place* identifies an envelope or a housekeeping task within the entry. Operations are numbered
+from 1. Operation 0 stands for the whole envelope or task.
 """
 
 
 class NetworkReport(Struct, frozen=True, array_like=True, tag="network_report"):
-    """The network between a member and the nearest members that make up a quorum with it.
+    """A member's measurements of the network.
 
-    None means unknown, and the report then does not count for this value. `stamp_ms` is the
-    member's estimate of the agreed time, and must be higher than in its last report. Round trip and
-    jitter are in microseconds, `loss_ppm` counts retransmitted segments per million, and `rate_bps`
-    is in bits per second.
+    They cover the links to the nearest peers with which the member can form a quorum.
+
+    A measurement that is None is unknown, and is ignored. `stamp_ms` is the member's estimate of
+    the cluster's time, and must be higher than in its last report. Round trip and jitter are in
+    microseconds, `loss_ppm` counts retransmitted segments per million, and `rate_bps` is in bits
+    per second.
     """
 
     stamp_ms: Count
@@ -51,32 +54,32 @@ class NetworkReport(Struct, frozen=True, array_like=True, tag="network_report"):
 
 
 class NetworkReported(Struct, frozen=True, array_like=True, tag="network_report"):
-    """The report was accepted. It counts until the member's next report, or until it is too old."""
+    """The report was accepted. It stays valid until it expires or the member sends a new report."""
 
 
 class HandOverRequest(Struct, frozen=True, array_like=True, tag="hand_over"):
-    """Ask the leader to hand over to the member with this key. Requires admin rights."""
+    """Ask the leader to hand over to `member`, given by its public key. Requires admin rights."""
 
     member: PublicKey
 
 
 class HandOverResponse(Struct, frozen=True, array_like=True, tag="hand_over"):
-    """The request was accepted. The leader hands over only if the member can lead at once."""
+    """The request was accepted. The leader hands over only if the member is ready to lead."""
 
 
 class LeaseVote(Struct, frozen=True, array_like=True, tag="lease_vote"):
-    """A member says which leases have expired by its clock.
+    """A member says which leases have expired according to its own clock.
 
-    Each grant and each renewal gets a number that is never used again. A vote names renewals, so a
-    later renewal voids it.
+    Each grant and each renewal gets a number that is never used again. A vote refers to that
+    number. If the lease is renewed again, the vote therefore no longer applies.
 
     - `sequence` must be higher than in the member's last vote.
-    - `first` is the sequence number of the member's first vote since it restarted its lease timers,
-      as it does after an outage. Its earlier votes no longer count.
+    - `first` is the sequence number of the member's first vote since it restarted its lease timers.
+      Earlier votes no longer count. The timers restart after an outage, for example.
     - `running_ms` is the time since that restart.
-    - `expired`: the renewals after which the whole time to live has passed.
-    - `halfway`: those after which half of it has passed. They only limit the remaining time that
-      is reported to clients.
+    - `expired` lists the renewals whose time to live has run out.
+    - `halfway` lists the renewals whose time to live is half over. These are used only to estimate
+      the remaining time that clients see.
     """
 
     sequence: Count
@@ -91,10 +94,11 @@ class LeaseVoted(Struct, frozen=True, array_like=True, tag="lease_vote"):
 
 
 class FailureReport(Struct, frozen=True, array_like=True, tag="failure_report"):
-    """The oldest steps that raised an exception on this member and that no quorum has confirmed.
+    """Reports steps that raised an exception on this member.
 
-    It replaces the member's earlier report, which must have a lower `sequence`. See
-    docs/design/storage.md, "When an operation fails unexpectedly".
+    The report lists the oldest failures that a quorum has not confirmed yet. It replaces the
+    member's earlier report, which must have a lower `sequence`. See docs/design/storage.md, "When
+    an operation fails unexpectedly".
     """
 
     sequence: Count
@@ -106,12 +110,12 @@ class FailureReported(Struct, frozen=True, array_like=True, tag="failure_reporte
 
 
 class DiskReport(Struct, frozen=True, array_like=True, tag="disk_report"):
-    """What a member says about its disk. It replaces a report with a lower `sequence`.
+    """The state of a member's disk. This replaces any report with a lower `sequence`.
 
     - `is_low`: the member is too low on space to take more data.
-    - `wants_turn`: it waits for its turn to defragment, or is using it.
-    - `defragmented`: the number of the last DefragmentRequest that it has dealt with.
-    - `file_bytes`: the size of its state's file.
+    - `wants_turn`: the member is waiting for its turn to defragment, or is defragmenting now.
+    - `defragmented`: the number of the last DefragmentRequest that the member has handled.
+    - `file_bytes`: the size of the member's database file.
     """
 
     sequence: Count

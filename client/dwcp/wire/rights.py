@@ -1,7 +1,7 @@
 """The rights of a client: which key prefixes it may read and write, and its special roles.
 
-Users set them in the cluster's manifest. The members keep them beside the client's public key, and
-check them for every operation.
+Users set the rights in the cluster's manifest. The members store the rights with the client's
+identity, and check them for every operation.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from msgspec import Meta, Struct
 from dwcp.wire.constants import CLIENT_PREFIXES_MAX
 
 MACHINE_KEY: Final = b"machine/"
-"""A client that may write this key may send commands to a user's state machine."""
+"""To send commands to a user-defined state machine, a client needs write access to this key."""
 
 Prefixes = Annotated[tuple[str, ...], Meta(max_length=CLIENT_PREFIXES_MAX)]
 
 
 class ClientRights(Struct, frozen=True, array_like=True):
-    """What a client may do. By default, nothing.
+    """A client's permissions. By default, a client may do nothing.
 
     Attributes:
         read: The prefixes of the keys that it may read. `""` means all keys.
@@ -40,7 +40,7 @@ ALL_RIGHTS: Final = ClientRights(read=("",), write=("",), admin=True, audit=True
 
 
 def are_within(prefixes: Prefixes, allowed: Prefixes) -> bool:
-    """True if each of these prefixes begins with an allowed one."""
+    """True if every prefix in `prefixes` starts with a prefix in `allowed`."""
     return all(prefix.startswith(allowed) for prefix in prefixes)
 
 
@@ -54,7 +54,7 @@ def exceeds(rights: ClientRights, limit: ClientRights) -> bool:
 
 
 def intersection(first: Prefixes, second: Prefixes) -> Prefixes:
-    """The prefixes of the keys that both lists cover, sorted."""
+    """Return sorted prefixes that match a key only if both `first` and `second` match it."""
     shared = {prefix for prefix in first if prefix.startswith(second)}
     shared |= {prefix for prefix in second if prefix.startswith(first)}
     return tuple(sorted(shared))

@@ -1,8 +1,8 @@
 """Lets a replica sign many replies at once, because signing each of them is expensive.
 
 A replica signs the list of the replies' digests. Each reply includes that list. A client can
-therefore verify one reply, or use it as evidence, without the others. Clients ask for this form
-with `ClaimSession`.
+therefore verify one reply, or use it as evidence, without seeing the other replies. Clients ask for
+this form with `ClaimSession`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ SALT_BYTES: Final = 16
 
 
 class SharedReply(Reply, frozen=True, array_like=True, tag="shared-reply"):
-    """A reply whose signature covers `digests`, one of which is its own.
+    """A reply whose signature covers the list `digests`. The list includes this reply's digest.
 
-    That digest includes a random `salt`. Otherwise other clients, who see the digest, could confirm
-    a guess of the request and its results.
+    Other clients see the list too, so each digest includes a random `salt`. Without the salt,
+    another client could guess the request and its results, and check the guess against the digest.
     """
 
     salt: Annotated[bytes, Meta(min_length=SALT_BYTES, max_length=SALT_BYTES)]
@@ -31,7 +31,7 @@ class SharedReply(Reply, frozen=True, array_like=True, tag="shared-reply"):
 
 
 class SharedReplies(Struct, frozen=True, array_like=True, tag="shared-replies"):
-    """One frame with all replies for a session that have the same signature."""
+    """Several replies that share a signature and go to the same session, sent in one frame."""
 
     replies: Annotated[tuple[SharedReply, ...], Meta(min_length=1, max_length=SHARED_REPLIES_MAX)]
 
@@ -39,7 +39,10 @@ class SharedReplies(Struct, frozen=True, array_like=True, tag="shared-replies"):
 def sign_together(
     scope: Scope, signer: Signer, replies: Sequence[Reply], salts: Sequence[bytes]
 ) -> list[SharedReply]:
-    """Sign up to SHARED_REPLIES_MAX replies at once. Each has a salt of SALT_BYTES random bytes."""
+    """Sign up to SHARED_REPLIES_MAX replies at once.
+
+    `salts` must have SALT_BYTES random bytes for each reply.
+    """
     salted = list(zip(replies, salts, strict=True))
     digests = tuple([_digest(scope, reply, salt) for reply, salt in salted])
     sig = signer.sign(_signing_bytes(scope, digests))

@@ -5,7 +5,7 @@ genesis, and the hash of the epoch record. A signature is therefore valid only f
 message in one cluster and one epoch.
 
 The *genesis* is the record that founded the cluster. An *epoch* is a part of the log with fixed
-members, which its record lists.
+members. The *epoch record* lists those members.
 """
 
 from __future__ import annotations
@@ -28,15 +28,16 @@ Signature = Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATU
 PublicKey = Annotated[bytes, Meta(min_length=PUBLIC_KEY_BYTES, max_length=PUBLIC_KEY_BYTES)]
 """An Ed25519 public key: 32 bytes (RFC 8032)."""
 Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
-"""A number that is never negative and fits 63 bits: index, view, session, milliseconds."""
+"""A non-negative number that fits into 63 bits, such as a log index or a time in milliseconds."""
 
 _PREFIX: Final = b"DWCP\x01"
 
 
 def digest(kind: str, *parts: bytes) -> bytes:
-    """SHA-256 over a kind and several parts.
+    """Return the SHA-256 of `kind` and `parts`. `kind` is a label for the type of data.
 
-    Each part is preceded by its length, so that different parts never produce the same input.
+    Each part is preceded by its length, so that `(b"ab", b"c")` and `(b"a", b"bc")` get different
+    digests.
     """
     hashed = hashlib.sha256(_digest_prefix(kind))
     for part in parts:
@@ -88,7 +89,7 @@ class Signer(Protocol):
 
 
 class Verifier(Protocol):
-    """Checks signatures. It has no side effects that the engine could notice."""
+    """Checks signatures. A verifier may cache results, but must have no other visible effects."""
 
     def verify(self, public_key: bytes, message: bytes, signature: bytes) -> bool:
         """True if `signature` over `message` was made with the private key of `public_key`."""

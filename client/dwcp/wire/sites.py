@@ -1,9 +1,9 @@
-"""A cluster of several sites: its policy, and what each site signs (docs/design/sites.md).
+"""The data that sites agree on and sign to run a cluster together (docs/design/sites.md).
 
 A *site* is one of several organizations that run a cluster together, without a common
-administrator. Their *policy* names the sites, the quotas and the settings. Changing it needs the
-approval of sites that together run a quorum of the members. Each site signs a list of its own
-members and clients.
+administrator. Their *policy* names the sites, the quotas and the settings. A change to the policy
+needs the sites' approval. The approving sites must together run a quorum of the members. Each site
+signs a list of its own members and clients.
 
 The policy and the lists are stored in each *epoch record*, the cluster's configuration for one part
 of the log. The first such record is the *genesis*.
@@ -66,7 +66,7 @@ NAMESPACE: Final = "sites"
 
 
 class Site(Struct, frozen=True, omit_defaults=True):
-    """A site's line in the policy. `address` is the "host:port" at which others first find it."""
+    """A site's entry in the policy. Other sites make first contact at `address` ("host:port")."""
 
     name: Name
     key: PublicKey
@@ -75,7 +75,7 @@ class Site(Struct, frozen=True, omit_defaults=True):
 
 
 class Prefix(Struct, frozen=True, omit_defaults=True):
-    """The keys with a prefix: how large they may be together, and which sites may write them."""
+    """A prefix of the store's keys, with its quota and the sites that may write under it."""
 
     prefix: str
     quota_bytes: Count
@@ -83,13 +83,13 @@ class Prefix(Struct, frozen=True, omit_defaults=True):
 
 
 class Policy(Struct, frozen=True, omit_defaults=True):
-    """What the sites agree on. Defaults are not encoded, so they must never change.
+    """The rules that the sites agree on. Defaults are not encoded, so they must never change.
 
     - `allow_veto`: accept that one site has enough members to stop the cluster.
     - `allow_dominant_site`: accept that one site has enough members to forge answers.
     - `encoded_settings`: the cluster's settings, except for the quota.
     - `founder`: the site that ran the cluster alone before the others joined, if there is one.
-    - `origin`: the hash of the Origin, if the sites create the cluster from a backup.
+    - `origin`: if the cluster is restored from a backup, the hash that identifies the backup.
     """
 
     version: Annotated[int, Meta(ge=1, le=2**31)]
@@ -97,8 +97,8 @@ class Policy(Struct, frozen=True, omit_defaults=True):
     prefixes: Annotated[tuple[Prefix, ...], Meta(max_length=PREFIXES_MAX)]
     allow_veto: bool = False
     allow_dominant_site: bool = False
-    # The factory makes msgspec always encode this field. It would omit a plain default only for the
-    # identical object, and not for equal bytes. One policy could then have two hashes.
+    # With a factory, msgspec always encodes this field. With a plain default, msgspec would omit
+    # the field if `value is default`. Two equal policies could then have different hashes.
     encoded_settings: EncodedSettings = field(default_factory=DEFAULTS.encoded)
     founder: Name | None = None
     origin: Hash | None = None
@@ -128,16 +128,17 @@ class Policy(Struct, frozen=True, omit_defaults=True):
 
     @property
     def settings(self) -> Settings:
-        """The settings under a checked policy. The quota follows from the prefixes."""
+        """The settings, with the quota computed from the prefixes. The policy must be valid."""
         settings = decode_settings(self.encoded_settings)
         return msgspec.structs.replace(settings, quota_bytes=self.quota_bytes)
 
 
 class SiteStatement(Struct, frozen=True, kw_only=True):
-    """Something that a site signs about the policy with the hash `policy`.
+    """The base class of a site's signed statements. `policy` is the hash of a policy.
 
-    It is valid until the cluster's time reaches `expires_ms`. It is not tied to an epoch, because a
-    site could then cancel its own eviction by starting a new epoch.
+    A statement is valid until the cluster's time reaches `expires_ms`. It is deliberately not tied
+    to an epoch. Otherwise a site could start a new epoch to invalidate the approvals for its own
+    eviction.
     """
 
     site: Name
@@ -151,22 +152,25 @@ class SiteStatement(Struct, frozen=True, kw_only=True):
         return Scope(genesis, ZERO_HASH).signing_bytes("site-statement", unsigned)
 
     def signed(self, genesis: bytes, signer: Signer) -> Self:
-        """A copy with the signature of this key."""
+        """Return a copy that is signed by `signer`."""
         return msgspec.structs.replace(self, sig=signer.sign(self.signing_bytes(genesis)))
 
     def is_signed(self, genesis: bytes, key: bytes, verifier: Verifier) -> bool:
-        """True if this key has signed it."""
+        """True if the statement's signature matches the public key `key`."""
         return verifier.verify(key, self.signing_bytes(genesis), self.sig)
 
 
 class Approval(SiteStatement, frozen=True, kw_only=True, tag="approval"):
-    """A site wants `policy` to replace the one with the hash `current`, which is zero at first."""
+    """A site's vote to replace the policy `current` with `policy`.
+
+    Both fields are hashes. `current` is zero if there is no policy yet.
+    """
 
     current: Hash
 
 
 class SiteMember(Struct, frozen=True, array_like=True):
-    """A member, with its own signature over its name and keys. The name includes its site."""
+    """A member and its signature over its own name and keys. The name includes the site's name."""
 
     member: Member
     proof: Signature
@@ -180,7 +184,7 @@ class SiteMember(Struct, frozen=True, array_like=True):
 
 
 class SiteClient(Struct, frozen=True, array_like=True):
-    """A client, its signature over `client_claim`, and the rights that its site gives it."""
+    """A client, with the rights granted by its site. `proof` is its signature on `client_claim`."""
 
     name: Name
     key: PublicKey
@@ -189,7 +193,10 @@ class SiteClient(Struct, frozen=True, array_like=True):
 
 
 class SiteList(SiteStatement, frozen=True, kw_only=True, tag="site-list"):
-    """A site's members and clients. With `is_learning`, its new members may only fetch data."""
+    """A site's members and clients.
+
+    If `is_learning` is true, new members copy data but do not vote yet.
+    """
 
     members: Annotated[tuple[SiteMember, ...], Meta(max_length=SITES_MAX)]
     clients: Annotated[tuple[SiteClient, ...], Meta(max_length=SITE_CLIENTS_MAX)]
@@ -197,13 +204,15 @@ class SiteList(SiteStatement, frozen=True, kw_only=True, tag="site-list"):
 
 
 class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
-    """A complete change, which anybody may put together and send to the members.
+    """A request to change the cluster, with all required signatures. Anybody may submit it.
 
-    - To change one site's list, it has the current policy, no approvals, and the new list.
-    - To change the policy, it has the sites' approvals. It also has a list for each site that is
-      new, or whose key or number of members changes. The lists are in the policy's order.
-    - To give an existing cluster its first policy, the admin key signs the founder's approval, and
-      an `admin_change` to NO_ADMIN.
+    - To change one site's list, the order contains the current policy, no approvals, and the new
+      list.
+    - To change the policy, the order contains the sites' approvals. It also contains a list for
+      each site that is new, or whose key or number of members changes. The lists are sorted like
+      the sites in the policy.
+    - To give an existing cluster its first policy, the admin key signs the founder's approval. The
+      admin also gives up control by signing an `admin_change` to NO_ADMIN.
     """
 
     policy: Policy
@@ -213,7 +222,7 @@ class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
 
     @property
     def expires_ms(self) -> int:
-        """The agreed time at which the first of its signatures expires."""
+        """The earliest expiry time among the order's approvals and lists."""
         return min(
             (statement.expires_ms for statement in (*self.approvals, *self.lists)), default=0
         )
@@ -227,9 +236,9 @@ class SitesOrder(Struct, frozen=True, array_like=True, tag="sites-order"):
 class Sites(Struct, frozen=True, omit_defaults=True):
     """The sites in an epoch record: the policy, who approved it, and each site's list.
 
-    Two fields limit how often a site changes its list. `rested_ms` is the time at which its
-    allowance of changes is full again. `changes` counts its changes under this policy. Both have
-    two entries for each site: one for members, and one for clients.
+    Two fields limit how often a site changes its list. `rested_ms` is the time at which the site's
+    rate limit has fully recovered. `changes` is the number of changes that the site has made under
+    this policy. Both have two entries for each site: one for members, and one for clients.
     """
 
     policy: Policy
@@ -243,17 +252,17 @@ class Sites(Struct, frozen=True, omit_defaults=True):
         return next((site_list for site_list in self.lists if site_list.site == site), None)
 
     def owners(self) -> Iterator[tuple[bytes, str]]:
-        """The key of each member and client, with the name of its site."""
+        """Yield the public key of each member and client, with the name of its site."""
         for site_list in self.lists:
             yield from ((listed.member.identity, site_list.site) for listed in site_list.members)
             yield from ((client.key, site_list.site) for client in site_list.clients)
 
     def members(self) -> tuple[Member, ...]:
-        """The members of an epoch record."""
+        """The members of all sites, as an epoch record lists them."""
         return tuple(listed.member for site_list in self.lists for listed in site_list.members)
 
     def record_fields(self) -> dict[str, Any]:
-        """The fields of an epoch record that follow from the sites."""
+        """The fields of an epoch record that are derived from the sites."""
         clients = tuple(
             ClientIdentity(f"{client.name}.{listed.site}", client.key, client.rights)
             for listed in self.lists
@@ -273,22 +282,24 @@ _decode_newer: Callable[[bytes], Sites] = lru_cache(maxsize=64)(decoder_of(Sites
 
 
 def sites_of(record: EpochRecord) -> Sites | None:
-    """The sites of a verified record, or None if the cluster has a single operator."""
-    # Clients keep working under a later cluster version, which may add fields. Members stop.
+    """The sites of a verified record, or None if the cluster has no sites."""
+    # A later cluster version may add fields. Clients skip those fields and keep working. A member
+    # never gets here with such a version, because it stops first.
     decode = _decode if record.version <= CLUSTER_VERSION else _decode_newer
     return decode(record.encoded_sites) if record.has_sites else None
 
 
 def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
-    """What each client may do in this epoch, by its key. Any other key may do nothing.
+    """Map each client's public key to its effective rights. Unlisted clients have no rights.
 
-    A site's client may write only what the policy lets its site write, and never administers.
-    The site alone decides who reads and audits, because its members have all the data anyway.
+    A client can write only where the policy allows its site to write. A site's clients never have
+    admin rights. The policy does not restrict reading and auditing, because each site's members
+    have all the data anyway.
     """
     sites = sites_of(record)
     if sites is None:
         return {client.key: client.rights for client in record.clients}
-    # A record that former members have forged can have a client that no site lists.
+    # Former members could forge a record with a client that belongs to no site.
     rights = {client.key: NO_RIGHTS for client in record.clients}
     for listed in sites.lists:
         writable = sites.policy.writable_by(listed.site)
@@ -299,7 +310,7 @@ def rights_in(record: EpochRecord) -> dict[bytes, ClientRights]:
 
 
 def owner_key(record: EpochRecord, member: bytes) -> bytes:
-    """The key that manages the member with this identity: its site's, or the admin key."""
+    """Return the public key of the site that runs this member. Falls back to the admin key."""
     sites = sites_of(record)
     if sites is None:
         return record.admin
@@ -309,14 +320,15 @@ def owner_key(record: EpochRecord, member: bytes) -> bytes:
 
 
 def client_claim(site: str, name: str) -> bytes:
-    """What a client signs, so that no other site can list its key."""
+    """The bytes that a client signs, so that no other site can claim the client's public key."""
     return unscoped("site-client", f"{name}.{site}".encode())
 
 
 def founding_record(cluster: str, policy: Policy, lists: Sequence[SiteList]) -> EpochRecord:
-    """The genesis that follows from a checked policy, and the sites' lists in its order.
+    """Build the genesis from a valid policy. `lists` must be sorted like the policy's sites.
 
-    It has the oldest possible cluster version, so that sites with different code agree on it.
+    The genesis gets the oldest possible cluster version, so that sites with different releases
+    build the same record.
     """
     fields = Sites(policy, tuple(lists)).record_fields()
     cluster_id = digest("sites", fields["encoded_sites"])[:CLUSTER_ID_BYTES]

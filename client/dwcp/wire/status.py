@@ -1,11 +1,12 @@
 """The JSON documents that a replica serves: its status, and proofs of faults.
 
-The Kubernetes operator and the command line read these structs. Fields have defaults, because a new
-replica knows few of them until it gets the *genesis*, the record that founds its cluster.
+The Kubernetes operator and the command line read these structs. Most fields have defaults, because
+a new replica has little to report until it receives the *genesis*, the record that founds its
+cluster.
 
-An *epoch* is a part of the log with fixed members, and a *view* is one leader's term in it. An
-entry is *final* once it can never be replaced. A *learner* is a replica that copies data but does
-not vote yet.
+An *epoch* is a part of the log with fixed members, and a *view* is one leader's term within an
+epoch. An entry is *final* once it can never be replaced. A *learner* is a replica that copies data
+but does not vote yet.
 """
 
 from __future__ import annotations
@@ -20,8 +21,15 @@ from dwcp.wire.records import Mode, Protocol
 from dwcp.wire.signing import Count
 
 Suspicion = Literal["lied", "unheard", "silent", "mute", "old-epoch", "lagging"]
-"""Why a member is suspected: it is proven to have lied, was never seen, has been silent for
-seconds, reports that it signs nothing, is in an old epoch, or is more than a checkpoint behind."""
+"""Why a member is suspected of being faulty.
+
+- `lied`: there is proof that it has lied.
+- `unheard`: it has never been heard from.
+- `silent`: it has sent nothing for several seconds.
+- `mute`: it reports that it has stopped signing.
+- `old-epoch`: it is still in an old epoch.
+- `lagging`: it is more than one checkpoint behind.
+"""
 LeaderChangeReason = Literal[
     "epoch",
     "protocol",
@@ -40,11 +48,15 @@ LeaderChangeReason = Literal[
 ]
 """Why a member began to follow another leader (docs/reference/switching.md)."""
 LinkState = Literal["up", "late", "down"]
-"""A link is up while it is connected and messages arrive, and down after seconds of silence. In
-between it is late. This keeps members from reporting "up" and "down" at once when a peer stops."""
+"""The state of the link to a peer.
+
+A link is `up` while it is connected and messages arrive. When messages stop, it first becomes
+`late`, and after several seconds `down`. Without the middle state, one member could report a
+stopped peer as `down` while another member still reports it as `up`.
+"""
 Phase = Literal["Waiting", "Running", "Refused", "Removed"]
 CLOCK_SKEW_S: Final = 5
-"""A smaller skew is not reported: a delayed message looks the same, and it does no harm."""
+"""A smaller clock skew is not reported. It is harmless, and looks just like network delay."""
 
 
 class EvidenceSummary(Struct, frozen=True, rename="camel"):
@@ -57,7 +69,11 @@ class EvidenceSummary(Struct, frozen=True, rename="camel"):
 
 
 class EvidenceView(Struct, frozen=True, rename="camel"):
-    """A proof against a member, as MessagePack: a wire Evidence, and the record of its epoch."""
+    """A proof that a member has lied.
+
+    `proof` is an `Evidence` message, and `record` is the configuration of the epoch in which the
+    member lied. Both are encoded as MessagePack.
+    """
 
     member: str
     kind: str
@@ -68,14 +84,15 @@ class EvidenceView(Struct, frozen=True, rename="camel"):
 
 
 class PeerView(Struct, frozen=True, rename="camel"):
-    """Another replica, as this one sees it. Unknown values are null.
+    """This replica's view of a peer. Unknown values are null.
 
-    - `role`: a member of the current epoch, a learner that the admin has named, or a former member
-    - `connected`: our connection to it is open
+    - `role`: a member of the current epoch, a learner added by the admin, or a former member
+    - `connected`: our connection to the peer is open
     - `last_contact_ms`: the time since its last frame
-    - `final_index`, `view`, `epoch`: what it last reported. These are only hints.
+    - `final_index`, `view`, `epoch`: the values that the peer last reported. These are only hints.
     - `rtt_us`, `jitter_us`, `loss`, `rate_bps`: the link's measurements, as in NetworkView
-    - `lag`: how many final entries it is behind this replica, according to its own report
+    - `lag`: the number of final entries by which the peer trails this replica, based on the peer's
+      report
     - `suspicion`: why it is suspected
     """
 
@@ -104,7 +121,7 @@ class NetworkView(Struct, frozen=True, rename="camel"):
 
 
 class LeaderChange(Struct, frozen=True, rename="camel"):
-    """A new term, view or epoch, with the names of the leaders. `at_ms` is Unix time."""
+    """A change of leader. `before` and `after` are member names, and `at_ms` is Unix time."""
 
     before: str
     after: str
@@ -117,12 +134,15 @@ class LeaderChange(Struct, frozen=True, rename="camel"):
 class ModesView(Struct, frozen=True, rename="camel"):
     """The mode that the members decided on, and the measurements behind the decision.
 
-    - `fixed`: the settings name the mode, so the measurements don't change it
+    The *mode* (Datacenter, Hybrid or Internet) determines which consensus protocol runs.
+
+    - `fixed`: the user has chosen the mode, so the measurements don't change it
     - `network`: the median of the members' reports
-    - `reach`: this member's own links to a quorum
-    - `asked`: a mode that fits the network better, while the members wait before they switch to it
+    - `reach`: the measurements of this member's own links to a quorum
+    - `asked`: a mode that fits the network better. The members wait a while before switching.
     - `reports`: the number of members whose reports are stored
-    - `commit_ms`: the median time of recent entries from proposal to final. Only the leader has it.
+    - `commit_ms`: the median time that recent proposals took to become final. Only the leader
+      reports this value.
     """
 
     decided: str = "Internet"
@@ -139,10 +159,11 @@ class StoreView(Struct, frozen=True, rename="camel"):
     """The size of the replicated state, and its quota.
 
     - `size_bytes`: data and history
-    - `data_bytes`: the size without the history, which no compaction can reduce
+    - `data_bytes`: the size without the history. Compaction cannot reduce this size.
     - `full`: the alarm NOSPACE is raised, so puts fail
     - `corrupt`: the alarm CORRUPT is raised, so writes fail
-    - `retained_bytes`: the history that counts towards a full store, because a retention is set
+    - `retained_bytes`: history that must be kept because of a retention setting. Like data, it can
+      fill the store.
     """
 
     size_bytes: Count
@@ -155,9 +176,10 @@ class StoreView(Struct, frozen=True, rename="camel"):
 
 
 def agreed_store(reported: Iterable[StoreView | None], f: int) -> StoreView | None:
-    """The (f+1)-th highest value of each field, or None if there are fewer reports.
+    """Combine the members' reports by taking the (f+1)-th highest value of each field.
 
-    Liars cannot make a store look fuller than an honest member finds it.
+    Up to f members may lie, and they cannot push that value above all honest reports. Returns None
+    if there are fewer than f+1 reports.
     """
     rows = [structs.astuple(store) for store in reported if store is not None]
     fields: list[Any] = [agreed_highest(column, f, 0) for column in zip(*rows, strict=True)]
@@ -165,10 +187,11 @@ def agreed_store(reported: Iterable[StoreView | None], f: int) -> StoreView | No
 
 
 class DiskView(Struct, frozen=True, rename="camel"):
-    """A member's disk, in bytes.
+    """A member's disk usage, in bytes.
 
-    `used_bytes` are all its files, and `state_bytes` is the state's file with its free pages. With
-    `is_low`, the member asks the others to refuse writes.
+    `used_bytes` is the size of all the member's files. `state_bytes` is the size of the database
+    file, including free pages. If `is_low` is true, the member is short of space and asks the other
+    members to refuse writes.
     """
 
     used_bytes: Count = 0
@@ -178,7 +201,7 @@ class DiskView(Struct, frozen=True, rename="camel"):
 
 
 class Divergence(Struct, frozen=True, rename="camel"):
-    """A member's state differs from that of too many others to be part of a quorum.
+    """A member's state differs from so many other members' states that no quorum can match it.
 
     The cause is an entry between `first_index` and `last_index`. `is_machine` means that the user's
     own state machine has given different results.
@@ -201,38 +224,45 @@ class Divergence(Struct, frozen=True, rename="camel"):
 
 
 class HistoryQuery(Struct, frozen=True):
-    """Asks for a status with the hashes of this epoch's record and of this entry."""
+    """Asks a replica to include two hashes in its status, so that histories can be compared.
+
+    `epoch` selects an epoch record, and `index` selects a log entry.
+    """
 
     epoch: Count
     index: Count
 
 
 class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
-    """A replica's status. Fields that need a genesis are null until there is one.
+    """A replica's status. Many fields are null until the replica has received the genesis.
 
     Hashes are hexadecimal.
 
-    - `record`: the hash of the current epoch record
-    - `members`: the names of its members, by number. `id` is this replica's number.
-    - `settled`: a quorum of the members holds the start of the epoch
-    - `documents_behind`: this replica has not caught up on documents with a quorum since it started
+    - `record`: the hash of the current epoch's record (its configuration)
+    - `members`: the names of the current members, by number. `id` is this replica's number.
+    - `settled`: a quorum of the members has the log up to the start of the epoch
+    - `documents_behind`: since starting, this replica has not yet synced its documents (CRDTs) with
+      a quorum
     - `disk_free_bytes`: the free space on the disk of the data directory
-    - `epoch_reason`: why the epoch before ended, if this process saw it: switch, evidence, panic or
-      equivocation
+    - `epoch_reason`: why the previous epoch ended (`switch`, `evidence`, `panic` or
+      `equivocation`). Null if this process did not see the epoch end.
     - `healthy`: this replica has committed recently, or is idle and could commit. Otherwise
       `illness` gives the reason.
     - `commit_age_ms`: the time since an entry last became final in this process
-    - `clock_skew_ms`: how far its wall clock is ahead of those of most members (negative: behind)
-    - `clocks_disagree`: the members' wall clocks differ, and too few agree to tell which are wrong
-    - `links`: the link to each other member. Empty while it starts, or waits for its disk.
-    - `unresolved`: the members that it cannot connect to, because DNS gives no address
-    - `loss_percent`: the share of lost packets to each member whose link keeps losing them
+    - `clock_skew_ms`: how far this replica's wall clock is ahead of the majority. A negative value
+      means that it is behind.
+    - `clocks_disagree`: the members' wall clocks differ so much that the correct time is unknown
+    - `links`: the link to each other member. Empty while this replica is starting or waiting for
+      its disk.
+    - `unresolved`: the members whose DNS names do not resolve
+    - `loss_percent`: the packet loss, by member. Only links with persistent loss are listed.
     - `disk_stalled`: writes to the log take longer than a request timeout
-    - `refusing`: the limits that keep refusing an owner, as in "leases (client/web)"
-    - `clock_ms`: its reading of the cluster's clock
+    - `refusing`: the limits that are being hit repeatedly, and by whom, as in "leases (client/web)"
+    - `clock_ms`: this replica's reading of the cluster's clock
     - `leader_changes`: the number of new terms, views and epochs in this process, by reason
-    - `entry_hashes`, `record_hashes`: the answer to a HistoryQuery, by index and by epoch, as far
-      as the replica still has them. It adds a few recent entries. All of them are executed.
+    - `entry_hashes`, `record_hashes`: the answer to a `HistoryQuery`, keyed by index and by epoch.
+      A hash is missing if the replica no longer has it. `entry_hashes` also includes a few recent
+      entries, and lists only executed entries.
     - `started_at`: UTC, in the format of RFC 3339
     """
 
@@ -297,7 +327,7 @@ class StatusView(Struct, frozen=True, rename="camel", kw_only=True):
     version: str = ""
     cluster_version: Count | None = None
     machine_version_needed: Count | None = None
-    """The oldest version of the machine that its log or its state still needs."""
+    """The oldest version of the user's state machine that this replica's log or state needs."""
     clock_ms: Count | None = None
     pid: int = 0
     started_at: str = ""

@@ -1,11 +1,11 @@
 """Watching keys: the client asks for events, and replicas answer with signed pages.
 
 A `Pull` names a position in the history and asks for the events after it. The replica answers when
-there is a matching event, or after a while. Its answer says: these are all matching events between
-that position and `upto`.
+there is a matching event, or after a timeout. The answer is a `Page` with all matching events from
+that position up to the page's `upto` position.
 
 Replicas thus keep no state for a watch except the waiting request. A client can continue a watch at
-any replica, and receives nothing that it did not ask for.
+any replica, and receives events only when it asks for them.
 """
 
 from __future__ import annotations
@@ -30,14 +30,18 @@ Filter = Literal["NOPUT", "NODELETE"]
 
 TOO_MANY_WATCHES: Final = "watches"
 REVISION_TOO_LARGE: Final = "revision-too-large"
-"""Why a watch ends at a limit. They are not in `Reason`, because watches are not replicated."""
+"""The reasons for ending a watch that has hit a limit.
+
+They are not part of the `Reason` enum, which is for failures of replicated operations.
+"""
 
 
 class WatchEvent(Struct, frozen=True, array_like=True):
     """A change of a key, like etcd's Event.
 
     `type` is `"PUT"` or `"DELETE"`. For a deletion, `kv` has only `key` and `mod_revision`.
-    `prev_kv` is the value before the change, if it was requested, existed, and is not compacted.
+    `prev_kv` is the value before the change. It is set only on request, and only if that value is
+    still in the history.
     """
 
     type: Literal["PUT", "DELETE"]
@@ -53,7 +57,7 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
     replica answers as soon as it has executed that revision, even without events.
 
     As in etcd, a watch cannot start at a compacted position. `resumes` means that the watch has
-    started already. It can then skip compacted revisions in which none of its keys changed.
+    started already. Such a watch can skip compacted revisions if none of its keys changed in them.
 
     With `hash_only`, the replica sends hashes in place of long keys and values (`hashed_events`).
     """
@@ -74,10 +78,11 @@ class Pull(Struct, frozen=True, array_like=True, tag="pull"):
 
 
 class Page(Struct, frozen=True, array_like=True, tag="page"):
-    """A replica's signed answer to a pull: all matching events after its position, up to `upto`.
+    """A replica's signed answer to a pull: all matching events from `Pull.after` to `upto`.
 
-    `events` is the MessagePack of a tuple of WatchEvent. If `compact_revision` is above 0, the
-    position was already compacted at that revision, and there are no events.
+    `events` is a tuple of `WatchEvent`, encoded as MessagePack. If the requested position has been
+    compacted, there are no events, and `compact_revision` is the revision of the compaction.
+    Otherwise `compact_revision` is 0.
     """
 
     request: Hash
@@ -124,16 +129,17 @@ def encode_events(events: tuple[WatchEvent, ...]) -> bytes:
 
 
 def hashed_events(events: tuple[WatchEvent, ...]) -> tuple[WatchEvent, ...]:
-    """Replace each key and value by its hash, unless it is shorter than a hash.
+    """Replace each key and value of 32 bytes or more with its 32-byte hash.
 
-    A field of 32 bytes is then always a hash, so different events stay different. Hashes of whole
-    pages could not be compared, because members end their pages at different places.
+    Afterwards, every field of 32 bytes is a hash, so a plain value cannot be mistaken for a hash.
+    One hash for the whole page would not work: members end their pages at different positions, so
+    the client has to compare the pages event by event.
     """
     return tuple([_hashed_event(event) if has_long_field(event) else event for event in events])
 
 
 def has_long_field(event: WatchEvent) -> bool:
-    """True if `hashed_events` changes this event, or has changed it."""
+    """True if the event has a key or value of at least 32 bytes. A hash counts as long too."""
     if event.prev_kv is not None and _is_long(event.prev_kv):
         return True
     return _is_long(event.kv)

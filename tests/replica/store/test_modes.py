@@ -118,9 +118,9 @@ REPORT = NetworkReport(NOW_MS, 1000)
     ("sent", "message"),
     [
         (unsigned_envelope(STRANGER, REPORT), "not one of the cluster's clients"),
-        (unsigned_envelope(bytes([1]) * 32, PutRequest(b"k", b"v")), "nothing but a report"),
-        (unsigned_envelope(bytes([1]) * 32, REPORT, REPORT), "nothing but a report"),
-        (unsigned_envelope(bytes([1]) * 32, REPORT, numbers=(0, 1, 0)), "nothing but a report"),
+        (unsigned_envelope(bytes([1]) * 32, PutRequest(b"k", b"v")), "exactly one report"),
+        (unsigned_envelope(bytes([1]) * 32, REPORT, REPORT), "exactly one report"),
+        (unsigned_envelope(bytes([1]) * 32, REPORT, numbers=(0, 1, 0)), "exactly one report"),
         (unsigned_envelope(ALICE.public_key, REPORT), "session 0 is for one OpenSession"),
         (unsigned_envelope(ALICE.public_key, REPORT, numbers=(1, 1, 0)), "only members report"),
     ],

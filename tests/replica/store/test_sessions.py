@@ -216,7 +216,7 @@ def test_acknowledged_answers_are_deleted() -> None:
     driver.one(first)
     driver.one(envelope(session, 2, PUT, acked=1))
     assert (
-        "already answered and collected"
+        "already answered, and the answer was deleted"
         in assert_refused(driver, first, Code.FAILED_PRECONDITION).message
     )
     assert isinstance(driver.lookup(first), Refusal)

@@ -1,11 +1,12 @@
-"""Votes about which document operations can be deleted.
+"""The messages with which members agree to delete a document's old operations.
 
-A document is a CRDT that grows with each operation. To save space, all members replace its old
-operations by the same snapshot, called an *image*. The version at which they do so is the
+A document is a CRDT that grows with each operation. To save space, all members replace the old
+operations with the same snapshot, called an *image*. The version at which they do so is the
 *frontier*.
 
-Each member votes for a frontier through the log, and a quorum of equal votes decides. A vote
-includes the image's digest, so a replica can later fetch the image from anybody and verify it.
+Each member votes for a frontier through the consensus log. A frontier is agreed when a quorum has
+voted for it. A vote includes the image's digest, so a replica can later fetch the image from
+anybody and verify it.
 """
 
 from __future__ import annotations
@@ -21,15 +22,16 @@ from dwcp.wire.signing import Count, Hash, digest
 
 
 class Frontier(Struct, frozen=True, array_like=True):
-    """The version that an image replaces.
+    """The version of a document up to which an image replaces the operations.
 
-    - `heads`: the hashes of the version's newest operations, sorted. If there are none, the image
-      replaces no further operations, and only drops bookkeeping from the previous image.
+    - `heads`: the hashes of the version's newest operations, sorted. If `heads` is empty, the image
+      covers the same operations as the previous image, but has less bookkeeping data.
     - `image`: the image's digest.
-    - `number`: counts the document's frontiers. A new document has number 0, and no image.
-    - `incarnation`: tells the document apart from deleted ones with the same name.
-    - `forgets`: the image drops old editing sessions, which needs the votes of all members
-      (dwcp.crdt.coverage).
+    - `number`: increases with each frontier of the document. A new document has number 0, and no
+      image.
+    - `incarnation`: distinguishes the document from deleted documents that had the same name.
+    - `forgets`: true if the image drops old editing sessions. All members must vote for such a
+      frontier (dwcp.crdt.coverage).
     """
 
     heads: Annotated[tuple[Hash, ...], Meta(max_length=FRONTIER_HEADS_MAX)]
@@ -43,7 +45,7 @@ class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
     """A member agrees to delete the operations up to this frontier.
 
     The member has all these operations on its disk, and considers them ready for deletion.
-    `stamp_ms` must be higher than in the member's last vote. It need not be a real time.
+    `stamp_ms` must be higher than in the member's last vote. The value need not come from a clock.
     """
 
     stamp_ms: Count
@@ -52,7 +54,7 @@ class FrontierVote(Struct, frozen=True, array_like=True, tag="frontier_vote"):
 
 
 class FrontierVoted(Struct, frozen=True, array_like=True, tag="frontier_vote"):
-    """The vote was accepted. It counts until the document has its next frontier."""
+    """The vote was accepted. It stays valid until the document has its next frontier."""
 
 
 class FrontierGetRequest(Struct, frozen=True, array_like=True, tag="frontier_get"):
@@ -71,7 +73,7 @@ class FrontierResponse(Struct, frozen=True, array_like=True, tag="frontier"):
 
 
 def compress_image(encoded: bytes) -> bytes:
-    """The form in which an image is stored and sent. It may differ between versions of zlib."""
+    """Compress an image for storage and transfer. The result may vary with the zlib version."""
     image = zlib.compress(encoded)
     if len(encoded) > COMPRESSION_RATIO_MAX * len(image):
         compressor = zlib.compressobj(strategy=zlib.Z_HUFFMAN_ONLY)  # at least one bit per byte
@@ -80,7 +82,10 @@ def compress_image(encoded: bytes) -> bytes:
 
 
 def decompress_image(image: bytes) -> bytes:
-    """Undo `compress_image`. Raises ValueError if the data is invalid, too dense, or padded."""
+    """Undo `compress_image`.
+
+    Raises ValueError if the data is invalid, expands too much, or has padding.
+    """
     decompressor = zlib.decompressobj()
     bytes_max = min(COMPRESSION_RATIO_MAX * len(image), IMAGE_BYTES_MAX)
     try:
@@ -89,16 +94,16 @@ def decompress_image(image: bytes) -> bytes:
         raise ValueError(str(error)) from None
     if len(encoded) > bytes_max or not decompressor.eof:
         raise ValueError("the data is incomplete, or expands too much")
-    # Padding does not change the digest, so a liar could use it to fill our disk.
+    # Padding does not change the digest, so a malicious sender could use padding to fill our disk.
     if decompressor.unused_data or len(image) > len(encoded) * 5 // 4 + 64:
         raise ValueError("the data is padded")
     return encoded
 
 
 def image_digest(image: bytes) -> bytes:
-    """The digest that identifies an image, however it was compressed: 32 bytes.
+    """Return the 32-byte digest of an image. The compression does not affect the digest.
 
-    Data that cannot be decompressed has a digest that no image has.
+    If the data cannot be decompressed, the result differs from the digest of every valid image.
     """
     try:
         return digest("document-image", decompress_image(image))

@@ -1,11 +1,12 @@
-"""Messages that synchronize documents. They bypass the log and need no consensus.
+"""Messages that synchronize documents. They bypass the consensus log.
 
 A document is a CRDT that consists of signed operations. A client subscribes to it with `Open`, and
 both sides then exchange operations in `SyncMessage`. With `Claim`, the client asks for *receipts*,
 which confirm that a member has stored an operation. Old operations are replaced by a snapshot, the
 *image*.
 
-No message is trusted by itself: authors sign their operations, and members sign their receipts.
+The sender of a message need not be trusted, because each operation is signed by its author and each
+receipt is signed by a member.
 """
 
 from __future__ import annotations
@@ -37,15 +38,15 @@ CLAIMS_MAX: Final = 1024
 IMAGE_PART_BYTES: Final = 262_144
 MAY_NOT_READ: Final = "this client may not read the document"
 READ_DENIED: Final = "read-permission"
-"""The reason of a Denied if the client may not read the document."""
+"""The value of `Denied.reason` if the client may not read the document."""
 
 AnyName = Annotated[str, Meta(max_length=256)]
 
 
 class Processed(Struct, frozen=True, array_like=True, tag="doc-taken"):
-    """The number of bytes of sync messages processed since the connection began.
+    """Reports how many bytes of sync messages the receiver has processed on this connection.
 
-    The sender keeps only a limited number of unprocessed bytes in flight. A long catch-up thus
+    The sender keeps only a limited number of unprocessed bytes in flight. A large backlog therefore
     waits at the sender and doesn't fill the receiver's memory.
     """
 
@@ -53,7 +54,7 @@ class Processed(Struct, frozen=True, array_like=True, tag="doc-taken"):
 
 
 class Open(Struct, frozen=True, array_like=True, tag="doc-open"):
-    """A client subscribes to a document: its operations so far, and all later ones."""
+    """A client subscribes to a document, to receive all its existing and future operations."""
 
     document: DocumentName
 
@@ -65,11 +66,11 @@ class Close(Struct, frozen=True, array_like=True, tag="doc-close"):
 
 
 class Claim(Struct, frozen=True, array_like=True, tag="doc-claim"):
-    """A client asks for receipts for these operations, sent as soon as they are durable.
+    """A client asks for receipts. The member sends each receipt when the operation is on disk.
 
-    With `others`, the member also collects receipts from the other members, for clients that cannot
-    reach enough of them. Members ask each other with the same message. They answer at once, with
-    `Receipts` for the operations that are already durable.
+    If a client cannot reach enough members, it sets `others`. The member then also collects
+    receipts from its peers, by sending them a `Claim`. A peer answers immediately, with `Receipts`
+    for the operations that it already has on disk.
     """
 
     document: DocumentName
@@ -78,7 +79,7 @@ class Claim(Struct, frozen=True, array_like=True, tag="doc-claim"):
 
 
 class ImageRequest(Struct, frozen=True, array_like=True, tag="doc-image-ask"):
-    """Ask for a part of an agreed image, because the operations behind it have been deleted."""
+    """Ask for a part of an image. The image is needed when old operations have been deleted."""
 
     document: DocumentName
     image: Hash
@@ -99,9 +100,9 @@ class ImagePart(Struct, frozen=True, array_like=True, tag="doc-image"):
 
 
 class Denied(Struct, frozen=True, array_like=True, tag="doc-denied"):
-    """A replica refuses a request: a fixed word for programs, and a message for people.
+    """A replica refuses a request. `reason` is a code for programs, and `message` is for people.
 
-    This message is not signed.
+    The refusal is not signed.
     """
 
     document: AnyName
@@ -132,10 +133,10 @@ decode_replica_gossip: Callable[[bytes], ReplicaGossip] = decoder_of(ReplicaGoss
 
 
 class ReadToken(Struct, frozen=True, array_like=True):
-    """A bearer token with a client's permission to read a document or its conflicts.
+    """A bearer token, signed by a client, for reading a document or the conflicts in documents.
 
-    The token for conflicts names the document "". `expires_ms` is in Unix milliseconds. Replicas
-    accept only tokens that expire within an hour.
+    A token for conflicts is signed with an empty document name. `expires_ms` is in Unix
+    milliseconds. Replicas accept only tokens that expire within an hour.
     """
 
     client: PublicKey
@@ -144,7 +145,8 @@ class ReadToken(Struct, frozen=True, array_like=True):
 
     def signing_bytes(self, genesis: bytes, document: str) -> bytes:
         """The bytes that the client signs."""
-        # Signing the name and the expiry limits a leaked token to one document and a short time.
+        # The signature covers the document's name and the expiry time. A leaked token therefore
+        # works for only one document, and only briefly.
         payload = self.expires_ms.to_bytes(8, "big") + document.encode()
         return Scope(genesis, ZERO_HASH).signing_bytes("document-read", payload)
 
@@ -154,7 +156,7 @@ class ReadToken(Struct, frozen=True, array_like=True):
 
 
 def sign_read_token(genesis: bytes, document: str, expires_ms: int, signer: Signer) -> ReadToken:
-    """Sign a token for one document. `genesis` is the hash of the cluster's genesis."""
+    """Sign a token for one document. `genesis` is the hash that identifies the cluster."""
     token = ReadToken(signer.public_key, expires_ms, bytes(SIGNATURE_BYTES))
     sig = signer.sign(token.signing_bytes(genesis, document))
     return ReadToken(token.client, expires_ms, sig)

@@ -1,16 +1,18 @@
 """The wire format of documents: signed operations with their edits, receipts, and sync messages.
 
-A document is a JSON-like CRDT that several clients can edit at once. Its *heads* are the operations
-that no other operation follows yet. A *compaction* replaces old operations by a snapshot, the
-*image*.
+A document is a JSON-like CRDT that several clients can edit at once. An *operation* is a signed
+group of edits that builds on earlier operations, its *predecessors*. As in Git, the *heads* are the
+operations that have no successor yet. A *compaction* replaces old operations with a snapshot, the
+*image*. An *epoch* is a period in which the cluster's members stay the same.
 
 An operation names its predecessors by their hashes. Its meaning therefore depends only on its own
 bytes and on the operations before it (Kleppmann 2022, "Making CRDTs Byzantine Fault Tolerant"). The
 body is signed and hashed as received, and never encoded again.
 
-An edit refers to earlier operations by small numbers: 0 is the operation itself, and k >= 1 is item
-k-1 of `heads + names`. Every operation that an edit refers to is thus a predecessor, and a replica
-that has the predecessors has all it needs to validate the operation.
+An operation lists its predecessors in two fields, `heads` and `names`. Its edits refer to
+operations by small numbers: 0 is the operation itself, and k >= 1 is `(heads + names)[k - 1]`. An
+edit thus cannot depend on an unlisted operation, so a replica needs only the predecessors to
+validate an operation.
 """
 
 from __future__ import annotations
@@ -44,7 +46,11 @@ ROOT: Final = -1
 Kind = Literal[
     "lww", "mv", "g-counter", "pn-counter", "g-set", "2p-set", "or-set", "list", "text", "map"
 ]
-"""The types of objects. If a key holds several, the one that is last in this list is shown."""
+"""The types of objects.
+
+One key of a map can hold objects of several types. Readers then see the type that comes last in
+this list.
+"""
 DocumentName = Annotated[str, Meta(min_length=1, max_length=NAME_MAX)]
 Key = Annotated[str, Meta(max_length=KEY_MAX)]
 Path = Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_DEPTH)]
@@ -52,7 +58,7 @@ Path = Annotated[tuple[Key, ...], Meta(min_length=1, max_length=MAX_DEPTH)]
 Reference = Annotated[int, Meta(ge=ROOT, le=MAX_HEADS + MAX_NAMES)]
 Offset = Annotated[int, Meta(ge=0, le=2**31)]
 Element = tuple[Reference, Offset]
-"""(operation, offset): the element at `offset` among those that the operation inserted.
+"""(operation, offset). An operation can insert many elements, and the offset selects one.
 
 (-1, 0) is the root.
 """
@@ -63,7 +69,7 @@ Range = tuple[Reference, Offset, Offset]
 class Assign(Struct, frozen=True, array_like=True, tag="set"):
     """Write a register.
 
-    `over` names the writes that this one replaces: all that the author had seen.
+    `over` lists the writes to replace, which are all the writes that the author had seen.
     """
 
     path: Path
@@ -91,7 +97,7 @@ class Add(Struct, frozen=True, array_like=True, tag="add"):
 class Discard(Struct, frozen=True, array_like=True, tag="discard"):
     """Remove a value from a set.
 
-    In an or-set, this removes only the additions that `over` names.
+    In an or-set, this removes only the additions listed in `over`.
     """
 
     path: Path
@@ -101,15 +107,16 @@ class Discard(Struct, frozen=True, array_like=True, tag="discard"):
 
 
 class Insert(Struct, frozen=True, array_like=True, tag="ins"):
-    """Insert a run of elements to the left or right of `parent`, as its children.
+    """Insert a run of elements into a list or a text.
 
-    See Weidner and Kleppmann 2023, "The Art of the Fugue", algorithm 1. Each further element is the
-    right child of the one before it. `content` is a string for text, and a tuple of values for a
+    The elements form a tree (Weidner and Kleppmann 2023, "The Art of the Fugue", algorithm 1). The
+    first element of the run becomes a left or right child of `parent`. Each further element is the
+    right child of the previous element. `content` is a string for text, and a tuple of values for a
     list.
 
-    Two fields are fallbacks in case a compaction has removed `parent`. For a left child, `after` is
-    the visible element before it, and the run goes behind that element. If `after` is gone too, the
-    run goes to the index `position`.
+    `after` and `position` are fallbacks in case a compaction has removed `parent`. If the run is a
+    left child, it is then inserted directly after the element `after`, which was its visible
+    neighbor on the left. If that element is gone too, the run is inserted at the index `position`.
     """
 
     path: Path
@@ -130,13 +137,16 @@ class DeleteElements(Struct, frozen=True, array_like=True, tag="del"):
 
 
 class Remove(Struct, frozen=True, array_like=True, tag="remove"):
-    """Remove a key from a map, with everything that the author had seen below it."""
+    """Remove a key from a map, including all nested content that the author had seen."""
 
     path: Path
 
 
 class Make(Struct, frozen=True, array_like=True, tag="make"):
-    """Create an empty object. An empty `lww` register hides that field of a plain dict."""
+    """Create an empty object.
+
+    If `path` points to a field inside a plain dict value, an empty `lww` register hides the field.
+    """
 
     path: Path
     kind: Kind
@@ -146,12 +156,11 @@ Edit = Assign | Increment | Add | Discard | Insert | DeleteElements | Remove | M
 
 
 class OperationHeader(Struct, frozen=True, array_like=True):
-    """The beginning of an operation's body. It can be decoded without building the edits.
+    """The beginning of an operation's body. It can be decoded without constructing the edits.
 
-    - `epoch` is the cluster's epoch as the author knows it, and never lower than that of a
-      predecessor.
+    - `epoch` is the newest epoch that the author knows. It is at least each predecessor's epoch.
     - `previous` refers to the author's own previous operation in this document (0: none).
-    - `counter` is 1 in the author's first operation, and then one more than in `previous`.
+    - `counter` is 1 in the author's first operation, and increases by one with each operation.
     - `lamport` is one more than the highest value among the predecessors.
     - `session` and `stamp` form a short id of the operation, called its *dot*. A replica uses dots
       to tell whether its image contains an operation (dwcp.crdt.coverage).
@@ -171,7 +180,10 @@ class OperationHeader(Struct, frozen=True, array_like=True):
 
 
 class OperationBody(OperationHeader, frozen=True, array_like=True):
-    """The part of an operation that its author signs. Without edits, it only merges heads."""
+    """The part of an operation that its author signs.
+
+    An operation without edits only merges heads, like a merge commit in Git.
+    """
 
     edits: Annotated[tuple[Edit, ...], Meta(max_length=MAX_EDITS)]
 
@@ -179,7 +191,7 @@ class OperationBody(OperationHeader, frozen=True, array_like=True):
 class Operation(Struct, frozen=True, array_like=True, tag="operation"):
     """A signed operation.
 
-    `body` is the MessagePack of an OperationBody, exactly as it was signed.
+    `body` is an `OperationBody` encoded as MessagePack, exactly as it was signed.
     """
 
     author: PublicKey
@@ -198,8 +210,8 @@ class Operation(Struct, frozen=True, array_like=True, tag="operation"):
 class Receipt(Struct, frozen=True, array_like=True, tag="receipt"):
     """A member's signed statement that it has stored an operation durably.
 
-    A client collects receipts from more members than may be faulty, so one is from an honest
-    member.
+    If up to f members may be faulty, a client collects more than f receipts. At least one receipt
+    then comes from an honest member.
     """
 
     document: DocumentName
@@ -218,14 +230,16 @@ class BloomFilter(Struct, frozen=True, array_like=True):
 
 
 class Summary(Struct, frozen=True, array_like=True):
-    """Which operations of a document a replica has.
+    """Tells the other side which operations of a document the sender has.
 
     - `state` is a digest of all heads.
-    - `filter` covers the operations that the replica has beyond the version `since`.
+    - `filter` covers the sender's operations that are newer than the version given in `since`.
     - `need` asks for operations by their hashes.
     - `seen` is the `state` of the last summary received from the other side (zeros: none).
-    - `retry` means that an answer is overdue, so messages sent since then must be considered lost.
-    - `compactions` is the number of the sender's image. It tells a client to look for a newer one.
+    - `retry` means that an answer is overdue. The other side must assume that its recent messages
+      were lost.
+    - `compactions` is the sequence number of the sender's image. If a client's own image has a
+      lower number, the client looks for the newer image.
     """
 
     state: Hash
@@ -239,7 +253,7 @@ class Summary(Struct, frozen=True, array_like=True):
 
 
 class SyncMessage(Struct, frozen=True, array_like=True, tag="sync"):
-    """One sync message: operations in an order in which they apply, followed by a summary.
+    """Operations for the other side, followed by a summary. Predecessors come first.
 
     If the summary is missing, more operations follow in the next message.
     """
@@ -260,7 +274,7 @@ def operation_signing_bytes(genesis: bytes, body: bytes, incarnation: int = 0) -
 
 
 def receipt_signing_bytes(scope: Scope, receipt: Receipt) -> bytes:
-    """The bytes that a member signs for a receipt, valid in its epoch."""
+    """The bytes that a member signs for a receipt. The signature is tied to one epoch."""
     name = digest("document-name", receipt.document.encode())
     payload = b"".join((name, receipt.operation, receipt.epoch.to_bytes(8, "big")))
     return scope.signing_bytes("document-receipt", payload)
@@ -269,7 +283,7 @@ def receipt_signing_bytes(scope: Scope, receipt: Receipt) -> bytes:
 decode_operation_header: Callable[[bytes], OperationHeader] = decoder_of(OperationHeader)
 """Decode a body's header. Raises msgspec.DecodeError, which names the invalid field.
 
-The edits are skipped unchecked, so this does not say that the operation is valid.
+The edits are not checked, so the operation may still be invalid.
 """
 
 

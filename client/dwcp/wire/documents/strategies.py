@@ -1,8 +1,8 @@
 """Settings that choose how conflicts in documents are resolved.
 
 A conflict arises when clients write the same field of a document concurrently. A *strategy* decides
-which value readers see. The members agree through the log only on the choice of strategies. Each
-member and client applies the strategy itself when it reads a document (dwcp.crdt.conflicts).
+which value readers see. Only the choice of strategies goes through consensus. Each member and
+client applies the strategy itself when it reads a document (dwcp.crdt.conflicts).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ StrategyName = Literal[
 
 
 class Ranked(Struct, frozen=True, array_like=True):
-    """A client, by its name in the epoch record, and the priority of its values."""
+    """A client's name, and the priority that the client's values have in a conflict."""
 
     client: Annotated[str, Meta(min_length=1, max_length=63)]
     priority: Annotated[int, Meta(ge=-(2**31), le=2**31)]
@@ -31,8 +31,9 @@ class StrategyRule(Struct, frozen=True, array_like=True):
     """Chooses the strategy for the fields below `path`, in one document or in several.
 
     `match` says whether `document` is a `"Name"` or a `"Prefix"`. `strategy` is `"LastWriteWins"`,
-    `"MultiValue"`, `"ThreeWayMerge"`, `"Priority"`, `"Manual"` or `"Custom"`. Custom needs either
-    the name of an entry point (`resolver`) or a CEL expression. Priority needs `priorities`.
+    `"MultiValue"`, `"ThreeWayMerge"`, `"Priority"`, `"Manual"` or `"Custom"`. `"Custom"` needs
+    either the name of a Python entry point in `resolver`, or a CEL expression in `expression`.
+    `"Priority"` needs `priorities`.
     """
 
     document: Annotated[str, Meta(max_length=256)]
@@ -51,10 +52,10 @@ class DocumentSettings(Struct, frozen=True, array_like=True):
     """Settings for all documents.
 
     - `rules` choose the conflict strategies.
-    - `retention_s`: members delete edits after this many seconds (0: a week), and earlier if there
-      are many. The document's content stays.
+    - `retention_s`: members delete the edit history after this many seconds. 0 means a week. A long
+      history is deleted earlier. The document's content is not affected.
     - `author_bytes`: the maximum size of one author's edits in all documents together (0: no
-      limit). Members refuse more from clients.
+      limit). Above this size, members refuse new edits from that client.
     """
 
     rules: Rules = ()

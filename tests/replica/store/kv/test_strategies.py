@@ -51,7 +51,7 @@ def test_rules_stay_until_they_are_replaced_and_create_no_revision() -> None:
         ((StrategyRule("a", "Name", (), "Manual", "one"),), "use Custom"),
         ((StrategyRule("a", "Name", (), "Priority"),), "needs priorities"),
         ((StrategyRule("a", "Name", (), "Manual", "", "", (Ranked("ann", 1),)),), "use Priority"),
-        ((StrategyRule("", "Name", (), "Manual"),), "without a document"),
+        ((StrategyRule("", "Name", (), "Manual"),), "names no document"),
         ((MANUAL, MANUAL), "the same documents"),
         (
             tuple(
