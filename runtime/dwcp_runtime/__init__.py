@@ -1,1 +1,1 @@
-"""What DWCP's servers and tools share: ports, the event loop, processes, logs and files."""
+"""Code that DWCP's servers and tools share: ports, the event loop, processes, logs and files."""

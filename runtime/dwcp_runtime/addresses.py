@@ -1,4 +1,4 @@
-"""Parses and formats IPv4 and IPv6 addresses, and tells a server where a caller comes from."""
+"""Parses and formats IPv4 and IPv6 addresses, and groups callers by address for rate limits."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _ADDRESS: Final = re.compile(r"(?:\[([^\[\]]+)\]|([^\[\]:]*)):([0-9]{1,5})")
 def split_address(text: str) -> tuple[str, int]:
     """The host and port in "HOST:PORT", "[IPV6]:PORT" or ":PORT". Raises ValueError.
 
-    A server without a host listens on all addresses of the IP families that the kernel has.
+    An empty host means all local addresses, in every IP family that the kernel supports.
     """
     if match := _ADDRESS.fullmatch(text):
         host = match[1] or match[2]
         port = int(match[3])
-        if port < 65536 and (host or port):  # with ":0", each family would get another port
+        if port < 65536 and (host or port):  # with ":0", IPv4 and IPv6 would get different ports
             return host, port
     raise ValueError(f"{text!r} is not HOST:PORT, such as 127.0.0.1:2379, [::1]:2379 or :2379")
 
@@ -29,11 +29,13 @@ def join_address(host: str, port: int) -> str:
 
 
 def source_of(peer: str, own: Callable[[], str]) -> str:
-    """The name under which per-address limits count a caller with the IP address `peer`.
+    """Return the address or network by which the caller at `peer` is rate-limited.
 
-    One machine on the internet can use a whole IPv6 /64, which therefore counts as one address.
-    Pods share a /64 too, but each has one address. So private addresses, and those in the server's
-    own /48, count separately. `own` returns the server's address on this connection.
+    One machine on the internet can own a whole IPv6 /64, so a /64 normally counts as one caller. In
+    Kubernetes, however, many Pods share one /64. To tell Pods apart, an address counts on its own
+    if it is private or lies in the server's own /48.
+
+    `own` is a function that returns the server's address on this connection.
     """
     if ":" not in peer:
         return peer

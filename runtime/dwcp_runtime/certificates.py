@@ -1,8 +1,8 @@
-"""Server certificates that are reloaded when their files change, and their metrics.
+"""Reloads a server's TLS certificates when their files change, and reports on them in metrics.
 
-cert-manager and Kubernetes replace a Secret's files without notifying the server, so each handshake
-checks them first. If the new files are missing or do not match yet, the previous certificate stays
-in use.
+cert-manager and Kubernetes replace a Secret's files without notifying the server, so the server
+checks the files before each handshake. If a file is missing, or if the new key does not match the
+certificate yet, the previous certificate stays in use.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ _log = logging.getLogger(__name__)
 class TlsFiles(Struct, frozen=True):
     """A certificate and its key, as PEM files in cert-manager's layout.
 
-    authority: the CAs that may sign client certificates. With None, clients need no certificate.
-    is_for_etcd: the port serves etcd's clients and their proxies, so it offers HTTP/2 and TLS 1.2.
+    - `authority`: the CAs that may sign client certificates. With None, clients need no
+      certificate.
+    - `is_for_etcd`: the port also offers HTTP/2 and TLS 1.2, for etcd's clients and their proxies.
     """
 
     certificate: Path
@@ -52,7 +53,7 @@ class TlsFiles(Struct, frozen=True):
     def context(self) -> ssl.SSLContext:
         """Create a server context from the current files.
 
-        Raises OSError or ssl.SSLError when they are missing or do not match.
+        Raises OSError or ssl.SSLError if the files are missing or do not match.
         """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.configure(context)
@@ -61,7 +62,8 @@ class TlsFiles(Struct, frozen=True):
     def configure(self, context: ssl.SSLContext) -> None:
         """Load the current files into a new server context. Raises OSError or ssl.SSLError."""
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        # The empty password makes an encrypted key fail. Otherwise OpenSSL would prompt for one.
+        # Without the `password` argument, OpenSSL would prompt on the terminal if the key is
+        # encrypted. The empty password makes it fail instead.
         context.load_cert_chain(self.certificate, self.key, password="")
         if self.authority is not None:
             context.load_verify_locations(self.authority)
@@ -73,7 +75,7 @@ class TlsFiles(Struct, frozen=True):
             context.options |= ssl.OP_NO_RENEGOTIATION
 
     def stamps(self) -> tuple[FileStamp, ...]:
-        """Stamps that change whenever a file changes. Raises OSError."""
+        """Return values that change whenever one of the files changes. Raises OSError."""
         files = [self.certificate, self.key]
         if self.authority is not None:
             files.append(self.authority)
@@ -81,7 +83,7 @@ class TlsFiles(Struct, frozen=True):
 
 
 def pinning_context(pem: bytes) -> ssl.SSLContext:
-    """A client context that accepts the server with this certificate, under any host name.
+    """Create a client context that trusts only this certificate, and ignores the host name.
 
     Raises ssl.SSLError.
     """
@@ -148,7 +150,10 @@ class TlsMonitor(Collector):
         registry.register(self)
 
     def problem(self) -> str | None:
-        """Why no client can connect now, or None. Each change is logged."""
+        """Return a message if an invalid certificate keeps all clients out, or else None.
+
+        The result is logged whenever it changes.
+        """
         now_s = time.time()
         problems = (
             f"the {role} certificate {problem}: renew it, or check the clock"
@@ -169,7 +174,7 @@ class TlsMonitor(Collector):
         return self.served.pems
 
     def handshake_failed(self, error: OSError, host: str) -> None:
-        """Count a failed handshake. Anybody can cause one, so the log shows only some."""
+        """Count a failed handshake. Logging is rate-limited, because anybody can cause failures."""
         reason = "own-certificate-invalid" if self.problem() else _failure_reason(error)
         self._failures.labels(reason).inc()
         now_s = time.monotonic()

@@ -1,11 +1,12 @@
 """Finds broken network links between the members of a cluster, for the operator and the console.
 
 A member that hears nothing from a peer cannot know whether the link is cut or the peer is down. So
-a link counts as cut only if the peer is known to be running: either the peer has sent a report
-itself, or f+1 members hear it. Here f is the number of members that may lie.
+a link counts as cut only if the peer is known to be running. That is the case if the peer has sent
+its own report on its links, or if f+1 members receive messages from the peer. Up to f members may
+lie, so one of those f+1 is honest.
 
-A report from one end of a link is enough. A liar can report only its own links, and it could really
-cut those anyway. A cut link therefore never says which end is to blame.
+A report from one end of a link is enough. A liar could falsely report one of its own links as cut,
+but it could just as well really cut that link. The result does not say which end is to blame.
 """
 
 from __future__ import annotations
@@ -22,15 +23,19 @@ Ends = tuple[str, ...]
 
 
 def heard_members(reports: LinkReports, f: int) -> frozenset[str]:
-    """The members that more than f members hear."""
+    """Return each member that is reported as "up" by more than f members."""
     claims = (peer for links in reports.values() for peer in links if links[peer] == "up")
     return frozenset(agreed_values(claims, f))
 
 
 def cut_links(reports: LinkReports, f: int) -> dict[Ends, list[str]]:
-    """The links that are down although both ends run, each with the ends that report it."""
+    """Find the links that are down although both ends are running.
+
+    The result maps each such link to the members that have reported it as down.
+    """
     running = set(heard_members(reports, f) - reports.keys())
-    # A member that reports no links is silent for a reason of its own, such as its disk.
+    # A member that reports no links has a local problem, such as a stalled disk. Its silence does
+    # not mean that a link is cut.
     running.update(name for name, links in reports.items() if links)
     cuts: dict[Ends, list[str]] = {}
     for name, links in sorted(reports.items()):

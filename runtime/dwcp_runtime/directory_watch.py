@@ -1,13 +1,13 @@
-"""Ends a server whose directory was deleted, moved, or replaced by a copy.
+"""Stops a server if its data directory is deleted, moved, or replaced by a copy.
 
 An open file keeps working after it is deleted. Without this watch, the server would keep writing
 data that is lost at the next restart. It would also keep its ports, and `dwcp down` could not find
 the process to stop it.
 
-The server's lock file stands for the directory. The watch keeps it open, so that no other file can
-get its inode, and regularly checks that the path still leads to it. If not, the process exits as in
-a crash. An orderly stop would write and delete files by their paths, which may belong to another
-cluster by now.
+The watch regularly checks that the path of the server's lock file still points to the same inode.
+It keeps the lock file open, so that the inode cannot be reused. If the check fails, the process
+exits immediately, as in a crash. A clean shutdown would be dangerous: it writes and deletes files
+by path, and those paths may now belong to another cluster.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from pathlib import Path
 from typing import Final, Self
 
 CHECK_EVERY_S: Final = 0.25
-"""This is shorter than the start of `dwcp up`, so a new cluster finds the old ports free."""
+"""`dwcp up` takes longer than this to start, so a new cluster can reuse the old ports."""
 
 
 def directory_id(path: Path) -> str:
-    """A text that is the same for all names of a directory, and differs for a copy."""
+    """Identify a directory by device and inode. A copy of the directory has a different id."""
     found = path.stat()
     return f"{found.st_dev}:{found.st_ino}"
 

@@ -21,7 +21,7 @@ _log = logging.getLogger(__name__)
 
 
 def on_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log uncaught errors, except those of connections that closed during a write.
+    """Log uncaught errors. A write to a closed connection is logged only at debug level.
 
     uvloop can close a socket without telling the TLS layer, for example when the loop ends. It then
     reports the next write as a fatal error of the SSL protocol.
@@ -45,15 +45,16 @@ class EventLoop(uvloop.Loop):
         """Open a connection. The loop becomes the only owner of `sock`, if one is given.
 
         If the peer resets the connection before the TLS handshake, uvloop 0.23 closes the
-        descriptor but leaves it in `sock`. The garbage collector then closes it again, when the
-        number belongs to another connection or file.
+        descriptor but leaves it in `sock`. The garbage collector later closes the descriptor again.
+        By then, its number may belong to another connection or file.
         """
         try:
             opened: Any = await super().create_connection(*args, **kwargs)
         finally:
             if (sock := kwargs.get("sock")) is not None:
                 sock.detach()
-        # Setting this here also covers the connections of libraries, such as kopf's watches.
+        # Enable keep-alive here so that it also applies to connections that libraries open, such as
+        # kopf's watches.
         transport, _ = opened
         system.keep_alive(transport)
         return opened
@@ -62,8 +63,8 @@ class EventLoop(uvloop.Loop):
         """Cancel the remaining tasks, wait up to a second for them, and close the loop.
 
         asyncio.Runner cancels all tasks only once. But a server that has stopped listening still
-        completes TLS handshakes, and starts a task for each. Such a task would end in a traceback
-        when the interpreter exits.
+        completes TLS handshakes, and starts a task for each new connection. Such a task would end
+        in a traceback when the interpreter exits.
         """
         due_s = self.time() + _CANCEL_TIMEOUT_S
         while not self.is_closed() and self.time() < due_s:

@@ -1,4 +1,4 @@
-"""Reads when the certificates in a PEM file expire, so that DWCP can warn of a late renewal."""
+"""Reads the expiry dates of certificates, so that DWCP can warn if a renewal is late."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple
 
 WARNING_SHARE: Final = 0.25
-"""Issuers usually renew when a third of the lifetime is left. At a quarter, they are late."""
+"""Warn when only this fraction of the lifetime remains. Issuers usually renew at one third."""
 WARNING_S_MAX: Final = 21 * 86_400
 
 
@@ -45,10 +45,12 @@ def time_text(moment_s: float) -> str:
 
 
 def validity_of(pem: bytes, now_s: float, *, is_authority: bool = False) -> Validity | None:
-    """The validity of the most urgent certificate in a PEM file, or None if none can be read.
+    """Return the validity period of the certificate that most urgently needs attention.
 
-    An invalid certificate is the most urgent. If all are valid, it is the first to expire.
-    Pass `is_authority` for a file of CAs, which may also contain outdated certificates.
+    That is an invalid certificate if the PEM file has one, and otherwise the first certificate to
+    expire. Returns None if the file cannot be parsed.
+
+    Set `is_authority` for a bundle of CAs. Outdated certificates in such a bundle are ignored.
     """
     certificates = _read(pem)
     if is_authority:
@@ -62,7 +64,10 @@ def validity_of(pem: bytes, now_s: float, *, is_authority: bool = False) -> Vali
 
 
 def _current_authorities(authorities: list[_Certificate], now_s: float) -> list[_Certificate]:
-    """The last certificate to expire for each subject. Invalid ones count only if none is valid."""
+    """For each subject, return the certificate that expires last.
+
+    Invalid certificates are ignored as long as at least one certificate is valid.
+    """
     valid = [authority for authority in authorities if authority.validity.problem(now_s) is None]
     by_expiry = sorted(valid or authorities, key=lambda authority: authority.validity.end_s)
     latest = {authority.subject: authority for authority in by_expiry}

@@ -1,8 +1,11 @@
-"""Atomic file writes: readers, and a restart after a crash, see the old content or the new one.
+"""Writes files atomically, so that nobody sees a half-written file, even after a crash.
 
-The content is first written to a draft beside the file, and synced. Only then does the draft get
-the file's name. In the other order, a crash could leave the name with half of the content. Files
-are private (mode 0600) unless the caller says otherwise, because many of them hold keys or data.
+The content is first written to a temporary file in the same directory, called the *draft*. The
+draft is synced to disk and then renamed. If it were renamed before the sync, a crash could leave an
+incomplete file.
+
+Files are private (mode 0600) unless the caller says otherwise, because many of them hold private
+keys or user data.
 """
 
 from __future__ import annotations
@@ -21,19 +24,19 @@ PIECE_BYTES: Final = 1024 * 1024
 PRIVATE: Final = 0o600
 PUBLIC: Final = 0o644
 DRAFTS: Final = "*.????????.tmp"
-"""A glob pattern for the drafts that killed writers have left."""
+"""A glob pattern that matches drafts. A process that is killed can leave a draft behind."""
 
 
 class DirectorySyncError(OSError):
     """A directory could not be synced, so a file's creation or renaming may not be durable.
 
-    Its `errno` is None, so that nobody mistakes it for a full disk and retries: after a failed
-    sync, the next one can succeed without the data.
+    Its `errno` is None, so that callers do not mistake the error for a full disk and retry. A retry
+    is unsafe, because a second sync can report success even though the data was lost.
     """
 
 
 def sync_directory(path: Path) -> None:
-    """Make changes to the names in a directory durable. Raises DirectorySyncError."""
+    """Sync a directory, so that its list of files survives a crash. Raises DirectorySyncError."""
     try:
         system.sync_names(path)
     except OSError as error:
@@ -43,8 +46,8 @@ def sync_directory(path: Path) -> None:
 def make_directory(path: Path, mode: int = 0o777) -> None:
     """Create a directory if it is missing, and make it and its entries durable.
 
-    An existing directory is synced too. A killed process may have left unsynced entries there,
-    which a power failure could remove after the caller has relied on them.
+    An existing directory is synced too. A killed process may have left unsynced entries there. The
+    caller would rely on those entries, but a power failure could still remove them.
 
     Raises OSError. A missing parent is an error, because a server must not recreate a data
     directory that somebody has deleted.
@@ -60,8 +63,8 @@ def make_directory(path: Path, mode: int = 0o777) -> None:
 def replacing(path: Path, *, mode: int = PRIVATE, sync: bool = True) -> Iterator[BinaryIO]:
     """Open a draft that replaces `path` when the block ends without an error.
 
-    With `sync=False`, a crash of the machine can lose the content. Raises DirectorySyncError after
-    the file was replaced. After any other OSError, the old file is unchanged.
+    With `sync=False`, a crash of the machine can lose the content. If DirectorySyncError is raised,
+    the file has already been replaced. After any other OSError, the old file is unchanged.
     """
     with _draft(path, mode) as (draft, file):
         yield file
@@ -80,7 +83,10 @@ def replace_file(path: Path, data: bytes, *, mode: int = PRIVATE, sync: bool = T
 
 
 def write_once(path: Path, data: bytes, *, mode: int = PRIVATE) -> bool:
-    """Create a file durably. Returns False, and changes nothing, if it exists. Raises OSError."""
+    """Create a file durably.
+
+    If the file exists, leave it alone and return False. Raises OSError.
+    """
     with _draft(path, mode) as (draft, file):
         file.write(data)
         file.flush()

@@ -5,7 +5,8 @@ of our rules need to see the bytes as they arrive:
 
 - The first frame (the "hello") authenticates the sender, and must be small. aiohttp has only one
   size limit for the whole connection.
-- An unfinished message counts towards memory limits, and cannot have endless empty fragments.
+- An unfinished message must count towards the memory limits, and must not consist of endless empty
+  fragments.
 - A connection is alive as long as bytes arrive. aiohttp's own heartbeat would close a connection
   that is slowly sending a large message, because the ping waits behind that message.
 
@@ -13,8 +14,9 @@ So `FrameSocket` inserts itself as an asyncio protocol between the transport and
 the bytes that pass.
 
 Outgoing frames are encoded by the `websockets` library and written straight to the transport.
-aiohttp can send only from a coroutine. A task for that would start too late: a vote would leave
-only after the disk sync or the execution that follows it.
+aiohttp can send only from a coroutine. That would delay consensus votes: right after voting, a
+member often syncs its disk or executes requests, and the coroutine would have to wait for that
+work.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from dwcp.system import abort_transport, prefer_bbr
 HELLO_BYTES_MAX: Final = 512
 """The limit for a connection's first frame."""
 READ_AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
-"""Far more than aiohttp and TLS read ahead of the frame that is being handled."""
+"""Extra room for data that aiohttp and TLS read in advance. In practice they read far less."""
 
 _Arguments = TypeVarTuple("_Arguments")
 
@@ -45,8 +47,9 @@ _Arguments = TypeVarTuple("_Arguments")
 class FrameSocket(asyncio.Protocol):
     """One end of a WebSocket with binary frames. Its owner must `close` it.
 
-    `receive_hello` returns the first frame, and `serve` passes on the others. Both ends send a ping
-    or pong every `heartbeat_s`, so neither depends on an answer that may wait behind its own data.
+    `receive_hello` returns the first frame, and `serve` delivers all later frames. Both ends send a
+    ping or pong every `heartbeat_s`. Merely answering pings would not be enough, because a ping can
+    be stuck behind a large message.
     """
 
     def __init__(
@@ -62,7 +65,7 @@ class FrameSocket(asyncio.Protocol):
         self.received_bytes = 0
         """The number of bytes that have arrived, including those of unfinished frames."""
         self.close_reason = ""
-        """What the other side said when it closed the connection."""
+        """The reason that the other side gave for closing the connection."""
         self.on_held: Callable[[int], None] | None = None
         """Called with the number of bytes that were read but not handled. May raise FrameError."""
         self.counts_unsent = False
@@ -93,7 +96,7 @@ class FrameSocket(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
-        """False once frames can no longer be sent."""
+        """True as long as frames can be sent."""
         return not (self._is_closing or self._ws.closed or self.transport.is_closing())
 
     @property
@@ -102,7 +105,7 @@ class FrameSocket(asyncio.Protocol):
         return self.transport.get_write_buffer_size() if self.is_open else 0
 
     def send(self, *frames: bytes) -> int:
-        """Send frames at once, unless the connection is closing. Returns `unsent_bytes`."""
+        """Send frames immediately, unless the connection is closing. Returns `unsent_bytes`."""
         for frame in frames:
             self._send(self._encoder.send_binary, frame)
         return self.unsent_bytes
@@ -121,7 +124,7 @@ class FrameSocket(asyncio.Protocol):
             raise ConnectionResetError("the connection is closed")
 
     async def close(self, code: int = WSCloseCode.OK, reason: str = "") -> None:
-        """Send the reason, and drop the connection if the other side does not close it soon."""
+        """Send a close frame. Drop the connection if the other side does not close it soon."""
         # aiohttp's `close` does not always wait for the other side. The TCP reset that follows
         # can discard the reason before the other side has read it.
         self._send(self._encoder.send_close, code, reason)
@@ -173,8 +176,8 @@ class FrameSocket(asyncio.Protocol):
     async def serve(self, take: Callable[[bytes], Awaitable[None] | None]) -> None:
         """Call `take` with every frame until the connection ends.
 
-        If `take` returns an awaitable, the next frame waits for it, which slows the sender down.
-        Raises FrameError, and any error that `take` raises.
+        If `take` returns an awaitable, it is awaited before the next frame is read. This slows the
+        sender down. Raises FrameError, and any error that `take` raises.
         """
         for count in itertools.count(1):
             if (frame := await self._receive()) is None:
@@ -192,7 +195,8 @@ class FrameSocket(asyncio.Protocol):
             await asyncio.wait((until, self._lost), return_when=asyncio.FIRST_COMPLETED)
         finally:
             self._is_paused = False
-            # Otherwise an attacker could leave a waiting frame behind with each closed connection.
+            # Cancel the wait, so that its frame is freed. Otherwise an attacker could fill our
+            # memory by opening and closing connections.
             until.cancel()
         if until.done() and not until.cancelled():
             until.result()
@@ -200,7 +204,7 @@ class FrameSocket(asyncio.Protocol):
             self.abort()
 
     async def _receive(self) -> bytes | None:
-        """The next binary frame; None at the end."""
+        """Return the next binary frame, or None if the connection has ended."""
         while not self._is_closing:
             kind, data, extra = await self._ws.receive()
             if kind is WSMsgType.BINARY:
@@ -244,8 +248,9 @@ class FrameSocket(asyncio.Protocol):
             self._aiohttp.data_received(data)
         timeout = self._hello_timeout
         if timeout and self.received_bytes > HELLO_BYTES_MAX and not timeout.expired():
-            # End the wait for the hello. A complete hello among these bytes is still returned,
-            # because its reader wakes up before the timeout fires.
+            # Too many bytes have arrived, so make `receive_hello` time out now. If the bytes begin
+            # with a complete hello, `receive_hello` still succeeds, because it wakes up before the
+            # timeout fires.
             timeout.reschedule(0)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -284,15 +289,15 @@ async def serve_websocket(
             await socket.close()
         finally:
             # Break a reference cycle: the sockets refer to these errors, whose tracebacks refer to
-            # the sockets and to the buffers of `serve`. No limit counts that memory, and the
-            # garbage collector runs rarely.
+            # the sockets and to the buffers of `serve`. That memory is not covered by any limit,
+            # and the garbage collector runs rarely.
             for error in filter(None, (socket.error, ws.exception())):
                 error.__traceback__ = error.__context__ = error.__cause__ = None
     return ws
 
 
 class _Dialing(Connector):
-    """Keeps the transport of its one connection, because aiohttp's WebSocket does not show it."""
+    """A connector that remembers its transport, which aiohttp's WebSocket does not expose."""
 
     async def connect(self, *args: Any, **options: Any) -> aiohttp.connector.Connection:
         connection = await super().connect(*args, **options)

@@ -6,7 +6,7 @@ import gc
 from typing import Final
 
 OBJECTS: Final = 50_000
-"""Allocations minus deallocations between two collections. Python's default is 700."""
+"""A collection starts when the number of objects has grown by this much. The default is 700."""
 
 
 def collect_rarely(objects: int = OBJECTS) -> None:

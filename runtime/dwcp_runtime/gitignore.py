@@ -1,7 +1,7 @@
-"""Keeps private keys out of git, with a .gitignore in their own folder.
+"""Keeps private keys out of git by writing a .gitignore file into the folder that holds them.
 
-That file overrides those of the folders above, and also works for a repository that is created
-later. Lines that a user has written are kept. All functions raise OSError.
+That file takes precedence over .gitignore files in parent folders. It also works if the repository
+is created later. Existing lines in the file are kept. All functions can raise OSError.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ def ignore_data_directory(directory: Path) -> None:
     """Make git ignore a cluster's directory. Call this before the first key is written."""
     if _has_line(directory, _DATA_COMMENT):
         return
-    # With `--data .`, the user works in this directory, and will add files of their own.
+    # With `--data .`, the user works in this directory, and will add files of their own. Do not
+    # ignore those files.
     is_shared = directory.samefile(os.curdir) or (directory / ".git").exists()
     patterns = _PRIVATE_DATA if is_shared else ("*",)
     _append(directory, _DATA_COMMENT, *patterns)

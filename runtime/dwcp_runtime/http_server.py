@@ -1,11 +1,11 @@
 """Runs an aiohttp application on a `Listener`, a port that limits what its connections can use.
 
-The listener shares processor time and memory fairly, but cannot see inside a request. So a
-middleware makes each request wait for its connection's turn, and charges the handler's time to that
-connection.
+The listener shares processor time and memory fairly among connections, but knows nothing about
+HTTP. This module therefore adds a middleware. It makes each request wait for its connection's turn,
+and charges the handler's time to that connection.
 
-A new connection is a "stranger", with tight limits. Once a handler has authenticated the caller, it
-calls `trust` for wider limits, or `exempt` for none.
+A new connection is a "stranger", with tight limits. After authenticating the caller, a handler
+calls `trust` to raise the limits, or `exempt` to remove them.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 LINE_BYTES_MAX: Final = 8190
 """aiohttp's limit for the first line of a request."""
 CONSOLE_LINE_BYTES_MAX: Final = 72 * 1024
-"""A URL of the web console can contain two keys of 16 KiB, in hexadecimal digits."""
+"""The web console needs more: one URL can contain two store keys of 16 KiB each, in hex."""
 _REQUEST_S: Final = 0.0002
 """The estimated processor time of a request in aiohttp, without the parser and the handler."""
 
 
 def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """False for aiohttp's traceback of a malformed request. Anybody could fill the log with it."""
+    """Filter out tracebacks of malformed requests, with which anybody could flood the log."""
     if not record.exc_info:
         return True
     _, error, _ = record.exc_info
@@ -52,7 +52,10 @@ def runner_of(
     cancels: bool = True,
     line_bytes_max: int = LINE_BYTES_MAX,
 ) -> web.AppRunner:
-    """The runner for a `Listener`. With `cancels`, a handler ends when its client disconnects."""
+    """Create an aiohttp runner that works with a `Listener`.
+
+    If `cancels` is true, a handler is cancelled when its client disconnects.
+    """
     app.middlewares.insert(0, _metered)
     return web.AppRunner(
         app,
@@ -61,12 +64,15 @@ def runner_of(
         access_log=None,
         logger=_log,
         max_line_size=line_bytes_max,
-        auto_decompress=False,  # a few compressed bytes could cost a thousand times as much
+        auto_decompress=False,  # a few compressed bytes could expand a thousandfold
     )
 
 
 class HttpServer:
-    """A port that serves one runner from `runner_of`. For `on_evict`, see `Listener`."""
+    """Serves a runner from `runner_of` on a port.
+
+    `on_evict` is called when a limit closes a connection.
+    """
 
     def __init__(
         self, runner: web.AppRunner, on_evict: Callable[[Limit], None] = lambda _reason: None
@@ -91,24 +97,27 @@ class HttpServer:
 
 
 def trust(request: web.BaseRequest) -> None:
-    """Give the connection wider limits, because the caller is authenticated or need not be."""
+    """Raise the connection's limits. Call this after authentication, or if none is required."""
     connection = request.get_extra_info("accepted")
     if connection and not connection.is_doubted:
         connection.trust()
 
 
 def doubt(request: web.BaseRequest, *, is_doubted: bool) -> None:
-    """Say whether an attacker may have valid credentials for this request.
+    """Mark the connection as *doubted* if its credentials could be in an attacker's hands.
 
-    For such a connection, `trust` does nothing. `exempt` still lifts its limits, but the time of
-    its handshake stays charged to the strangers.
+    `trust` has no effect on a doubted connection. `exempt` still removes the limits. But it does
+    not refund the handshake's processor time to the strangers' shared budget, as it normally would.
     """
     if isinstance(connection := request.transport, Accepted):
         connection.is_doubted = is_doubted
 
 
 def exempt(request: web.BaseRequest) -> None:
-    """Lift the port's limits for an authenticated caller that the server limits by itself."""
+    """Remove the port's limits for an authenticated caller.
+
+    The server must apply its own limits.
+    """
     if isinstance(connection := request.transport, Accepted):
         connection.exempt()
 
@@ -116,7 +125,7 @@ def exempt(request: web.BaseRequest) -> None:
 async def take_turn(request: web.BaseRequest, size_bytes: int, cost_s: float = 0.0) -> None:
     """Wait for the connection's turn. Call this before working on data that has arrived.
 
-    `cost_s` is an estimate for work that happens in another task than the handler's.
+    `cost_s` is the estimated processor time of any work that runs outside the handler's task.
     """
     if connection := request.get_extra_info("accepted"):
         connection.charge(cost_s)

@@ -17,7 +17,8 @@ _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asc
 def _fields(record: logging.LogRecord) -> dict[str, object]:
     """The fields that were logged with `extra`.
 
-    A library's record keeps only strings and numbers, because kopf attaches all its settings.
+    If the record comes from a library, keep only strings and numbers. Otherwise the log would
+    include the whole settings object that kopf attaches to its records.
     """
     is_ours = record.name.startswith("dwcp")
     return {
@@ -62,7 +63,7 @@ class TextFormatter(logging.Formatter):
 
 
 def configure_logging(log_format: LogFormat = "json", **labels: str) -> None:
-    """Send log records from INFO up to stderr. Every JSON line also gets the `labels`."""
+    """Log to stderr at level INFO and above. `labels` are added to every JSON line."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonFormatter(**labels) if log_format == "json" else TextFormatter())
     logging.basicConfig(level=logging.INFO, handlers=[handler], force=True)

@@ -3,16 +3,18 @@
 A connection is a *stranger* until the server calls `trust`, usually because the caller has
 authenticated. Strangers and trusted connections are in separate pools, each with its own limits:
 
-- Time. Received data reaches the protocol in slices. When a pool has used its time for this
-  iteration of the event loop, its connections queue. Strangers also get only a share of each
-  second. The queue is fair to addresses first, and then to the connections of one address.
-- Memory and connections. A full pool closes a connection of the address that uses the most. It
-  never refuses a newcomer, because then a full pool would keep everybody out.
+- Time. Received data is passed to the server's asyncio protocol in small *slices*. A pool has a
+  time budget for each iteration of the event loop. When the budget is used up, connections wait in
+  a queue. Strangers are also limited to a fraction of each second. Time is shared fairly among IP
+  addresses, and then among the connections from each address.
+- Memory and connections. When a pool is full, it finds the address with the highest usage and
+  closes a connection from that address. A pool never refuses a new connection, because an attacker
+  could then keep everybody out by filling the pool.
 
-So a flood delays and disconnects only callers at the address that it comes from.
+A flood therefore delays and disconnects only callers that share the attacker's address.
 
-`Listener` accepts sockets, and wraps each in an `Accepted`. That object buffers incoming data until
-its `Pool` gives it a turn. On a port with TLS, the data takes this path:
+`Listener` accepts sockets, and wraps each socket in an `Accepted` object. That object buffers
+incoming data until its `Pool` gives it a turn. On a port with TLS, the data takes this path:
 
     socket --> _Ciphertext (strangers only) --> TLS --> Accepted --> the server's protocol
 """
@@ -41,7 +43,7 @@ MIB: Final = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class PoolLimits:
-    """What all connections of a pool may use together."""
+    """The limits for all connections of a pool together."""
 
     connections: int
     held_bytes: int
@@ -49,16 +51,19 @@ class PoolLimits:
     turn_s: float
     """The processor time that the pool may use in one iteration of the event loop."""
     share: float | None = None
-    """The share of one core that the pool gets after `burst_s` is used up. None is no limit."""
+    """The pool's share of one core after `burst_s` is used up. None means no limit."""
     burst_s: float = 0.5
 
 
 STRANGERS: Final = PoolLimits(4096, 64 * MIB, slice_bytes=4096, turn_s=0.001, share=0.1)
 TRUSTED: Final = PoolLimits(16_384, 256 * MIB, slice_bytes=8192, turn_s=0.01)
 ANSWER_BYTES_MAX: Final = 32 * MIB
-"""A larger answer counts as this large, so that a client can still read a very large range."""
+"""At most this much of an unsent answer counts towards the memory limit.
+
+Without this cap, a client that reads a very large range of keys would be disconnected.
+"""
 PAUSE_MS_MAX: Final = 500
-"""The longest pause of a pool that has used its share. The kubelet waits 1 s for a probe."""
+"""The longest pause of a pool that has used up its time. A kubelet's probe times out after 1 s."""
 _OPEN_S: Final = 0.0005
 """The estimated time to set up and later close a connection's transport, or its TLS layer."""
 _STEP_S: Final = 0.00003
@@ -74,7 +79,7 @@ _TLS_BYTES: Final = 96 * 1024
 """The estimated memory of a TLS connection during its handshake."""
 _FILES_MAX: Final = 65_536
 _ACCEPTS_MAX: Final = 256
-"""The connections that are accepted in one iteration of the event loop."""
+"""The maximum number of connections to accept in one iteration of the event loop."""
 
 _log = logging.getLogger(__name__)
 
@@ -82,10 +87,13 @@ _log = logging.getLogger(__name__)
 class _Waiter:
     """A connection or an address that waits for its turn in a fair queue.
 
-    The queue has several lines, and serves the line that has used the least time. A waiter gets its
-    own line once it has used `_HANDSHAKE_S`. Until then it shares one line with all newcomers, in
-    which a handshake that has begun goes first. So a crowd of real clients gets through one after
-    another. If all handshakes advanced together, they could all time out.
+    The queue consists of several *lines*, and always serves the line that has used the least time.
+    New waiters share one line. After using `_HANDSHAKE_S` of processor time, a waiter gets its own
+    line.
+
+    In the shared line, handshakes in progress have priority. If many clients connect at the same
+    time, their handshakes therefore finish one after another. If all handshakes advanced together,
+    they could all time out.
     """
 
     _numbers = itertools.count(1)
@@ -111,7 +119,7 @@ class _Waiter:
 
 
 class _Address(_Waiter):
-    """The connections of a pool that come from one address (see `source_of`), the oldest first."""
+    """A pool's connections from one address (see `source_of`), oldest first."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -123,13 +131,19 @@ class _Address(_Waiter):
 
 
 class Pool:
-    """Connections that share limits. `on_evict` is told which limit has closed a connection."""
+    """A group of connections with shared limits.
+
+    When a limit forces the pool to close a connection, `on_evict` is called with the limit's name.
+    """
 
     def __init__(self, limits: PoolLimits, files: int, on_evict: Callable[[Limit], None]) -> None:
         self.limits = limits
         self.addresses: dict[str, _Address] = {}
         self.clock = monotonic if limits.share is None else thread_time
-        """Measures costs. `thread_time` is exact, but too slow for the busy trusted pool."""
+        """The clock for measuring work.
+
+        `thread_time` is exact, but too slow for the busy trusted pool.
+        """
         self.count = 0
         self.held_bytes = 0
         self.is_free = True
@@ -144,7 +158,10 @@ class Pool:
         self._loop = asyncio.get_running_loop()
 
     def add(self, connection: Accepted) -> _Address:
-        """Add a connection. In a full pool, the address with the most loses its oldest first."""
+        """Add a connection.
+
+        If the pool is full, first close the oldest connection of the busiest address.
+        """
         if self.count >= self._count_max:
             busiest = max(self.addresses.values(), key=lambda address: len(address.connections))
             oldest = next(iter(busiest.connections))
@@ -173,7 +190,10 @@ class Pool:
         connection.abort()
 
     def free_memory(self) -> None:
-        """Close the largest connections of the address that holds the most."""
+        """Close connections until the pool is within its memory limit.
+
+        Each round picks the address that uses the most memory, and closes its largest connection.
+        """
         while self.held_bytes > self.limits.held_bytes:
             address = max(self.addresses.values(), key=_Address.held_bytes)
             largest = max(address.connections, key=lambda connection: connection.held_bytes)
@@ -190,7 +210,7 @@ class Pool:
             self._loop.call_soon(self._serve)
 
     def queue(self, connection: Accepted) -> None:
-        """Call the connection's `step` when it is its turn."""
+        """Queue a connection. The pool calls `connection.step` when its turn comes."""
         connection.join(connection.address.waiting)
         connection.address.join(self._waiting)
         if self.is_free:
@@ -198,11 +218,11 @@ class Pool:
             self._loop.call_soon(self._serve)
 
     def _pause_s(self) -> float:
-        """Settle the time that was spent. Returns how long the pool must wait for more."""
+        """Deduct the time spent from the pool's budget. Return how long the pool must pause."""
         spent_s, self._spent_s = self._spent_s, 0.0
         if self.limits.share is None:
             # A request needs about ten iterations of the event loop. Pause after a long iteration,
-            # so that requests in progress can finish before the next long one.
+            # so that requests in progress can finish before the next long iteration starts.
             return spent_s / 8 if spent_s > 2 * self.limits.turn_s else 0.0
         now_ms = 1000 * monotonic()
         self._allowance.charge(None, spent_s, now_ms)
@@ -260,14 +280,17 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self.is_doubted = False
         """True if even an authenticated caller may be hostile (see `http_server.doubt`)."""
         self._pool: Pool | None = listener.strangers
-        """None once the connection is closed, or exempt from limits."""
+        """None if the connection is closed or is exempt from limits."""
         self.address = self._pool.add(self)
         self._pool.queue(self)
 
     # --- for the server --------------------------------------------------------------------------
 
     def trust(self) -> None:
-        """Move to the trusted pool, and refund the time used so far to the pool of strangers."""
+        """Move to the trusted pool.
+
+        The strangers' pool gets back the time that this connection has used.
+        """
         if self.is_trusted or self._pool is None:
             return
         self._pool.spend(0.0 if self.is_doubted else -self._cost_s)
@@ -283,7 +306,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self.update()
 
     def exempt(self) -> None:
-        """Lift all limits, because the server has its own for this connection."""
+        """Remove all limits. The server must apply its own limits to this connection."""
         self.trust()
         self._leave()
         if self._unread and self._protocol is not None:
@@ -293,7 +316,10 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self.update()
 
     def hold(self, size_bytes: int) -> None:
-        """Report how much memory the protocol holds. Until the next call, all new data is added."""
+        """Report how much memory the protocol holds.
+
+        Data that arrives later is added to this amount, until the next call resets it.
+        """
         self._request_bytes = size_bytes
         if (pool := self._pool) is not None:
             size_bytes += len(self._unread) + self._unsent_bytes
@@ -309,7 +335,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         if self._pool is not None:
             self._cost_s += cost_s
             self._pool.spend(cost_s)
-            # Count time only while others wait. Otherwise old connections would start at the back.
+            # Count time only while other connections are waiting. Otherwise a long-lived connection
+            # would build up usage in quiet times, and end up at the back of the queue.
             if not self._pool.is_free:
                 self.used_s += cost_s
                 self.address.used_s += cost_s
@@ -330,7 +357,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
     # --- inside ----------------------------------------------------------------------------------
 
     def step(self) -> float:
-        """Use one turn. If that wakes up a request, return the time that it is expected to run."""
+        """Do one turn's work. If a request is woken up, return its estimated running time."""
         assert self._pool is not None, "only a pool calls this"
         expected_s = 0.0
         size = self._pool.limits.slice_bytes
@@ -374,7 +401,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._is_starting = False
 
     def update(self) -> None:
-        """Count the memory, queue for a turn, and stop or resume reading, as needed."""
+        """Update the memory usage, join the queue if there is work, and pause or resume reading."""
         self.hold(self._request_bytes)
         pool = self._pool
         tls = self._tls
@@ -451,7 +478,10 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
             asyncio.get_running_loop().call_soon(self.abort)
 
     def data_received(self, data: bytes) -> None:
-        """Buffer the data. A trusted connection passes on one slice at once if its pool is free."""
+        """Buffer the data until this connection's turn.
+
+        If the connection is trusted and its pool is free, the first slice is delivered immediately.
+        """
         pool = self._pool
         if pool is None:
             if self._protocol is not None and not self._transport.is_closing():
@@ -475,7 +505,8 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._tls = None
         self._unread.clear()
         if protocol is not None and self._is_starting:
-            # aiohttp expects its task to start first, as it does with the loop's own servers
+            # Let aiohttp's handler task start first. aiohttp relies on that order, which holds for
+            # ordinary asyncio servers.
             asyncio.get_running_loop().call_soon(protocol.connection_lost, exc)
         elif protocol is not None:
             protocol.connection_lost(exc)
@@ -529,7 +560,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         self._transport.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """See asyncio.Transport. The name "accepted" finds this object below other transports."""
+        """See asyncio.Transport. The name "accepted" returns this object, even through wrappers."""
         return self if name == "accepted" else self._transport.get_extra_info(name, default)
 
     def is_closing(self) -> bool:
@@ -537,7 +568,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
         return self._transport.is_closing()
 
     def close(self) -> None:
-        """Close after the last write. The connection stays in its pool until that is sent."""
+        """Close after sending the buffered data. Until then, the connection stays in its pool."""
         self._unread.clear()
         if not self._transport.is_closing():
             self._transport.close()
@@ -553,7 +584,7 @@ class Accepted(_Waiter, asyncio.Protocol, asyncio.Transport):
 
 
 class _NoTransport(asyncio.Transport):
-    """The transport of a connection that has none yet."""
+    """A placeholder that is used until the connection's real transport is set up."""
 
     def is_closing(self) -> bool:
         return True
@@ -563,9 +594,10 @@ class _NoTransport(asyncio.Transport):
 
 
 class _Ciphertext(asyncio.Protocol):
-    """Sits below a stranger's TLS protocol, so that the work of TLS waits for its turn, too.
+    """Holds back a stranger's encrypted data, so that TLS runs only in the connection's turn.
 
-    Handshakes, key updates and empty records take time without producing any data.
+    Limiting only the decrypted data would not be enough. TLS handshakes, key updates and empty TLS
+    records all take processor time without producing any data.
     """
 
     def __init__(self, connection: Accepted, plain: asyncio.Transport, unread: bytearray) -> None:
@@ -627,9 +659,11 @@ class _Ciphertext(asyncio.Protocol):
 
 
 class Listener:
-    """A port. `protocol` makes the protocol of a connection, whose transport is an `Accepted`.
+    """A listening port.
 
-    `on_evict` gets a reason code whenever a limit closes a connection.
+    `protocol` is a factory that creates the asyncio protocol for each connection. The protocol gets
+    an `Accepted` as its transport. `on_evict` is called with the limit's name whenever a limit
+    closes a connection.
     """
 
     def __init__(
@@ -652,7 +686,8 @@ class Listener:
     async def start(self, host: str, port: int, *, shared: bool = False) -> int:
         """Listen, and return the port. Raises OSError.
 
-        The host "" means all IPv4 and IPv6 addresses. Other processes can use a `shared` port.
+        The host "" means all IPv4 and IPv6 addresses. If `shared` is true, other processes can
+        listen on the same port.
         """
         # asyncio only binds the sockets. We keep duplicates, and accept connections in `_accept`.
         bound = await self._loop.create_server(
@@ -673,7 +708,7 @@ class Listener:
             self._loop.add_reader(listening.fileno(), self._accept, listening)
 
     def _accept(self, listening: socket.socket) -> None:
-        """Move waiting connections from the kernel's queue, which is not fair, into our own.
+        """Move waiting connections out of the kernel's backlog and into our fair queue.
 
         uvloop would accept only one connection in each iteration of the event loop.
         """
@@ -700,7 +735,7 @@ class Listener:
             listening.close()
 
     def abort(self) -> None:
-        """Drop the strangers that the server has not closed, for example in a handshake."""
+        """Drop all remaining strangers, such as connections that are still in the TLS handshake."""
         for address in list(self.strangers.addresses.values()):
             for connection in list(address.connections):
                 connection.abort()

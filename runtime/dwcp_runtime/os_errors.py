@@ -21,7 +21,7 @@ _ADVICE: Final = {
 
 
 def describe(error: OSError) -> str:
-    """The error without its number, with advice if it is about a file."""
+    """Describe an error without its errno. For an error about a file, add advice."""
     if type(error).__module__ == "ssl" or not error.errno:  # OpenSSL has its own numbers
         return str(error) or type(error).__name__
     # Errors of name resolution have negative numbers, which `os.strerror` does not know.
@@ -29,7 +29,7 @@ def describe(error: OSError) -> str:
     reason = (system_text or "").lower()
     if not isinstance(error.filename, str | os.PathLike):
         return reason
-    # After a failed rename, the second name is the one that the user chose.
+    # A failed rename has two file names. Show the target, because the user chose that name.
     path = Path(_DRAFT_SUFFIX.sub("", str(error.filename2 or error.filename)))
     if error.errno == errno.ENOENT:
         if os.path.isdir(path.parent):  # noqa: PTH112 - Path's method can raise
@@ -48,10 +48,10 @@ def describe(error: OSError) -> str:
 
 
 def explain(message: object) -> str:
-    """The text of `message`, in which each quoted OSError is replaced by its description.
+    """Return `message` as text. If it quotes an OSError, reword that part with `describe`.
 
-    If `message` is an exception, the OSErrors come from its chain of causes. Otherwise they come
-    from the chain of the exception that is being handled.
+    If `message` is an exception, look for OSErrors among its causes. Otherwise look among the
+    causes of the exception that is being handled.
     """
     text = str(message)
     cause = message if isinstance(message, BaseException) else sys.exception()

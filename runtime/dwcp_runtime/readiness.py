@@ -4,7 +4,8 @@ Kubernetes posts a Warning event for every failed probe, and keeps probing a con
 is torn down. Two rules avoid needless warnings:
 
 - If the server is not ready, the answer is delayed for a moment, in case it becomes ready.
-- A server that is told to stop exits just after a probe. Its Pod is then gone before the next one.
+- During shutdown, the server waits for a probe and exits right after answering it. The Pod is then
+  gone before the next probe is due.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ from dwcp_runtime.probe_settings import PERIOD_S
 PATIENCE_S: Final = 3.0
 """How long a probe waits for a server to become ready."""
 FRESH_SHARE: Final = 0.1
-"""A server may stop without another probe if the last one is at most this share of a period old."""
+"""A probe counts as recent for this fraction of the probe period.
+
+If the last probe is recent, a stopping server does not wait for another probe.
+"""
 POLL_S: Final = 0.1
 
 
@@ -68,7 +72,7 @@ class KubeletProbes:
         return reason
 
     async def wait_for_gap(self) -> None:
-        """Delay a stopping server until just after a probe, for about one period at most.
+        """Delay the shutdown until just after a probe. This takes at most about one probe period.
 
         A server that gets no probes, for example outside Kubernetes, is not delayed.
         """

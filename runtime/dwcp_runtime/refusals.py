@@ -1,11 +1,12 @@
-"""Counts the requests and connections that limits refuse, in members and in gateways.
+"""Counts how often a server refuses a request or a connection because a limit was reached.
 
 Each refusal is counted in a metric, by limit and by owner. The owner is the party whose share ran
-out, such as a client. Refusals that go on for a while are "lasting", and appear in the cluster's
-status.
+out, such as a client. Refusals that continue for a while are called *lasting*, and appear in the
+cluster's status.
 
-Only members contribute to that status, so a gateway sends them a note about its refusals. The
-members then notice lasting refusals even if those are spread over several gateways.
+Both cluster members and gateways (the servers for etcd's API) use this module. Only members
+contribute to the status, so a gateway reports its refusals to the members in a *note*. The members
+can then detect lasting refusals even if these are spread over several gateways.
 """
 
 from __future__ import annotations
@@ -20,13 +21,22 @@ from dwcp.limits import Allowance, Limit, Owner
 from dwcp.wire.hello import GatewayLimit, RefusalNote
 
 OWNERS_MAX: Final = 64
-"""Further owners share one label value, because each value costs memory here and in Prometheus."""
+"""The maximum number of owners that get their own label value in the metric.
+
+All further owners are labeled "other", because each value costs memory here and in Prometheus.
+"""
 LASTING_S: Final = 30.0
-"""Refusals become lasting after this time. A pause of the same length ends that state."""
+"""Refusals count as lasting when they have continued for this long.
+
+They stop counting as lasting after an equally long time without a refusal.
+"""
 
 
 class _Streak(NamedTuple):
-    """The times of the first and the last refusal in a series without a long pause."""
+    """A series of refusals with no long pause in between.
+
+    The fields are its start and end times.
+    """
 
     first_s: float
     last_s: float
@@ -49,10 +59,13 @@ class Refusals:
         self._notes = Allowance[Limit](per_s=1, burst=0)
         self._named: set[Owner] = set()
         self._streaks: dict[str, _Streak] = {}
-        """The streak of each limit and owner. Other threads change it, so iterate over a copy."""
+        """The streak for each pair of limit and owner.
+
+        Other threads change this dict, so iterate over a copy.
+        """
 
     def count(self, limit: Limit, owner: Owner | None = None) -> None:
-        """Count one refusal. Pass an owner only if the caller has proved who it is."""
+        """Count one refusal. Pass an owner only if the caller is authenticated."""
         owner_label = str(owner) if self._try_to_name(owner) else "other"
         self.counter.labels(limit, owner_label).inc()
         # Oversized requests never count as lasting. The owner's next request may well succeed, and
@@ -64,14 +77,17 @@ class Refusals:
             self.on_note(RefusalNote(cast("GatewayLimit", limit)))
 
     def _try_to_name(self, owner: Owner | None) -> bool:
-        """Give the owner its own label value if there is room. True if it has one."""
+        """Try to give the owner its own label value. Returns True if the owner now has a value."""
         # Unauthenticated callers can have any number of addresses, and would use up the values.
         if owner is not None and owner.kind != "address" and len(self._named) < OWNERS_MAX:
             self._named.add(owner)
         return owner in self._named
 
     def remember(self, limit: str, owner: Owner | None) -> None:
-        """Record a refusal for `lasting` only. `limit` must come from a fixed list."""
+        """Track a refusal for `lasting`, without updating the metric.
+
+        `limit` must come from a fixed set of names.
+        """
         if owner is None or owner.kind == "address":
             return
         name = f"{limit} ({owner})"
@@ -89,7 +105,7 @@ class Refusals:
         self._streaks = {name: streak for name, streak in streaks if streak.is_current(now_s)}
 
     def lasting(self) -> tuple[str, ...]:
-        """The limits that keep refusing an owner, as in "leases (client/web)"."""
+        """List the lasting refusals by limit and owner, as in "leases (client/web)"."""
         streaks = sorted(self._streaks.copy().items())
         now_s = monotonic()
         names = [name for name, streak in streaks if streak.is_lasting(now_s)]

@@ -68,7 +68,7 @@ def load_key(key_pem: bytes) -> ec.EllipticCurvePrivateKey:
 def certificate_fingerprint(certificate_pem: bytes) -> bytes:
     """The SHA-256 of a certificate's DER: 32 bytes.
 
-    Raises ValueError if it is not a certificate.
+    Raises ValueError if the input is not a certificate.
     """
     return x509.load_pem_x509_certificate(certificate_pem).fingerprint(hashes.SHA256())
 
@@ -82,7 +82,8 @@ def is_pair(key_pem: bytes, certificate_pem: bytes) -> bool:
 def temporary_context(name: str) -> ssl.SSLContext:
     """Create a server context with a throwaway key.
 
-    A member that cannot use its data directory needs this context to answer health probes.
+    A cluster member normally loads its key from its data directory. If that directory is unusable,
+    the member uses this context so that it can still answer health probes.
 
     The ssl module reads only files, and the container's file system is read-only, so the key
     goes through a pipe.
@@ -94,7 +95,7 @@ def temporary_context(name: str) -> ssl.SSLContext:
 
 @contextmanager
 def _piped(data: bytes) -> Iterator[Path]:
-    """A path from which `data` can be read once. It must fit into a pipe's buffer."""
+    """A path from which `data` can be read once. The data must fit into a pipe's buffer."""
     reading, writing = os.pipe()
     try:
         with os.fdopen(writing, "wb") as pipe:

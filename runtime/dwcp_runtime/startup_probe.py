@@ -1,8 +1,8 @@
 """The startup probe of DWCP's containers: `python -m dwcp_runtime.startup_probe URL`.
 
 Kubernetes' own HTTP probe fails until the server is up, and each failure posts a Warning event.
-This program waits for the server instead. It counts towards the container's memory limit, so it
-imports very little.
+This program waits for the server instead. The program imports very little, because its memory
+counts towards the container's limit.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def wait(url: str, wait_s: float = WAIT_S_MAX, silence_s: float = SILENCE_S_MAX)
     """Wait until the URL answers with status 200, and return whether the probe passes.
 
     The probe fails if the server gives no answer for `silence_s`. A server that keeps answering
-    with another status is alive, so it passes after `wait_s`.
+    with another status is alive, so the probe passes after `wait_s`.
 
     For tcp://HOST:PORT, wait up to `wait_s` until the port is open.
     """

@@ -1,7 +1,8 @@
-"""Reads the audit trail of a running cluster: its record of who changed what.
+"""Reads a running cluster's audit trail, which shows who changed what.
 
-The trail arrives in pages of records. A record is a request with all its changes, and a row is a
-request with one of them. The client needs the permission `audit`.
+The trail arrives in pages of *records*. A record holds one request and all the changes that it
+made. This module flattens records into *rows*, with one change per row. The client needs the
+`audit` permission.
 """
 
 from __future__ import annotations
@@ -17,12 +18,15 @@ from dwcp.driver import driver_of
 from dwcp.wire.audit import OK, Record, Row, TrailPage, TrailRequest, row_order
 
 PAGES_MAX: Final = 256
-"""Ends a read that cannot keep up with the writers. The largest trail has under half as many."""
+"""Stop after this many pages, in case the trail grows faster than we can read it.
+
+A trail of the maximum size has less than half this many pages.
+"""
 _ON_KEYS: Final = ("put", "delete", "lease_revoke", "lease_expire")
 """The operations that change keys.
 
-Operations on documents are left out. Their rows also have a key and a revision, but that revision
-belongs to an unrelated change.
+Operations on documents (CRDTs) are not listed, because they create no revision. Their rows do have
+a key and a revision, but that revision belongs to an unrelated change.
 """
 
 _decode_records: Final = msgspec.msgpack.Decoder(list[Record]).decode
@@ -36,7 +40,7 @@ def rows_in(records: bytes) -> list[Row]:
 
 
 async def trail_pages(client: Client, request: TrailRequest) -> AsyncIterator[TrailPage]:
-    """The verified pages from the request's position on. Raises DWCPError."""
+    """Yield verified pages, starting at `request.position`. Raises DWCPError."""
     for _ in range(PAGES_MAX):
         _, page = await driver_of(client).ask(request, TrailPage)
         yield page

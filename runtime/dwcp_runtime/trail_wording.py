@@ -24,15 +24,15 @@ def detail_text(detail: str, value: int | str) -> str:
 
 
 def owner_text(owner: bytes) -> str:
-    """The name of a lease's owner, which is a client or a site (a group of members and clients)."""
+    """The name of a lease's owner, which is a client or a site (an organization)."""
     name = owner.removeprefix(SITE_OWNER).decode(errors="backslashreplace")
     return f"the site {name}" if owner.startswith(SITE_OWNER) else name
 
 
 def client_text(client: str) -> str:
-    """Describe the client under which rows are filed.
+    """Return the text to show for a client name in the trail.
 
-    Two kinds of names are not real clients: they stand for former clients and for expired leases.
+    The trail also uses made-up client names for former clients and for expired leases.
     """
     if client == FORGOTTEN:
         return "former clients"

@@ -1,4 +1,4 @@
 """The messages and formats that only members and their operator use.
 
-They follow the rules of `dwcp.wire`, which has everything that a client needs.
+The messages that clients need are in `dwcp.wire`. The same encoding rules apply to both packages.
 """

@@ -1,4 +1,4 @@
-"""Creates the admin's signed orders to change members, clients and settings.
+"""Creates *orders*: the admin's signed requests to change the members, clients or settings.
 
 A cluster's configuration is fixed for one *epoch*, and written in that epoch's record. The first
 record is the *genesis*. An order, signed with the admin key, asks the members to start the next
@@ -34,9 +34,9 @@ def admin_change(
 
 
 def signed_order(chain: RecordChain, admin: Signer, **changes: Any) -> AdminOrder:
-    """Sign an order. `changes` are fields of AdminOrder, and everything else stays as it is.
+    """Sign an order. `changes` sets fields of `AdminOrder`. The rest of the configuration is kept.
 
-    `changes` must include `expires_ms`. With its default of 0, the order has already expired.
+    `changes` must include `expires_ms`. With the default of 0, the order would already be expired.
     """
     record = chain.current
     unchanged = AdminOrder(record.epoch, record.protocol, record.members, bytes(64))
@@ -46,6 +46,6 @@ def signed_order(chain: RecordChain, admin: Signer, **changes: Any) -> AdminOrde
 
 
 def invitation(genesis: SignedGenesis, chain: RecordChain, admin: Signer) -> Invitation:
-    """Build what a new replica needs to join: the records, with the newest signed by the admin."""
+    """Bundle the epoch records that a new replica needs. The admin signs the newest record."""
     anchor = sign_anchor(chain.genesis, chain.current, admin)
     return Invitation(genesis, PackedRecords.of(chain.certified), anchor)

@@ -1,27 +1,32 @@
-"""The format of a backup, and the permit that allows taking one.
+"""Defines the format of a backup, and the signed permit that is needed to take a backup.
 
-A backup contains the cluster's configurations (its *epoch records*, of which the first is the
-*genesis*), its state at a checkpoint, the log entries after that, and its shared documents. A
-document consists of a snapshot, its *image*, and the signed edits after it, its *operations*.
+A backup contains:
+
+- The *epoch records*. Each holds the cluster's configuration for one period (*epoch*). The first
+  record is the *genesis*.
+- The state at a checkpoint, and the log entries after that checkpoint.
+- The shared *documents* (CRDTs). A document consists of a snapshot, called its *image*, and later
+  signed edits, called *operations*.
 
 A backup is a sequence of parts. Each part is preceded by its length (4 bytes, big endian):
 
     BackupHead, BackupRecords ..., BackupEntries ..., DOCUMENTS, BackupEnd
 
-An incremental backup continues the backup before it, and takes the place of its BackupEnd:
+An incremental backup continues the previous backup. Its parts replace that backup's BackupEnd:
 
     BackupEpochs, BackupEntries ..., DOCUMENTS, BackupEnd
 
-DOCUMENTS is BackupWitnesses, and then for each document, in the order of their names:
+DOCUMENTS starts with BackupWitnesses. The documents follow, sorted by name, each with these parts:
 
     BackupDocument, BackupImage ..., BackupOperations ...
 
 An incremental backup leaves out the images and operations that earlier backups already have. A
-member sends its state and its documents separately, each with a BackupEnd.
+member sends its state and its documents as two separate streams. Each stream ends with a BackupEnd.
 
-A backup that was cut at a point in time has BackupLinks between its last entry and BackupEnd.
+A backup can be truncated to restore an earlier point in time. It then has BackupLinks between its
+last entry and BackupEnd.
 
-A backup can be verified without trusting whoever made or stored it. Its signatures lead back to
+A backup can be verified without trusting its creator or its storage. Its signatures lead back to
 the cluster's genesis:
 
 - All members signed the genesis.
@@ -29,10 +34,12 @@ the cluster's genesis:
 - A stable checkpoint's certificate contains the digest of the state.
 - The hash chain links the entries above the checkpoint to a certificate or to the start of an
   epoch.
-- Authors sign the operations of documents, and the state contains the digests of their images.
-- Members sign which versions of which documents they have.
+- Authors sign the operations of documents, and the state contains the digests of the documents'
+  images.
+- Members sign a list of the document versions that they hold. These members are the *witnesses*.
 
-The keys of former members could forge such a history. dwcp/trusted_history.py deals with that.
+An attacker with the signing keys of former members could still forge a backup. See
+dwcp/trusted_history.py for the defense.
 """
 
 from __future__ import annotations
@@ -59,17 +66,20 @@ PERMIT_MS_MAX: Final = 3_600_000
 WITNESSES_MAX: Final = 1024
 """A limit for decoding, far above the number of members of any cluster."""
 RESULT_MARKS_MAX: Final = 16_384
-"""A limit for decoding, far above the number of entries that a restart executes again."""
+"""A limit for decoding, far above the number of entries that a member replays after a restart."""
 RESULTS_HASH_BYTES: Final = 16
 _LENGTH_BYTES: Final = 4
 
 
 class ResultMark(Struct, frozen=True, array_like=True):
-    """The hash of all results of a user's state machine, up to step `place` of entry `index`.
+    """A hash of all results of the user's state machine, up to a point in the log.
 
-    It also has the keys' revision, the machine's size and the quota's alarm at that point. Marks
-    are signed only in a backup with `SkippedCommands`. In other backups they need no signature,
-    because a false mark can only make the backup fail, like any other damage.
+    A restore executes the commands again, and compares its results with these marks. `index` is the
+    log entry, and `place` is the position within the entry. A mark also has the store's revision,
+    the machine's size, and whether the store was full.
+
+    Marks normally need no signature: a false mark only makes the backup unusable, like any other
+    damage. They are signed only in a backup with `SkippedCommands`.
     """
 
     index: Count
@@ -84,10 +94,11 @@ ResultMarks = Annotated[tuple[ResultMark, ...], Meta(max_length=RESULT_MARKS_MAX
 
 
 class SkippedCommands(Struct, frozen=True, array_like=True):
-    """Says that the machine's commands in entry `first_index` and later ones are not restored.
+    """Tells a restore to skip the state machine's commands, starting at entry `first_index`.
 
-    It is signed by the member from whose volume the backup was read, so whoever stores the backup
-    cannot add it. Every command that reads such a backup warns of the loss.
+    The backup was read from a member's volume, and that member's key signs this struct. An attacker
+    with access to the stored backup therefore cannot add it. The command line warns about the lost
+    commands whenever it reads such a backup.
     """
 
     first_index: Count
@@ -105,7 +116,8 @@ class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
     """The first part: the cluster that was backed up, and the checkpoint that certifies its state.
 
     `body` is the body of the checkpoint's log entry. Without a `checkpoint`, the entries start from
-    the cluster's initial state: empty, or the state that the genesis' origin names.
+    the cluster's initial state. That state is normally empty. If the cluster was itself restored
+    from a backup, `genesis.origin` identifies the state.
     """
 
     format: Count
@@ -120,8 +132,8 @@ class BackupHead(Struct, frozen=True, array_like=True, tag="backup-head"):
 class BackupRecords(Struct, frozen=True, array_like=True, tag="backup-records"):
     """Key-value records of the state at the checkpoint.
 
-    The digest also covers the keys at which the state's ranges begin. These `bounds` ascend, and
-    are above all keys of earlier parts.
+    The state is hashed in ranges of keys, so its digest depends on where the ranges begin. `bounds`
+    lists these start keys in ascending order. They are greater than all keys in earlier parts.
     """
 
     pairs: tuple[tuple[bytes, bytes], ...]
@@ -135,14 +147,17 @@ class BackupEntries(Struct, frozen=True, array_like=True, tag="backup-entries"):
 
 
 class BackupEpochs(Struct, frozen=True, array_like=True, tag="backup-epochs"):
-    """The epoch records that the following entries need. Known records may be repeated."""
+    """The epoch records for the log entries that come next. Known records may be repeated."""
 
     records: PackedRecords
     results: ResultMarks = ()
 
 
 class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):
-    """Headers of entries that are not restored. They link the last entry to a certificate."""
+    """Headers of entries that are not restored.
+
+    They link the last restored entry to a certificate.
+    """
 
     headers: tuple[EntryHeader, ...]
 
@@ -150,8 +165,8 @@ class BackupLinks(Struct, frozen=True, array_like=True, tag="backup-links"):
 class Witness(Struct, frozen=True, array_like=True):
     """A member's statement of all documents that it had at `at_ms` (Unix milliseconds).
 
-    `inventory` is the digest of their names and versions. `state` is the digest of the member's
-    saved checkpoint, or empty.
+    `inventory` is the digest of the documents' names and versions. `state` is the digest of the
+    member's saved checkpoint, or empty.
     """
 
     key: PublicKey
@@ -167,13 +182,16 @@ class Witness(Struct, frozen=True, array_like=True):
 
 
 class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesses"):
-    """The start of the documents: the members whose edits are all in the backup.
+    """The first part of DOCUMENTS. The backup includes every edit that these witnesses had.
 
-    The first `others` witnesses belong to other sites. They were asked earlier, and sent no edits.
+    Several organizations (*sites*) may run the cluster. Witnesses from other sites then come first
+    in the list, and `others` is their number. They signed their statements earlier, and sent no
+    edits.
 
     `is_unmerged` means that this incremental backup was taken without reading the documents of the
-    earlier backups. A restore then ignores invalid edits, and witnesses whose versions it cannot
-    rebuild. A forger gains nothing by setting the flag, as it could also remove those witnesses.
+    earlier backups. A restore then ignores invalid edits. It also ignores a witness if that
+    witness's versions cannot be rebuilt. A forger gains nothing by setting the flag, because the
+    forger could simply remove the witness instead.
     """
 
     witnesses: tuple[Witness, ...]
@@ -187,9 +205,11 @@ class BackupWitnesses(Struct, frozen=True, array_like=True, tag="backup-witnesse
 
 
 class HeldVersion(Struct, frozen=True, array_like=True):
-    """A witness's version of a document: its image's number and digest, and its newest operations.
+    """The version of a document that a witness holds.
 
-    Without an image, `compactions` is 0, and `image` is the digest of an empty byte string.
+    `compactions` is the image's sequence number, `image` is its digest, and `heads` has the hashes
+    of the newest operations. Without an image, `compactions` is 0, and `image` is the digest of an
+    empty byte string.
     """
 
     compactions: Count
@@ -203,7 +223,10 @@ Versions = dict[str, HeldVersion | None]
 
 
 class BackupDocument(Struct, frozen=True, array_like=True, tag="backup-document"):
-    """The start of a document. `versions` has one entry for each witness, None if it has none."""
+    """The start of a document.
+
+    `versions` has one item for each witness. The item is None if the witness lacks the document.
+    """
 
     name: DocumentName
     versions: Annotated[tuple[HeldVersion | None, ...], Meta(max_length=WITNESSES_MAX)]
@@ -222,10 +245,10 @@ class BackupOperations(Struct, frozen=True, array_like=True, tag="backup-operati
 
 
 class BackupEnd(Struct, frozen=True, array_like=True, tag="backup-end"):
-    """The last part: the proof that the last entry is final.
+    """The last part: the proof that the last entry can no longer be replaced.
 
-    Without a certificate, the last entry is the checkpoint's own or the one at which an epoch
-    starts.
+    `certificate` is None if the last entry is already proven by the checkpoint or by an epoch
+    record.
     """
 
     certificate: Certificate | None
@@ -245,7 +268,7 @@ BackupPart = (
 _encoder: Final = msgspec.msgpack.Encoder()
 _decode: Callable[[bytes], BackupPart] = decoder_of(BackupPart)
 _HEAD: Final = _encoder.encode("backup-head")
-"""In every format, a head begins with the number of its fields, this tag, and the format."""
+"""In every format, a `BackupHead` starts with its field count, this tag, and the format number."""
 
 
 class BackupDamagedError(Exception):
@@ -275,7 +298,7 @@ def parts_of(pieces: Iterable[bytes]) -> Iterator[BackupPart]:
         buffer += piece
         while len(buffer) >= _LENGTH_BYTES:
             size = int.from_bytes(buffer[:_LENGTH_BYTES], "big")
-            # The length is not verified yet. A damaged one must not make us buffer 4 GiB.
+            # The length is not verified yet. A damaged length must not make us buffer 4 GiB.
             if size > PART_BYTES_MAX:
                 raise BackupDamagedError(f"a part of {size} bytes: this is not a DWCP backup")
             if len(buffer) < _LENGTH_BYTES + size:
@@ -306,10 +329,10 @@ def _decoded(body: bytes) -> BackupPart:
 class Permit(Struct, frozen=True, array_like=True):
     """The admin's permission to read the whole state until `expires_ms` (Unix milliseconds).
 
-    `witness_sig` allows only reading the documents' names and versions. If several organizations
-    (sites) run the cluster, they show each other only this signature. Another site could use `sig`
-    to read the state from the signer's members. `witness_sig` is valid for one version of the
-    sites' policy, so a site cannot use it after its eviction.
+    `sig` grants full access. `witness_sig` grants access only to the documents' names and versions.
+    A site shows only `witness_sig` to other sites, because they could reuse `sig` to read the state
+    from the first site's members. `witness_sig` is tied to one version of the *policy*, the
+    agreement that lists the sites. It therefore stops working when its site is evicted.
     """
 
     expires_ms: Count

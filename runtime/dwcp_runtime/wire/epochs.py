@@ -1,13 +1,14 @@
 """Messages that end an epoch and start the next one (epochs.md, Switching).
 
-An *epoch* is a period with fixed members and one protocol, Raft or PBFT. Its *record* lists them.
-An epoch ends in four steps:
+An *epoch* is a period with fixed members and one protocol, Raft or PBFT. Its *record* lists the
+members and the protocol. An epoch ends in four steps:
 
-1. A *trigger* proves that it must end: a committed SWITCH entry, proof that the leader lied, or the
-   complaints of d+1 members. Here, d is the number of members that may lie or be down.
-2. Each member stops voting, and signs a `Seal` that shows its log.
+1. A *trigger* proves that the epoch must end. One trigger is a committed SWITCH entry, which is a
+   log entry that requests a new epoch. Another is proof that the leader lied. The third is
+   complaints from d+1 members, where d is the number of members that may lie or be down.
+2. Each member stops voting, and signs a `Seal` that describes the contents of its log.
 3. The members agree on the next record, which is computed from a quorum's seals. They use a PBFT
-   instance that decides only this one value, the *slot*.
+   instance that decides only this one value. This instance is called the *slot*.
 4. Each member of the new epoch announces that it is ready.
 
 The design page uses other names for the messages:
@@ -23,8 +24,8 @@ The design page uses other names for the messages:
 | the epoch record with its q-certificate | `CertifiedRecord`, sent in `RecordsPage` |
 | READY | `EpochReady` |
 
-The slot's views start at 0. All of these messages are signed under the record of the epoch that
-ends, except `EpochReady`, which is signed under the new record.
+The slot's views start at 0. Every signature is tied to an epoch record. `EpochReady` uses the new
+record, and all other messages use the record of the ending epoch.
 """
 
 from __future__ import annotations
@@ -66,7 +67,7 @@ class Panics(Struct, frozen=True, array_like=True, tag="panics"):
 class SwitchProof(Struct, frozen=True, array_like=True, tag="switch-proof"):
     """Proof that a SWITCH entry is committed.
 
-    `links` are the headers up to the certificate's entry.
+    `links` are the headers that connect `entry` to the certificate's entry.
     """
 
     entry: Entry
@@ -84,8 +85,8 @@ class Seal(Struct, frozen=True, array_like=True, tag="seal"):
 
     Afterwards the member signs nothing else for that log.
 
-    The fields are those of a VIEW-CHANGE, plus the trigger that ended the epoch. A member signs one
-    SEAL per epoch and repeats the same bytes.
+    A SEAL has the same fields as a VIEW-CHANGE, plus the trigger that ended the epoch. A member
+    signs only one SEAL per epoch. If it has to resend the SEAL, it sends the same bytes.
     """
 
     epoch: Count
@@ -105,7 +106,7 @@ class Seal(Struct, frozen=True, array_like=True, tag="seal"):
 
 
 def seals_digest(seals: tuple[Seal, ...]) -> bytes:
-    """The digest by which an epoch record names its SEALs: 32 bytes."""
+    """The 32-byte digest of the SEALs, which is stored in the next epoch's record."""
     return digest("seals", msgspec.msgpack.encode(seals))
 
 
@@ -131,7 +132,7 @@ class SlotCertificate(Struct, frozen=True, array_like=True):
 
 
 class SlotChange(Struct, frozen=True, array_like=True, tag="slot-change"):
-    """The slot's VIEW-CHANGE. The member no longer signs anything in this slot below `view`."""
+    """The slot's VIEW-CHANGE. The member promises not to vote in any view below `view`."""
 
     epoch: Count
     view: Annotated[int, Meta(ge=1, le=2**62)]
@@ -174,7 +175,7 @@ class FetchValue(Struct, frozen=True, array_like=True, tag="fetch-value"):
 
 
 class EpochReady(Struct, frozen=True, array_like=True, tag="ready"):
-    """A member holds the state at the start of `epoch` and takes part in it."""
+    """A member announces that it has the starting state of `epoch` and is ready to take part."""
 
     epoch: Count
     member: MemberId
@@ -186,13 +187,13 @@ class EpochReady(Struct, frozen=True, array_like=True, tag="ready"):
 
 
 class FetchHistory(Struct, frozen=True, array_like=True, tag="fetch-history"):
-    """Ask for entries of ended epochs, beginning at `start`."""
+    """Ask for log entries of past epochs, beginning at `start`."""
 
     start: Index
 
 
 class History(Struct, frozen=True, array_like=True, tag="history"):
-    """Consecutive entries of one ended epoch.
+    """Consecutive log entries of one past epoch.
 
     `links` are the headers from the last entry up to the certificate's entry. Without a
     certificate, they lead to the entry at which the next epoch starts.
@@ -212,7 +213,11 @@ class FetchEpoch(Struct, frozen=True, array_like=True, tag="fetch-epoch"):
 
 
 class EpochBound(Struct, frozen=True, array_like=True, tag="epoch-bound"):
-    """The answer to `FetchEpoch`: the later records, and a prepared certificate of the slot."""
+    """The answer to `FetchEpoch`.
+
+    `records` has the records after the requested epoch. If the slot has already prepared a further
+    record, `prepared` is its certificate.
+    """
 
     nonce: Hash
     records: Annotated[tuple[CertifiedRecord, ...], Meta(max_length=256)]

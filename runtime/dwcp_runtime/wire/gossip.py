@@ -1,6 +1,8 @@
 """The messages with which members find out which of their documents differ.
 
-Documents are divided into PARTS groups, so that members need not list all their versions:
+Documents are CRDTs whose edits bypass the consensus log, so a member can miss an edit. Members
+therefore compare their documents. To keep the comparison cheap, documents are divided into groups,
+called *parts*. Members list individual documents only for the parts that differ:
 
     member A                         member B
                                  <-- RootDigest (the exchange ends here if A has the same)
@@ -46,20 +48,20 @@ class RootDigest(Struct, frozen=True, array_like=True, tag="doc-root"):
 
 
 class Digests(Struct, frozen=True, array_like=True, tag="doc-digests"):
-    """One digest per part, in order, of all documents that a member has."""
+    """The digest of the member's documents in each part, ordered by part number."""
 
     parts: Annotated[tuple[Hash, ...], Meta(min_length=PARTS, max_length=PARTS)]
 
 
 class Version(Struct, frozen=True, array_like=True):
-    """A document's name, and the digest of its newest edits, which identifies its version."""
+    """A document's name and version. `state` is the digest of the newest edits."""
 
     document: DocumentName
     state: Hash
 
 
 class Versions(Struct, frozen=True, array_like=True, tag="doc-versions"):
-    """The documents of one part that a member has, with names in [low, high). "" means no limit."""
+    """Lists a member's documents in one part, with names in [low, high). "" means no limit."""
 
     part: Part
     low: AnyName

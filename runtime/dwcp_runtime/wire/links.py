@@ -1,8 +1,9 @@
 """The pings with which members measure the round-trip time and the bandwidth between them.
 
-The ping travels on the connection that the asking member opened, and the pong on the one that the
-other member opened. The pong is signed over the nonce and both members' keys. A lying member can
-therefore answer late and make a link look slower, but never faster.
+Each member sends on a connection that it has opened itself, so the ping and the pong use different
+connections. The pong's signature covers the ping's random nonce and both members' public keys, so a
+pong cannot be sent in advance. A lying member can answer late and make a link look slower, but it
+cannot make the link look faster.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ from dwcp_runtime.wire.peer import PeerMessage
 
 NONCE_BYTES: Final = 16
 PROBE_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The most filler bytes that one ping may carry to measure bandwidth."""
+"""The maximum size of the filler that a ping carries to measure bandwidth."""
 ROW_MAX: Final = 128
-"""The most round-trip times that one ping may report."""
+"""The maximum number of round-trip times that one ping may report."""
 RTT_US_MAX: Final = 3600 * 1_000_000
 
 PingNonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 
 
 class ReportedRoundTrip(Struct, frozen=True, array_like=True):
-    """A reported round-trip time in microseconds, to the member with this identity key."""
+    """The sender's round-trip time to `member`, in microseconds."""
 
     member: PublicKey
     rtt_us: Annotated[int, Meta(ge=0, le=RTT_US_MAX)]
@@ -36,7 +37,7 @@ class ReportedRoundTrip(Struct, frozen=True, array_like=True):
 class Ping(Struct, frozen=True, array_like=True, tag="ping"):
     """Asks for an immediate `Pong`.
 
-    `probe` is filler: the time that it takes shows the link's bandwidth. `row` reports the sender's
+    `probe` is filler. Its transfer time reveals the link's bandwidth. `row` reports the sender's
     round-trip times to other members, which help to choose a leader.
     """
 
@@ -60,8 +61,8 @@ Frame = PeerMessage | LinkMessage
 def pong_signing_bytes(genesis: bytes, nonce: bytes, asked_by: bytes, answered_by: bytes) -> bytes:
     """The bytes signed for a pong: the nonce, and the identity keys of both members.
 
-    The signature is valid in every epoch of the cluster, because distances don't depend on the
-    epoch.
+    Unlike most signatures, this one stays valid when the cluster's configuration changes, because
+    such a change does not affect the links.
     """
     return Scope(genesis, ZERO_HASH).signing_bytes("pong", nonce + asked_by + answered_by)
 

@@ -1,8 +1,10 @@
 """The entries of the consensus log, and proofs that a member lied.
 
-An entry has a header (see `dwcp.wire.chain`), which the leader signs, and a body with a batch of
-*envelopes*: signed requests. A proof consists of signed statements of one member that contradict
-each other, so anybody can check it.
+An entry has a header and a body. The leader signs the header (see `dwcp.wire.chain`). The body is a
+batch of signed requests, called *envelopes*. The log is divided into *epochs*, periods in which the
+members stay the same.
+
+A proof consists of contradictory statements that the same member has signed. Anybody can verify it.
 """
 
 from __future__ import annotations
@@ -28,9 +30,10 @@ WallTime = Annotated[int, Meta(ge=0, le=WALL_MS_MAX)]
 class Batch(Struct, frozen=True, array_like=True):
     """The body of a log entry: envelopes in order, and the agreed time.
 
-    `stamp_ms` is the time for which the cluster has run since its genesis. An entry with a `switch`
-    ends its epoch and contains no envelopes. `wall_ms` is the leader's wall clock. Nobody checks
-    it, and it can go back, so nothing in the cluster may depend on it.
+    `stamp_ms` is the agreed time, which measures how long the cluster has been running. `switch` is
+    a request to end the epoch. An entry with a `switch` contains no envelopes. `wall_ms` is the
+    leader's wall clock. This value is unverified and can jump backwards, so nothing in the cluster
+    may depend on it.
     """
 
     stamp_ms: Count
@@ -56,30 +59,30 @@ def decode_batch(body: bytes) -> Batch:
 def batch_digest(body: bytes) -> bytes:
     """The digest of an entry's body, over its exact bytes (32 bytes).
 
-    The entry's header contains it.
+    The entry's header contains this digest.
     """
     return digest("batch", body)
 
 
 class Entry(Struct, frozen=True, array_like=True):
-    """A header with its body (the MessagePack of a Batch)."""
+    """A header with its body (a `Batch` encoded as MessagePack)."""
 
     header: EntryHeader
     body: bytes
 
 
 class ElectionRef(Struct, frozen=True, array_like=True):
-    """A reference to the election certificate of a term, by its digest."""
+    """Identifies a term's election certificate (the votes that elected its leader) by digest."""
 
     term: View
     digest: Hash
 
 
 class Equivocation(Struct, frozen=True, array_like=True, tag="equivocation"):
-    """Two headers of the same epoch and term. An honest leader never signs both.
+    """Two conflicting headers of the same epoch and term. An honest leader never signs both.
 
-    Either they have the same index and different hashes, or the second has the next index and does
-    not follow the first.
+    Headers conflict if they have the same index but different hashes. They also conflict if their
+    indexes are consecutive but `second.prev` is not the hash of `first`.
     """
 
     first: EntryHeader
@@ -87,7 +90,7 @@ class Equivocation(Struct, frozen=True, array_like=True, tag="equivocation"):
 
 
 class DoubleVote(Struct, frozen=True, array_like=True, tag="double-vote"):
-    """Two contradicting votes of one member, of the same kind, for the same epoch, term and index.
+    """Two conflicting votes by one member. Both have the same kind, epoch, term and index.
 
     For checkpoint votes, `first_state` and `second_state` are the state digests. Otherwise they are
     empty.

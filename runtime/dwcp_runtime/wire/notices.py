@@ -1,8 +1,9 @@
 """The signed notices through which the operators of several sites coordinate.
 
 A *site* is one of several organizations that run a cluster together, under a common *policy*. Each
-site's operator puts a notice on its own members, and the other operators read it there. That is how
-they collect the signatures to found the cluster or to change the policy (docs/design/sites.md).
+site runs its own DWCP operator. The operator publishes a notice on the site's own members, where
+the other operators can read it. That is how the operators collect the signatures that they need to
+create the cluster or to change the policy (docs/design/sites.md).
 """
 
 from __future__ import annotations
@@ -27,13 +28,14 @@ class Notice(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The policy that a site wants, and the signatures that it contributes.
 
     - `policy`: the policy in the site's manifest.
-    - `genesis`: the hash of the cluster's first record. Before the founding, this is the record
-      that the site is ready to use.
+    - `genesis`: the hash of the cluster's first configuration record. If the cluster does not exist
+      yet, this is the record that the site proposes.
     - `signatures`: the members' signatures on that record, in the order of the members.
-    - `configuration`: the hash of the configuration in the newest record. New sites rely on it.
+    - `configuration`: the hash of the configuration in the newest record. A joining site uses this
+      hash to check the records that it receives.
     - `approval`: the site's signed consent to a new policy.
     - `listed`: the site's signed list of its members and clients.
-    - `obstacle`: the reason why the site does not go ahead, if there is one.
+    - `obstacle`: the reason why the site cannot proceed. It is empty if there is no problem.
     """
 
     cluster: str
@@ -57,7 +59,7 @@ def sign_notice(notice: Notice, signer: Signer) -> bytes:
 
 
 def read_notice(signed: bytes, key: bytes, verifier: Verifier) -> Notice | None:
-    """Decode a notice. Returns None if this key has not signed it. Raises msgspec.DecodeError."""
+    """Decode a notice, or return None if it was not signed by `key`. Raises DecodeError."""
     sig = signed[:SIGNATURE_BYTES]
     body = signed[SIGNATURE_BYTES:]
     if not body or not verifier.verify(key, unscoped("notice", body), sig):
@@ -66,5 +68,8 @@ def read_notice(signed: bytes, key: bytes, verifier: Verifier) -> Notice | None:
 
 
 def put_signing_bytes(nonce: str, signed: bytes) -> bytes:
-    """The bytes that a site signs to store a notice. The member's nonce prevents a replay."""
+    """The bytes that a site signs to store a notice.
+
+    `nonce` comes from the member that will store the notice, and prevents replays.
+    """
     return unscoped("put-notice", msgspec.msgpack.encode((nonce, signed)))

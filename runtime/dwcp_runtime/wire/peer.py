@@ -1,9 +1,10 @@
 """The messages with which replicas agree on the log, in PBFT and in Raft.
 
 An *epoch* is a period with fixed members and one of these protocols. A log entry has a header and a
-body, and the leader signs the header. A vote names an entry by its hash, which also covers all
+body, and the leader signs the header. A vote identifies an entry by its hash, which also covers all
 earlier entries. A quorum's votes form a *certificate*. An entry is *prepared* after a quorum of
-`Prepare` votes, and *final* after a quorum of `Commit` votes.
+`Prepare` votes, and *final* after a quorum of `Commit` votes. A final entry is never replaced. An
+*election certificate* proves that a quorum has agreed to start a term.
 
 In a PBFT epoch, the leader is called the primary, the other members are backups, and a term is a
 view. The paper's messages have these names:
@@ -17,8 +18,9 @@ view. The paper's messages have these names:
 | VIEW-CHANGE | `ViewChange`: the new view, and the sender's log |
 | NEW-VIEW | `NewView`: the election certificate and the view's first, empty entry |
 
-In a Raft epoch, each term belongs to one member, like a view in PBFT (`EpochRecord.primary`). A
-member is a candidate only in its own terms. Raft's messages (Ongaro 2014) have these names:
+In a Raft epoch, the terms are assigned to the members in rotation, like the views in PBFT
+(`EpochRecord.primary`). Only the member that *owns* a term can be a candidate in it. Raft's
+messages (Ongaro 2014) have these names:
 
 | epochs.md | here |
 |---|---|
@@ -68,7 +70,7 @@ class Prepare(Struct, frozen=True, array_like=True, tag="prepare"):
 class Commit(Struct, frozen=True, array_like=True, tag="commit"):
     """A replica confirms that an entry is prepared (CERT-ACK).
 
-    Sent once the prepared certificate is on disk.
+    The replica sends this after it has written the prepared certificate to disk.
     """
 
     header: EntryHeader
@@ -86,14 +88,14 @@ class CheckpointVote(Struct, frozen=True, array_like=True, tag="checkpoint"):
 
 
 class ViewChange(Struct, frozen=True, array_like=True, tag="view-change"):
-    """A replica asks for `view` and shows its log. The fields are those of a SEAL in epochs.md.
+    """A replica asks to move to `view`, and reports its log (like a SEAL in epochs.md).
 
     - `log` holds the signed headers above `checkpoint`, or above the epoch's start if there is no
       checkpoint.
     - `prepared` is the replica's highest prepared certificate.
-    - `branch` is the chain of `prepared` above the checkpoint. It is empty if `log` already
-      contains it.
-    - `elections` names the election certificates of the terms shown.
+    - `branch` holds the headers from the checkpoint to the entry of `prepared`. It is empty if
+      `log` already contains these headers.
+    - `elections` refers to the election certificate of each term that appears in this message.
     """
 
     epoch: Count
@@ -115,9 +117,9 @@ class ViewChange(Struct, frozen=True, array_like=True, tag="view-change"):
 class Vote(Struct, frozen=True, array_like=True, tag="vote"):
     """A member votes for the candidate that owns `term` (Ongaro 2014, section 3.4).
 
-    The vote also names the candidate's last entry (`last_term`, `last_index`, `last_hash`), or the
-    start of the epoch's log. As leader, the candidate must continue from exactly there (epochs.md,
-    VOTE).
+    The vote also identifies the candidate's last entry (`last_term`, `last_index`, `last_hash`). If
+    the epoch has no entries yet, these fields identify the start of the epoch. If elected, the
+    candidate must continue the log from exactly that point (epochs.md, VOTE).
     """
 
     epoch: Count
@@ -146,7 +148,7 @@ def elect_signing_bytes(scope: Scope, epoch: int, term: int, last: tuple[int, in
 class VoteCertificate(Struct, frozen=True, array_like=True, tag="vote-certificate"):
     """The election certificate (EC) of a Raft term: identical votes of a quorum, sorted by member.
 
-    `view` is the term. The term starts after the entry that the votes name.
+    `view` is the term. The term starts after the entry at `last_index`.
     """
 
     epoch: Count
@@ -170,7 +172,7 @@ class VoteCertificate(Struct, frozen=True, array_like=True, tag="vote-certificat
 class ViewCertificate(Struct, frozen=True, array_like=True, tag="election"):
     """The election certificate (EC) of a PBFT view: a quorum's VIEW-CHANGEs, sorted by member.
 
-    The start of the view is computed from them.
+    These messages determine the log position at which the view starts.
     """
 
     epoch: Count
@@ -183,11 +185,11 @@ class ViewCertificate(Struct, frozen=True, array_like=True, tag="election"):
 
 
 AnyElection = ViewCertificate | VoteCertificate
-"""The election certificate (EC) of a term or view. It proves where the term may start."""
+"""The election certificate (EC) of a term or view. It fixes where in the log the term starts."""
 
 
 class NewView(Struct, frozen=True, array_like=True, tag="new-view"):
-    """The proof that a new primary's view may start, and the view's first entry, which is empty."""
+    """A new primary starts its view, with the election certificate and an empty first entry."""
 
     election: ViewCertificate
     first: Entry
@@ -212,11 +214,11 @@ class Transfer(Struct, frozen=True, array_like=True, tag="transfer"):
 
 
 class VoteRequest(Struct, frozen=True, array_like=True, tag="vote-request"):
-    """A candidate asks for votes in `term` and shows its log.
+    """A candidate asks for votes in `term` and reports its log.
 
     - `log` holds the signed headers above `checkpoint`, or above the epoch's start if there is no
       checkpoint.
-    - `elections` names the election certificates of the terms in `log`.
+    - `elections` refers to the election certificates of the terms in `log`.
     - `pre` asks only whether the members would vote for the candidate (Ongaro 2014, section 9.6).
     - `transfer` is set if the current leader asked the candidate to take over.
     """
@@ -243,12 +245,12 @@ class PreVote(Struct, frozen=True, array_like=True, tag="pre-vote"):
 
 
 class Append(Struct, frozen=True, array_like=True, tag="append"):
-    """The leader of `term` sends one follower entries, certificates and a heartbeat.
+    """Carries entries and certificates from the leader to a follower. It is also the heartbeat.
 
-    Ongaro 2014, section 3.5. The `prev_` fields name the entry that comes before `entries`.
+    See Ongaro 2014, section 3.5. The `prev_` fields identify the entry that comes before `entries`.
 
-    - `certificates` are the newest prepared certificate and final certificate, if the follower may
-      not have them yet.
+    - `certificates` are the newest prepared certificate and final certificate. They are included if
+      the follower might lack them.
     - `elections` are the election certificates of the terms that begin in `entries`. The
       certificate of `term` is included until the follower has joined that term.
     - `beat` is a number that the follower repeats in its answer, or 0 if no answer is needed.
@@ -268,12 +270,13 @@ class Append(Struct, frozen=True, array_like=True, tag="append"):
 class Appended(Struct, frozen=True, array_like=True, tag="appended"):
     """A follower's answer to `Append`, used only for flow control.
 
-    The follower's vote is `Prepare`.
+    The follower sends its vote separately, as a `Prepare`.
 
-    - `index`: up to here the follower's log equals the leader's.
-    - `rejected`: the entries did not fit. `index` and `hint_term` then name the follower's last
-      entry that could be in the leader's log.
-    - `prepared` and `final`: the follower's highest index of each kind.
+    - `index`: the follower's log matches the leader's log up to this index.
+    - `rejected`: the entries did not connect to the follower's log. `index` and `hint_term` then
+      identify the follower's last entry that could be in the leader's log.
+    - `prepared` and `final`: the indexes of the follower's last prepared entry and last final
+      entry.
     """
 
     epoch: Count
@@ -287,10 +290,10 @@ class Appended(Struct, frozen=True, array_like=True, tag="appended"):
 
 
 class Forward(Struct, frozen=True, array_like=True, tag="forward"):
-    """A backup forwards clients' requests, and its own, to the primary.
+    """A backup passes requests on to the primary. They come from clients or from the backup.
 
-    The first `overdue` requests have waited for a while. The backup measures how long the primary
-    takes to order them.
+    `overdue` is the number of requests, at the start of the list, that have already waited for a
+    while. The backup measures how long the primary takes to put these requests into the log.
     """
 
     envelopes: tuple[Envelope, ...]
@@ -298,29 +301,30 @@ class Forward(Struct, frozen=True, array_like=True, tag="forward"):
 
 
 class Offer(Struct, frozen=True, array_like=True, tag="offer"):
-    """Like `Forward`, but with the requests' digests, since the primary may have them already."""
+    """Like `Forward`, but with only digests, because the primary may already have the requests."""
 
     digests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
     overdue: Count = 0
 
 
 class FetchRequests(Struct, frozen=True, array_like=True, tag="fetch-requests"):
-    """Ask a backup to forward these requests of its `Offer`."""
+    """The primary's answer to an `Offer`. It asks for the full requests with these digests."""
 
     digests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
 
 
 class Status(Struct, frozen=True, array_like=True, tag="status"):
-    """The position of a replica's log. Serves as a heartbeat and a hint, and is never trusted.
+    """A heartbeat that reports a replica's progress. Receivers treat it only as a hint.
 
     - `last`, `prepared`, `final` and `stable` are log indexes.
-    - `mute`: the replica signs nothing, so nobody should wait for it as a primary.
+    - `mute`: the replica has stopped signing, so it cannot act as a primary.
     - `proven`: how many members have lied in this epoch, according to the replica's proofs.
     - `suspect`: the leader that the replica wants to replace, if any.
-    - `is_echo`: the replica has no reason of its own for that, and only supports others.
+    - `is_echo`: the replica has no complaint of its own about that leader, and only supports the
+      complaints of other members.
     - `clock_ms`: the replica's reading of the cluster's clock.
-    - `wall_ms`: its wall clock, from which others compute the clock skew.
-    - `downloads`: it is receiving large messages, which may fill the links to their senders.
+    - `wall_ms`: the replica's wall clock, from which others compute the clock skew.
+    - `downloads`: the replica is receiving large messages, so its links may be congested.
     """
 
     epoch: Count
@@ -351,8 +355,8 @@ class Entries(Struct, frozen=True, array_like=True, tag="entries"):
 
     - `links` are the headers after the last entry, up to the entry of the certificate.
     - `certificate` is a final certificate or a stable checkpoint.
-    - `elections` are the election certificates of the terms shown. The receiver needs them to show
-      these entries to others.
+    - `elections` are the election certificates for the terms of these entries. The receiver needs
+      the certificates to prove the entries to other replicas.
     """
 
     entries: tuple[Entry, ...]
@@ -374,7 +378,10 @@ class Bodies(Struct, frozen=True, array_like=True, tag="bodies"):
 
 
 class TermStart(Struct, frozen=True, array_like=True):
-    """Where a term began in some log: the hash of the entry before the term's first one."""
+    """The point in a log at which a term began.
+
+    `hash` identifies the last entry before the term.
+    """
 
     term: View
     hash: Hash
@@ -436,8 +443,12 @@ decode_message: Callable[[bytes], PeerMessage] = canonical_decoder_of(PeerMessag
 
 
 def is_proposal(message: PeerMessage) -> bool:
-    """True if a message extends the log. Such messages must stay in order, or they leave a gap."""
+    """True if a message extends the log.
+
+    Such messages must be delivered in order. Otherwise the receiver would see a gap in the log.
+    """
     if type(message) is Append:
-        # A numbered heartbeat may overtake entries, and the leader allows for that.
+        # An Append with a `beat` number is a heartbeat. The leader can cope if it arrives before
+        # entries that were sent earlier.
         return not message.beat
     return type(message) in (PrePrepare, NewView)

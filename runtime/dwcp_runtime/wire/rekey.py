@@ -1,9 +1,10 @@
-"""Messages that replace a member's identity key (docs/how-to/members.md).
+"""Messages that rotate a member's signing key (docs/how-to/members.md).
 
 The admin asks a member to create its next key. The member answers with the new public key, signed
-with both keys. The cluster then starts a new *epoch*, a period with fixed members and keys. That
-epoch's record lists the new key under the member's name. Until then the member signs with its
-current key. The current key is erased once a quorum is ready in the new epoch.
+with both the current key and the new key. The cluster then starts a new *epoch*, a period with
+fixed members and keys. That epoch's record lists the new key under the member's name. Until then
+the member signs with its current key. The member erases that key after a quorum has started the new
+epoch.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _UNSIGNED: Final = bytes(SIGNATURE_BYTES)
 
 
 class KeyRequest(Struct, frozen=True, array_like=True, tag="key-request"):
-    """The admin asks a member to create its next key. Signed under the record of `epoch`."""
+    """The admin asks a member to create its next key. The request is valid only in `epoch`."""
 
     epoch: Count
     member: Name
@@ -33,7 +34,7 @@ class KeyRequest(Struct, frozen=True, array_like=True, tag="key-request"):
 
 
 class NextKey(Struct, frozen=True, array_like=True, tag="next-key"):
-    """A member's next key. `sig` is made with its current key, `proof` with the next one."""
+    """A member's next key. `sig` is signed with the current key, and `proof` with the next key."""
 
     epoch: Count
     member: Name
@@ -69,7 +70,7 @@ def request_fault(
 ) -> str | None:
     """Check that the admin signed this request for the current epoch.
 
-    Returns None if the request is valid, otherwise a fixed word that names the fault.
+    Returns None if the request is valid, otherwise a short error code.
     """
     # Without this check, an old request of the admin could be replayed in a later epoch.
     if request.epoch != record.epoch:
@@ -90,11 +91,11 @@ def next_key_fault(
     number = record.member_named(next_key.member)
     if number is None:
         return f"{next_key.member} is not a member of epoch {record.epoch}"
-    # With one key for two members, its holder would have two votes.
+    # If two members shared a key, the holder of that key would have two votes.
     if any(next_key.identity == member.identity for member in record.members):
         return "its next key is already a member's key"
     signed = next_key.signing_bytes(scope)
-    # Without this, any server at the member's address could take its place.
+    # Without this check, any server at the member's address could replace the member.
     if not verifier.verify(record.members[number].identity, signed, next_key.sig):
         return "the present key's signature on the next one does not verify"
     # Proof of possession: a member must not claim a key that belongs to somebody else.

@@ -2,13 +2,15 @@
 
 A *site* is one of several organizations that run a cluster together without trusting each other.
 
-- The *policy* names the sites, and gives each a number of members and the right to write some key
-  prefixes. Changing it needs the *approvals* of sites that together have a quorum of the members.
-- A site's *list* names its own members and clients. The site can change it alone.
-- An *order* asks the members for one of these two changes.
+- The *policy* lists the sites. It says how many members each site runs, and where in the store each
+  site may write. A change to the policy needs signed *approvals*. The approving sites must together
+  run a quorum of the members.
+- A site's *list* contains the site's own members and clients. Changing it needs no approvals.
+- An *order* is a request to change the policy or a list.
 
-Members check these rules before they vote, and operators before they sign. Each `..._problem`
-function returns a description of what is wrong, or None. This module does no I/O and has no clock.
+Members check these rules before they vote, and the sites' operators check them before they sign.
+Each `..._problem` function returns a description of what is wrong, or None. This module does no I/O
+and has no clock.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ _HOST: Final = re.compile(rf"(?:{_LABEL}\.)*(?=[a-z]){_LABEL}")
 
 
 def policy_problem(policy: Policy) -> str | None:
-    """Check the rules for a policy that don't depend on the cluster's state."""
+    """Check a policy on its own, without looking at the cluster's state."""
     sites = policy.sites
     n = policy.size
     names = {site.name for site in sites}
@@ -65,12 +67,12 @@ def policy_problem(policy: Policy) -> str | None:
 
 
 def dominance(policy: Policy) -> str | None:
-    """Describe the sites that have more members than the cluster tolerates as liars, if any."""
+    """Describe the sites that run enough members to forge answers, if there are any."""
     return _above(policy, liars(policy.size, "Byzantine"), "forge answers")
 
 
 def veto(policy: Policy) -> str | None:
-    """Describe the sites without which there is no quorum, if any."""
+    """Describe the sites that run enough members to block a quorum, if there are any."""
     return _above(policy, down_max(policy.size, "Byzantine"), "stop the cluster and veto a policy")
 
 
@@ -94,7 +96,10 @@ def _prefixes_problem(policy: Policy, names: Collection[str]) -> str | None:
 
 
 def is_address(text: str) -> bool:
-    """True for a plain HOST:PORT. This is strict, as we dial addresses that other sites choose."""
+    """True for a plain HOST:PORT.
+
+    The check is strict, because we connect to addresses that are chosen by untrusted sites.
+    """
     host, _, port = text.rpartition(":")
     if len(host) > 253 or not re.fullmatch(r"[1-9][0-9]{0,4}", port) or int(port) > 65_535:
         return False
@@ -149,7 +154,10 @@ def count_problem(site: Site, listed: SiteList) -> str | None:
 
 
 def names_problem(cluster: str, listed: SiteList) -> str | None:
-    """Check names and addresses. A member's name includes its site, so no other can take it."""
+    """Check the names and addresses in a list.
+
+    A member's name must include the name of its site, so that two sites cannot claim the same name.
+    """
     members = [entry.member for entry in listed.members]
     start = f"{cluster}-{listed.site}-"
     for member in members:
@@ -161,7 +169,7 @@ def names_problem(cluster: str, listed: SiteList) -> str | None:
     member_names = [member.name for member in members]
     client_names = [client.name for client in listed.clients]
     for names in (member_names, client_names):
-        # Beyond ASCII, what is printable depends on the version of Python.
+        # Allow only ASCII. For other characters, `isprintable` varies between Python versions.
         are_plain = all(name.isascii() and name.isprintable() for name in names)
         if len(set(names)) < len(names) or not are_plain:
             return f"each member and each client of {listed.site} needs a valid name of its own"
@@ -169,7 +177,10 @@ def names_problem(cluster: str, listed: SiteList) -> str | None:
 
 
 def proofs_problem(listed: SiteList, verifier: Verifier) -> str | None:
-    """Check that each key has signed its name, so that a site cannot list somebody else's key."""
+    """Check that each member and client has signed its own name.
+
+    This keeps a site from listing a public key that belongs to somebody else.
+    """
     checks = [(entry.member.identity, entry.claim(), entry.proof) for entry in listed.members]
     checks += [
         (client.key, client_claim(listed.site, client.name), client.proof)
@@ -187,7 +198,7 @@ def keys_problem(sites: Sites) -> str | None:
 
 
 def member_number(name: str) -> int:
-    """The number at the end of a checked member's name."""
+    """The number at the end of a member's name. The name must have passed `names_problem`."""
     return int(name.rpartition("-")[2])
 
 
@@ -197,7 +208,7 @@ def member_number(name: str) -> int:
 def order_problem(
     genesis: bytes, record: EpochRecord, order: SitesOrder, stamp_ms: int, verifier: Verifier
 ) -> str | None:
-    """Check an order against the current record, at the cluster's time `stamp_ms`.
+    """Check an order against the current configuration `record`, at the cluster time `stamp_ms`.
 
     `genesis` is the hash of the cluster's first record. Returns the first problem that it finds.
     """
@@ -246,7 +257,10 @@ def time_problem(sites: Sites | None, order: SitesOrder, stamp_ms: int) -> str |
 
 
 def _changed_parts(sites: Sites, listed: SiteList) -> Iterator[tuple[str, bool]]:
-    """Yield each changed part of a list (members or clients), and whether limits apply to it."""
+    """Yield (part, is_limited) for each changed part of a list.
+
+    A list has two parts: members and clients. `is_limited` is true if the change is rate-limited.
+    """
     before = sites.list_of(listed.site)
     if before and listed.members != before.members:
         yield f"the members of {listed.site}", True
@@ -260,7 +274,11 @@ def _changed_parts(sites: Sites, listed: SiteList) -> Iterator[tuple[str, bool]]
 def handover_problem(
     genesis: bytes, record: EpochRecord, order: SitesOrder, verifier: Verifier
 ) -> str | None:
-    """Check that the admin approves the first policy, and gives up its key in the same step."""
+    """Check an order that gives a cluster its first policy.
+
+    Until now, a single admin key has controlled the cluster. The admin must approve the policy and
+    give up control at the same time.
+    """
     change = order.admin_change
     approvals = order.approvals
     is_valid = (
@@ -280,8 +298,9 @@ def handover_problem(
 def approvals_problem(
     genesis: bytes, current: Policy, order: SitesOrder, verifier: Verifier
 ) -> str | None:
-    """Check that sites with a quorum of the current members approve exactly this change."""
-    # If an old policy could return, the approvals that once replaced it could be used again.
+    """Check that the approvals are for exactly this change, and represent a quorum of members."""
+    # Versions must increase. If the cluster could go from policy A to B and back to A, an attacker
+    # could replay the approvals for the change from A to B.
     if order.policy.version <= current.version:
         return f"a new policy needs a version above {current.version}"
     step = (current.hash(), order.policy.hash())
@@ -300,7 +319,10 @@ def approvals_problem(
 
 
 def approvals_missing(current: Policy, approving: Collection[str]) -> int:
-    """How many members these sites lack for a quorum. A site counts once."""
+    """Return how many more members the approving sites need for a quorum.
+
+    Duplicates are ignored.
+    """
     votes = sum(site.members for site in current.sites if site.name in approving)
     return max(0, quorum(current.size) - votes)
 
@@ -332,16 +354,17 @@ def own_change_problem(sites: Sites, order: SitesOrder) -> str | None:
 
 
 def repeat_problem(before: SiteList, listed: SiteList) -> str | None:
-    """Refuse a list that changes nothing, so that a replay cannot use up the site's changes."""
+    """Refuse a list that changes nothing, so that replays cannot exhaust the site's rate limit."""
     if (listed.members, listed.clients) == (before.members, before.clients):
         return f"{listed.site} has this list already"
     return None
 
 
 def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) -> str | None:
-    """Check that a list may follow the site's previous one.
+    """Check that a list is a valid replacement for the site's previous list.
 
-    The list must be newer. Each member must keep its keys, and new members need higher numbers.
+    The list must be newer. Existing members must keep their keys. The number in a new member's name
+    must be higher than all numbers in the previous list.
     """
     if sites is None:
         return None
@@ -349,12 +372,13 @@ def succession_problem(sites: Sites | None, policy: Policy, listed: SiteList) ->
     site = policy.site(listed.site)
     if before is None or site is None:
         return None
-    # A site with a new key starts afresh. Otherwise a thief of the old key could block the new
-    # list, by always taking the next member's name first.
+    # Skip these checks if the site has a new signing key, because the old key may be stolen. The
+    # thief could otherwise block the new list by always claiming the next member number first.
     has_new_key = all(current.key != site.key for current in sites.policy.sites)
     if has_new_key:
         return None
-    # An older list could bring back a revoked key, also as part of a change of the policy.
+    # Replaying an older list could bring back a revoked key. This also applies to a list that comes
+    # with a new policy.
     if listed.expires_ms <= before.expires_ms:
         return f"{listed.site} has this list already, or a newer one"
     kept = {entry.claim() for entry in before.members}

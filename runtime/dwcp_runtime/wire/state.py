@@ -28,10 +28,10 @@ class FetchCheckpoint(Struct, frozen=True, array_like=True, tag="fetch-checkpoin
 
 
 class StableCheckpoint(Struct, frozen=True, array_like=True, tag="stable-checkpoint"):
-    """The newest stable checkpoint, for a replica that needs entries which have been deleted.
+    """The newest stable checkpoint. It is sent if a replica needs log entries that were deleted.
 
-    `body` is the body of the checkpoint's log entry, which has the cluster's time at that point.
-    The header in the certificate contains the body's digest.
+    `body` is the body of the checkpoint's log entry. The receiver needs it to learn the cluster's
+    time at that point. The header in the certificate contains the body's digest.
     """
 
     certificate: Certificate
@@ -41,7 +41,7 @@ class StableCheckpoint(Struct, frozen=True, array_like=True, tag="stable-checkpo
 class StateRange(Struct, frozen=True, array_like=True, gc=False):
     """The records with keys in [low, high). None means no upper limit.
 
-    `listing` is the hash of the records' sorted hashes.
+    `listing` is the hash of the range's listing.
     """
 
     low: bytes
@@ -52,7 +52,7 @@ class StateRange(Struct, frozen=True, array_like=True, gc=False):
 
 
 class WantedRange(Struct, frozen=True, array_like=True):
-    """A request for one range. `known` has the hashes of records that the asker already has."""
+    """A request for one range. `known` has the hashes of records that the requester already has."""
 
     number: Count
     known: Annotated[bytes, Meta(max_length=KNOWN_BYTES_MAX)]
@@ -69,14 +69,17 @@ class FetchState(Struct, frozen=True, array_like=True, tag="fetch-state"):
 
 
 class StatePage(Struct, frozen=True, array_like=True):
-    """Consecutive ranges, which share a hash in the root."""
+    """A group of consecutive ranges. The root has one hash for each page."""
 
     number: Count
     ranges: Annotated[tuple[StateRange, ...], Meta(max_length=32)]
 
 
 class RangeRecords(Struct, frozen=True, array_like=True):
-    """A range's listing, and the records that the receiver lacks, in the listing's order."""
+    """A range's listing, and the records that the receiver lacks.
+
+    The records are in the same order as their hashes in the listing.
+    """
 
     number: Count
     listing: Annotated[bytes, Meta(max_length=KNOWN_BYTES_MAX)]
@@ -84,7 +87,7 @@ class RangeRecords(Struct, frozen=True, array_like=True):
 
 
 class StateChunk(Struct, frozen=True, array_like=True, tag="state-chunk"):
-    """Parts of the state at a checkpoint. The state's digest proves each of them.
+    """Parts of the state at a checkpoint. Each part can be verified against the state's digest.
 
     `root` is empty if it was not asked for.
     """

@@ -1,8 +1,10 @@
 """The message with which members compare their states between two checkpoints.
 
-All members must have the same state after the same log entry. Short samples of their hashes reveal
-a difference before the next checkpoint would. The message is not signed, because the connection
-shows who sent it, and the receiver never has to prove that to others.
+All members must have the same state after the same log entry. They exchange short hashes of their
+states, called *samples*, to notice a difference without waiting for the next checkpoint.
+
+The message is not signed. The connection already authenticates the sender, and the receiver never
+passes a sample on.
 """
 
 from __future__ import annotations
@@ -15,13 +17,16 @@ from dwcp.wire.signing import Count
 
 SAMPLES_PER_MESSAGE: Final = 3
 SAMPLE_HASH_BYTES: Final = 8
-"""Enough to notice an accidental difference. Safety rests on checkpoints, with full digests."""
+"""Enough to notice an accidental difference. Safety relies on the full digests in checkpoints."""
 
 _ShortHash = Annotated[bytes, Meta(max_length=SAMPLE_HASH_BYTES)]
 
 
 class StateSample(Struct, frozen=True, array_like=True):
-    """Short hashes of the state, and of the results of the user's state machine, after an entry."""
+    """A sample that was taken after the log entry at `index`.
+
+    `state` is a hash of the state. `machine` is a hash of the results of the user's state machine.
+    """
 
     index: Count
     state: _ShortHash
@@ -29,6 +34,6 @@ class StateSample(Struct, frozen=True, array_like=True):
 
 
 class StateSamples(Struct, frozen=True, array_like=True, tag="state-samples"):
-    """A member's newest samples, oldest first. They replace those that it has sent before."""
+    """A member's newest samples, oldest first. They replace the member's earlier samples."""
 
     samples: Annotated[tuple[StateSample, ...], Meta(max_length=SAMPLES_PER_MESSAGE)]

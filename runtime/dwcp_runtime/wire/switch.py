@@ -1,11 +1,12 @@
-"""Requests that end an epoch on purpose: by members, by the admin, or by sites.
+"""Signed requests to start a new epoch. They come from members, the admin, or sites.
 
 An *epoch* is a period with fixed members, settings and protocol. To change any of them, the leader
-puts the signed requests into a log entry, a SWITCH. If the log contains several when the epoch
-ends, only the first valid one counts (epochs.md, Switching).
+puts the signed requests into a special log entry, called a SWITCH. If the log contains several
+SWITCH entries when the epoch ends, only the first valid one counts (epochs.md, Switching).
 
-*Sites* are organizations that run a cluster together, in place of an admin. The *agreed time* is
-the cluster's own clock, which each log entry carries.
+*Sites* are organizations that run a cluster together. Such a cluster has no admin. An agreed
+*policy* says what each site may do. The *agreed time* is the cluster's own clock, which each log
+entry carries.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ MEMBERS_MAX = 1024
 class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
     """A member asks to end `epoch` and to continue with `protocol` and the same members.
 
-    `frees_evidence` means that the member asks because the signed messages that it must keep for
-    this epoch take too much disk space.
+    A member keeps signed messages from the current epoch as evidence. It sets `frees_evidence` if
+    it wants a new epoch because those messages take too much disk space.
     """
 
     epoch: Count
@@ -44,9 +45,10 @@ class SwitchRequest(Struct, frozen=True, array_like=True, tag="switch-request"):
 
 
 class RequestedSwitch(Struct, frozen=True, array_like=True, tag="requested-switch"):
-    """Requests for the same protocol from more members than may be faulty.
+    """Matching requests from several members to switch to `protocol`.
 
-    At least one of these members is honest, and has waited for the minimum time between switches.
+    The requests must outnumber the members that may be faulty. At least one request then comes from
+    an honest member, which has respected the minimum time between switches.
     """
 
     protocol: Protocol
@@ -54,10 +56,10 @@ class RequestedSwitch(Struct, frozen=True, array_like=True, tag="requested-switc
 
 
 class AdminOrder(Struct, frozen=True, array_like=True, tag="admin-order"):
-    """The admin's order: the protocol and all members of the epoch that follows `epoch`.
+    """The admin's request to end `epoch`. It sets the protocol and the members of the next epoch.
 
-    It is signed under the record of `epoch`, so it cannot be replayed in a later one.
-    `admin_change` replaces the admin key.
+    The signature is valid only in `epoch`, so the order cannot be replayed in a later epoch. If
+    `admin_change` is set, the admin key is replaced too.
     """
 
     epoch: Count
@@ -66,11 +68,11 @@ class AdminOrder(Struct, frozen=True, array_like=True, tag="admin-order"):
     sig: Signature
     admin_change: AdminChange | None = None
     clients: Annotated[tuple[ClientIdentity, ...], Meta(max_length=CLIENTS_MAX)] | None = None
-    """All future clients, or None to keep them. Those not listed lose all access."""
+    """The complete new list of clients, or None for no change. Unlisted clients lose all access."""
     encoded_settings: EncodedSettings | None = None
-    """All future settings, or None to keep them."""
+    """The complete new settings, or None for no change."""
     is_learning: bool = False
-    """True if the order only lets its new members fetch data. It can never end the epoch."""
+    """If true, the order only lets the new members copy data, and does not end the epoch."""
     expires_ms: Count = 0
     """The agreed time at which the order expires, so that a liar cannot use it months later."""
 
@@ -85,7 +87,10 @@ class AdminOrder(Struct, frozen=True, array_like=True, tag="admin-order"):
 
 
 class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
-    """A member supports the cluster versions up to `version`. `expires_ms` is an agreed time."""
+    """A member announces that it supports cluster versions up to `version`.
+
+    The offer is valid until the agreed time reaches `expires_ms`.
+    """
 
     epoch: Count
     version: Count
@@ -100,10 +105,12 @@ class VersionOffer(Struct, frozen=True, array_like=True, tag="version-offer"):
 
 
 class TimedSwitch(Struct, frozen=True, array_like=True):
-    """A SWITCH whose signatures expire. Only the admin's can change the protocol.
+    """A SWITCH whose signatures expire.
 
-    `stamp_ms` repeats the agreed time of its log entry. Expiry is checked against this time, so the
-    SWITCH stays valid however long the epoch takes to end.
+    Of the subclasses, only `AdminSwitch` can change the protocol.
+
+    `stamp_ms` is a copy of the agreed time in the SWITCH's log entry. Expiry is checked against
+    this time, so the SWITCH stays valid even if ending the epoch takes a long time.
     """
 
     protocol: Protocol
@@ -117,13 +124,16 @@ class AdminSwitch(TimedSwitch, frozen=True, array_like=True, tag="admin-switch")
 
 
 class VersionSwitch(TimedSwitch, frozen=True, array_like=True, tag="version-switch"):
-    """Raises the cluster's version to the lowest offer. It has one offer per member, in order."""
+    """Raises the cluster version to the highest version that all members support.
+
+    `offers` has one offer from each member, sorted by member number.
+    """
 
     offers: Annotated[tuple[VersionOffer, ...], Meta(max_length=MEMBERS_MAX)]
 
 
 class SitesSwitch(TimedSwitch, frozen=True, array_like=True, tag="sites-switch"):
-    """A change of the policy, or of one site's list."""
+    """A change of the policy, or of one site's members and clients."""
 
     order: SitesOrder
 

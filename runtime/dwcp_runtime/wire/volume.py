@@ -1,9 +1,9 @@
 """Divides a member's disk volume between its files (docs/design/storage.md, The volume's budget).
 
-The volume holds the state (the database of keys), the log, the documents, and an archive of signed
-messages (*evidence*). The *quota* limits the data that users may store. The operator derives the
-quota from the volume's size. Members derive all other limits from the quota, so these need no
-settings of their own.
+The volume holds the state (the key-value database), the consensus log, the documents (CRDTs), and
+an archive of signed messages (*evidence*). The *quota* limits the data that users may store. The
+operator derives the quota from the volume's size. Members derive all other limits from the quota,
+so users do not have to configure those limits.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def trail_bytes(quota_bytes: int) -> tuple[int, int]:
 
 
 def checkpoint_bytes(quota_bytes: int) -> int:
-    """The size of new log entries after which a checkpoint is due, even if they are few."""
+    """A checkpoint is due after this many bytes of new log entries, regardless of their number."""
     return max(1, min(quota_bytes // CHECKPOINT_PART, CHECKPOINT_BYTES_MAX))
 
 
@@ -57,12 +57,15 @@ def checkpoint_bytes(quota_bytes: int) -> int:
 class Shares:
     """The limits that a member derives for its own files, in bytes.
 
-    - `log_growth_bytes`: the log is cut when it has grown by this much.
-    - `log_bytes`: the room that the log needs, also while it is being cut.
-    - `evidence_bytes`: with this much evidence in the archive, the member asks for a new epoch.
+    - `log_growth_bytes`: the log is truncated when it has grown by this much.
+    - `log_bytes`: the space that the log needs, including temporary space for truncating it.
+    - `evidence_bytes`: with this much evidence in the archive, the member asks for a new *epoch* (a
+      new section of the log), so that the old evidence can be deleted.
     - `view_bytes`: the state's file may grow to this size to keep old checkpoints readable.
-    - `reserve_bytes`: space is low if less than this is left in addition to `log_bytes`.
-    - `spare_bytes`: the size of a file that is deleted when the disk is full.
+    - `reserve_bytes`: a safety margin on top of `log_bytes`. Below this margin, space counts as
+      low.
+    - `spare_bytes`: the size of a placeholder file, which is deleted to make room when the disk is
+      full.
     """
 
     log_growth_bytes: int
@@ -74,7 +77,7 @@ class Shares:
 
     @classmethod
     def of(cls, quota_bytes: int, disk_bytes: int) -> Shares:
-        """Compute the limits for a quota. They shrink if the disk is too small for that quota."""
+        """Compute the limits for a quota. The limits shrink if the disk is too small for it."""
         base_bytes = min(max(quota_bytes, VOLUME_BYTES_MIN // 4), disk_bytes // VOLUME_PER_QUOTA)
         interval_bytes = checkpoint_bytes(quota_bytes)
         return cls(
@@ -87,11 +90,11 @@ class Shares:
         )
 
     def is_low(self, room_bytes: int, unused_bytes: int, *, was_low: bool) -> bool:
-        """True if the member should take no more data.
+        """True if the member should accept no more data, because disk space is low.
 
         `room_bytes` is the free space plus the log's size. `unused_bytes` are free pages in the
-        state's file, which only the state can use. Ending a shortage takes a little more room, so
-        that the answer does not change with every write.
+        state's file, which only the state can use. If space was already low (`was_low`), the
+        threshold is slightly higher. This keeps the result from flipping with every write.
         """
         if was_low:
             room_bytes -= self.reserve_bytes // 4
@@ -100,19 +103,20 @@ class Shares:
         return not (has_room and log_has_room)
 
     def growth_bytes(self, room_bytes: int) -> int:
-        """How many bytes of key history one commit may add to the state's file.
+        """How many bytes of history (old values) one commit may add to the state's file.
 
-        The file must not take the log's room. Deleting keys would not give that room back, because
-        the file shrinks only by being copied, which needs room too. Ordinary commits are smaller
-        than the reserve, and are always allowed.
+        The file must not grow into the space that the log needs. Deleting keys would not return
+        that space: the file can only be shrunk by copying it, and the copy needs space too.
+        Ordinary commits are smaller than `reserve_bytes`, and are always allowed.
         """
         needed_bytes = self.log_bytes * 3 // 4 + self.reserve_bytes // 4
         return max(room_bytes - needed_bytes, self.reserve_bytes)
 
     def fits_copy(self, live_bytes: int, free_bytes: int, *, is_low: bool) -> bool:
-        """True if there is room to defragment the state by copying it, while the log grows.
+        """True if there is room for a defragmented copy of the state, plus a margin for the log.
 
-        In a shortage, a small copy needs less margin. It is quick, and may be the only way out.
+        If space is already low, a small copy needs less margin. Such a copy finishes quickly, and
+        it may be the only way to free space.
         """
         margin_bytes = min(self.spare_bytes, live_bytes) if is_low else self.spare_bytes
         return live_bytes + margin_bytes < free_bytes
