@@ -1,15 +1,18 @@
-"""Decides how a new resource starts if an earlier cluster with its name has left volumes.
+"""Decides how a new DWCPCluster resource starts if volumes of an earlier cluster still exist.
 
-The Kubernetes operator calls `decide` before it creates anything. There are three ways to start:
+This happens when a user deletes a cluster and creates another with the same name. The Kubernetes
+operator calls `decide` before it creates anything. There are three ways to start:
 
-- *Adopt* the earlier cluster: its members go on with their original volumes.
-- *Recover* its data into a new cluster. This is the only use for copies of volumes. A copy lacks
-  the votes since it was made, so its member could vote twice (epochs.md, On disk first).
+- *Adopt* the earlier cluster: its members continue on their original volumes.
+- *Recover* the earlier cluster's data into a new cluster. Copies of volumes, such as snapshots, can
+  be used only in this way. A member that ran on a copy would have forgotten its latest votes, and
+  could vote twice (epochs.md, On disk first).
 - Start a *new* cluster, and ignore the volumes.
 
-Only adoption is automatic, because it cannot lose anything. In any doubt, the user must *answer*
-with an annotation. The answer includes the resource's UID. Otherwise Git or a backup could bring
-an old answer back with a later resource, which would then ignore newer data.
+Only adoption is automatic, because it cannot lose anything. If there is any doubt, the user must
+choose by setting an annotation, called the *answer*. The answer includes the resource's UID, so it
+is valid for that resource only. Without the UID, a resource that is later recreated from Git or a
+backup would reuse the old answer, and could ignore newer data.
 """
 
 from __future__ import annotations
@@ -22,24 +25,28 @@ from dwcp_operator.resource.cluster import BOOTSTRAP_ANNOTATION, ORIGINAL_ANNOTA
 
 TAG_LENGTH: Final = 8
 WAIT: Final = "wait"
-"""This value of the annotation forbids an empty start, as while volumes are being restored."""
+"""The annotation value that forbids an empty start, for example during a restore of volumes."""
 DESCRIBED_MAX: Final = 3
-"""How many clusters a message describes. It must fit into a condition."""
+"""The maximum number of clusters in a message. The message must fit into a status condition."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Retained:
-    """What is left of one earlier cluster.
+    """The volumes and other remains of one earlier cluster.
 
-    - `members`: the members of its last epoch; None if its genesis is missing
-    - `quorum`: how many of them make a quorum
-    - `originals`, `copies`: the members, also former ones, with an original or a copied volume
-    - `obstacle`: why this resource cannot continue it, whatever the volumes are
-    - `recovered_from`: the id of the cluster from whose volumes it was recovered
-    - `has_other_backup`: the resource names a backup from which this cluster did not start
-    - `lacks_backup`: the resource is a site, and names no backup that all sites recover from
-    - `has_other_format`: this version of DWCP cannot read its volumes
-    - `has_lost_history`: its history went back, so the user may want to recover it instead
+    - `members`: the cluster's last members. None if its genesis (its founding record) is missing.
+    - `quorum`: the number of members that make a quorum.
+    - `originals`: the members, including former members, whose original volume exists.
+    - `copies`: the members, including former members, whose volume is a copy.
+    - `obstacle`: why the new resource cannot adopt the cluster, even with all its volumes.
+    - `recovered_from`: if the cluster was itself recovered, the id of the source cluster.
+    - `has_other_backup`: the new resource names a backup, and the earlier cluster did not start
+      from that backup.
+    - `lacks_backup`: several operators share the cluster. They must all recover from the same
+      backup, but the new resource names no backup.
+    - `has_other_format`: this version of DWCP cannot read the volumes.
+    - `has_lost_history`: the members had lost log entries, so the user may prefer recovery to
+      adoption.
     """
 
     cluster_id: str
@@ -60,7 +67,7 @@ class Retained:
         return self.cluster_id[:TAG_LENGTH]
 
     def last(self, names: frozenset[str]) -> list[str]:
-        """Keep only those names that were members in the last epoch, and sort them."""
+        """Return the names that are among the cluster's last members, in sorted order."""
         return sorted(names if self.members is None else names & {*self.members})
 
     @property
@@ -71,7 +78,7 @@ class Retained:
 
     @property
     def is_recoverable(self) -> bool:
-        """Whether any volume of its last members is there, and can be used."""
+        """Whether at least one of the last members has a volume that can be recovered."""
         has_volume = bool(self.last(self.originals | self.copies))
         return has_volume and not self.lacks_backup and not self.has_other_format
 
@@ -94,7 +101,7 @@ class NewResource:
         return choice if tag == self.uid[:TAG_LENGTH] else ""
 
     def command(self, choice: str) -> str:
-        """The command that gives this answer."""
+        """Return the kubectl command that sets the answer to `choice`."""
         return (
             f"`kubectl annotate dwcp {self.name} -n {self.namespace} --overwrite "
             f"{BOOTSTRAP_ANNOTATION}={choice}@{self.uid[:TAG_LENGTH]}`"
@@ -103,7 +110,7 @@ class NewResource:
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """How to start: by adopting a cluster, from the data of a cluster, or with neither."""
+    """A decision to adopt or to recover a cluster. If both fields are None, start a new cluster."""
 
     adopted_id: str | None = None
     recovered_from: str | None = None
@@ -111,13 +118,13 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Doubt:
-    """Nothing may start. `message` says why, and what the user can do."""
+    """A decision to start nothing yet. `message` says why, and what the user can do."""
 
     message: str
 
 
 def decide(resource: NewResource, retained: Sequence[Retained]) -> Start | Doubt:
-    """How the resource starts, given what earlier clusters with its name have left."""
+    """Decide how the resource starts. `retained` lists the earlier clusters with the same name."""
     if resource.choice == "new":
         return Start()
     for earlier in retained:
@@ -179,7 +186,7 @@ def _options(resource: NewResource, earlier: Retained) -> Iterator[str]:
         )
     if copies and not earlier.obstacle:
         yield (
-            "To adopt it if these claims are bound to the original disks, and never for snapshots: "
+            "To adopt it if these claims hold the original disks (never do this for snapshots): "
             f"`kubectl annotate pvc -n {resource.namespace} "
             f"-l dwcp.dev/cluster-id={earlier.cluster_id} "
             f"--overwrite {ORIGINAL_ANNOTATION}={resource.uid}`."

@@ -1,10 +1,12 @@
 """Derives facts about a cluster from its members' reports, although some members may lie.
 
-A signature shows who sent a report, but not that it is true. Let d be the number of members that
-may lie or be down. If d+1 reports agree, at least one of them is from an honest, working member.
-The planner and the status believe only such values.
+A signature shows who sent a report, but not that the report is true. Let d be the number of members
+that may lie or be down. If d+1 reports agree, at least one of them is from an honest, working
+member. The operator relies only on such values when it plans changes and writes the status.
 
-An *epoch* is a period with fixed members. A *view* is the term of one leader, the *primary*.
+An *epoch* is a period with fixed members. A *view* is the term of one leader, the *primary*. A log
+entry is *final* if it can never be undone. *Evidence* is a pair of contradictory messages that were
+signed by the same member.
 """
 
 from __future__ import annotations
@@ -22,14 +24,15 @@ from dwcp_runtime.cut_links import Ends, cut_links, heard_members
 
 @dataclass(frozen=True, slots=True)
 class Agreement:
-    """The values that at least one honest member reports. None if fewer than d+1 agree.
+    """The facts on which d+1 reports agree. Without such agreement, a field is None or empty.
 
     - `final_index`: a log index that an honest member knows to be final.
-    - `faulty`: the members that are proven faulty, each with an explanation. Either d+1 members
-      hold evidence, or the member's state differs from that of d+1 others at the same checkpoint.
-    - `claimed`: evidence that fewer than d+1 members report. A liar may have made it up.
-    - `suspected`: the members that d+1 others suspect, each with the reason.
-    - `round_trip_us`: the median of the members' round trips to a quorum.
+    - `faulty`: the members that are proven faulty, each with an explanation. A member is proven
+      faulty if d+1 others hold evidence against it. It is also faulty if d+1 others agree on the
+      state at a checkpoint, and its own state there is different.
+    - `claimed`: evidence that comes from fewer than d+1 members. A liar may have made it up.
+    - `suspected`: the members that are suspected by d+1 others, each with the reason.
+    - `round_trip_us`: the median time that a member needs for a round trip to a quorum.
     """
 
     epoch: int | None
@@ -45,16 +48,16 @@ class Agreement:
     round_trip_us: int | None = None
     store: StoreView | None = None
     heard: frozenset[str] = frozenset()
-    """The members that an honest member hears, whether or not they answer us."""
+    """The members whose messages reach an honest member, even if they don't reach the operator."""
     cuts: Mapping[Ends, list[str]] = field(default_factory=dict)
-    """The broken links between two members, each with the members that report it."""
+    """Each broken link between two members, with the names of the members that report the break."""
 
     def cut_from(self, name: str) -> set[str]:
-        """The members to which this member's link is cut."""
+        """Return the members at the other end of this member's broken links."""
         return {end for ends in self.cuts if name in ends for end in ends} - {name}
 
     def connected_votes(self, voters: frozenset[str]) -> int:
-        """The size of the largest group of these voters that all reach each other."""
+        """Return the size of the largest group of `voters` with no broken link among them."""
         for name in sorted(voters):
             if unreached := self.cut_from(name) & voters:
                 without_it = self.connected_votes(voters - {name})
@@ -64,7 +67,7 @@ class Agreement:
 
 
 def verified_reports(observed: Observed) -> dict[str, Report]:
-    """Reports of running members by name."""
+    """Return the report of each running member, keyed by the member's name."""
     return {
         member.name: member.report
         for member in observed.members
@@ -74,9 +77,9 @@ def verified_reports(observed: Observed) -> dict[str, Report]:
 
 def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -> Agreement:
     """Find the values on which d+1 reports agree. `names` are all members of the cluster."""
-    # Liars can all sign the same lie, to get an honest member replaced. The members of a zone that
-    # is cut off also agree with each other, on outdated values. So `f` here is the module's d: it
-    # counts all members that may lie or be down.
+    # Two kinds of members can agree on a wrong value. Liars can all sign the same lie, to get an
+    # honest member replaced. The members of an isolated zone all report the same outdated values.
+    # So the variable `f` covers both kinds: it is the d of the module docstring.
     n = len(names)
     f = faulty_max(n, trust)
     active = [report for report in reports.values() if report.active]
@@ -98,8 +101,10 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
     )
     voting = (name for name in in_view if _votes(reports[name]))
     links = {name: report.links for name, report in reports.items()}
-    # A few diverged members are broken, and get replaced. If more have diverged, no state is the
-    # right one. They still vote then, so that an update can bring them all to the same code.
+    # A member has diverged if it computed a different state from the same log. If at most d members
+    # have diverged, they count as broken and get replaced. If more have diverged, we cannot tell
+    # which state is right. We then keep counting them as voters, so that a rolling update can still
+    # give them all the same code.
     diverged = {name for name, report in reports.items() if report.divergence is not None}
     broken = {*faulty, *diverged} if len(diverged) <= f else {*faulty}
     return Agreement(
@@ -122,14 +127,15 @@ def agreement(reports: Mapping[str, Report], names: Sequence[str], trust: str) -
 
 
 def _votes(report: Report) -> bool:
-    # A member that does not hear the leader stays in the view, but only copies final entries.
+    # A member with a broken link to the leader stays in the view, but does not vote. It only copies
+    # final entries.
     return report.ready and report.active and report.links.get(report.primary) != "down"
 
 
 def cluster_clock_ms(
     reports: Mapping[str, Report], n: int, trust: Trust = "Byzantine"
 ) -> int | None:
-    """The cluster's clock, between the readings of two honest members. None without a quorum."""
+    """Return the median of the members' readings of the cluster clock, or None without a quorum."""
     readings = (
         report.clock_ms + report.age_ms
         for report in reports.values()
@@ -139,19 +145,25 @@ def cluster_clock_ms(
 
 
 def _median(values: Iterable[int | None], needed: int) -> int | None:
-    """The lower median of at least `needed` values; it lies between two honest ones."""
+    """Return the lower median, or None if fewer than `needed` values are known.
+
+    Liars are a minority of any quorum, so the median of a quorum lies between two honest values.
+    """
     known = sorted(value for value in values if value is not None)
     return known[(len(known) - 1) // 2] if len(known) >= needed else None
 
 
 def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tuple[str, ...]]:
-    """Split the evidence into proven and merely claimed. A proof takes d+1 other members."""
+    """Split the evidence into proven and merely claimed.
+
+    Evidence against a member counts as proven if d+1 other members report it.
+    """
     witnesses: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     place: dict[tuple[str, str], str] = {}
     for witness, report in sorted(reports.items()):
         for seen in report.evidence:
             key = (seen.member, seen.kind)
-            # Count each witness once, or one liar could repeat a claim d+1 times.
+            # Count each witness only once. Otherwise one liar could repeat a claim d+1 times.
             if witness not in (*witnesses[key], seen.member):
                 witnesses[key].append(witness)
             place.setdefault(key, f"term {seen.view}, index {seen.index}")
@@ -168,7 +180,7 @@ def _evidence(reports: Mapping[str, Report], f: int) -> tuple[dict[str, str], tu
 
 
 def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
-    """Members whose signed state digest differs from d+1 others' at the same checkpoint."""
+    """Find the members whose state digest at a checkpoint differs from the agreed digest."""
     states = {
         name: (report.stable_checkpoint, report.stable_state)
         for name, report in reports.items()
@@ -184,7 +196,7 @@ def _state_mismatches(reports: Mapping[str, Report], f: int) -> dict[str, str]:
 
 
 def has_settled(known: ObservedMembership, reports: Mapping[str, Report], trust: str) -> bool:
-    """Whether a quorum of the members has the log up to the start of the current epoch."""
+    """Whether a quorum of the members has all log entries from before the current epoch."""
     shown = (reports[name] for name in known.members if name in reports)
     settled = [report for report in shown if report.settled and report.epoch >= known.epoch]
     return known.epoch == 0 or len(settled) >= quorum(len(known.members), trust)

@@ -1,7 +1,8 @@
-"""How long to wait before restarting a stopped member, or before retrying a failed round.
+"""Decides how long to wait before restarting a member, or before retrying a failed reconcile.
 
-The member's exit code says whether a restart can help. For two exit codes, this module also finds
-the cause in the member's log, so that the cluster's status can show it.
+The wait grows with each failure, to avoid a tight loop of restarts. The member's exit code says
+whether a restart can help at all. For two exit codes, this module also finds the cause in the
+member's log output, so that the cluster's status can show the cause.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ DELAY: Final = Backoff(1_000, 60_000)
 EXIT_DO_NOT_RESTART: Final = 78
 """The replica's exit code (sysexits EX_CONFIG) for a data directory it cannot use."""
 EXIT_MACHINE: Final = 69
-"""The replica's exit code if it refuses the user's state machine. Its volume is intact."""
+"""The replica's exit code if it rejects the user's state machine. The volume is intact."""
 EXIT_STUCK: Final = 71
 """The replica's exit code if it hangs while executing a log entry."""
 AFTER_ERROR: Final = Backoff(500, 10_000)
@@ -25,10 +26,11 @@ AFTER_ERROR: Final = Backoff(500, 10_000)
 
 
 def restart_delay_ms(attempts: int, last_exit: int | None) -> int | None:
-    """When to restart a member that stopped `attempts` times in a row; None for never.
+    """Return the delay before a member is restarted, or None if it must not be restarted.
 
-    `last_exit` is its exit code, negative for a signal, None if unknown. The delay starts at 1 s
-    and doubles up to 60 s. Exit code 78 means that a restart cannot help.
+    `attempts` is the number of times in a row that the member has stopped. `last_exit` is its last
+    exit code, which is negative after a signal, and None if unknown. The delay starts at 1 s and
+    doubles up to 60 s. Exit code 78 means that a restart cannot help.
     """
     assert attempts >= 0, f"attempts are a count, got {attempts}"
     if last_exit == EXIT_DO_NOT_RESTART:
@@ -37,14 +39,14 @@ def restart_delay_ms(attempts: int, last_exit: int | None) -> int | None:
 
 
 def machine_cause(log: str) -> Cause:
-    """Why a member has ended with EXIT_MACHINE, from the end of its log."""
+    """Explain why a member exited with `EXIT_MACHINE`. `log` is the end of its log output."""
     text = _detail(log, "machine-refused") or "it refuses the machine's code: its log says why"
     return Cause(CauseReason.MACHINE, text)
 
 
 def stuck_cause(log: str) -> Cause:
-    """Why a member has ended with EXIT_STUCK, from the end of its log."""
-    text = _detail(log, "execution-stuck") or "an entry does not end: the member's log says which"
+    """Explain why a member exited with `EXIT_STUCK`. `log` is the end of its log output."""
+    text = _detail(log, "execution-stuck") or "executing an entry hangs: see the member's log"
     return Cause(CauseReason.STUCK, text)
 
 

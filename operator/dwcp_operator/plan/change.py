@@ -1,19 +1,23 @@
-"""Plans a change of members: the new ones copy the data, and then all change in one step.
+"""Plans how members are added, removed or replaced without losing the quorum.
 
-The newest *epoch record* names the current members (docs/how-to/members.md). This module decides
-who the next members are, and departures.py tells it who must leave. New members get names that were
-never used. The names are saved in the status before anything is created for them, so that an
-interrupted change continues with the same names.
+An *epoch* is a period with fixed members, who are listed in its signed *record*
+(docs/how-to/members.md). This module chooses the members of the next epoch, after departures.py has
+decided who must leave. New members get names that have never been used. The names are saved in the
+status before any volume or process is created, so that an interrupted change continues with the
+same names.
 
-A new replica is a *learner* until a record names it. The operator *invites* it, and *announces* it
-to the members so that they let it copy the data. Then it *orders* the next epoch:
+A new replica is a *learner* until a record lists it. The operator *invites* the learner to copy the
+data. It also *announces* the learner to the members, so that they allow the copying. When all
+learners have caught up, the operator *orders* the members to begin the next epoch:
 
     volumes and processes --> invited --> announced --> caught up --> ordered
-      --> a record names them --> former members are stopped
+      --> listed in a record --> former members are stopped
 
-A replacement adds and removes a member at once, so that nobody waits for the member that is gone.
-Nothing is ordered unless a quorum of the present members votes, and a quorum of the next members
-works.
+A replacement adds one member and removes another in the same epoch, so that the cluster never waits
+for the member that is gone. The operator orders an epoch only if both the present members and the
+next members have a working quorum.
+
+If several operators share the cluster, each is called a *site* and changes only its own members.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ from dwcp_operator.plan.steps import PlanStep, WaitFor, WaitReason
 
 @dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """The members that leave, with reasons; those that join; and all next members in order."""
+    """One change of members. `members` is the complete, ordered list after the change."""
 
     leaving: Mapping[str, DepartureReason]
     joining: tuple[str, ...]
@@ -46,7 +50,7 @@ class MembershipChange:
 
 
 def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | None:
-    """The next change of members; None if they are as they should be."""
+    """Return the next change of members, or None if no change is needed or possible now."""
     known = observed.membership
     if not observed.begun or known is None or not known.is_current:
         return None
@@ -68,7 +72,7 @@ def wanted_change(desired: Desired, observed: Observed) -> MembershipChange | No
 
 
 def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]:
-    """The replicas that are already joining, followed by new names."""
+    """Choose `need` names: first the replicas that are already joining, then new names."""
     known = observed.membership
     assert known is not None, "a change is wanted"
     waiting = [
@@ -80,24 +84,26 @@ def _joining(desired: Desired, observed: Observed, need: int) -> tuple[str, ...]
     ][:need]
     prefix = desired.prefix
     taken = {*known.used, *observed.retained, *(member.name for member in observed.joining)}
-    # A site counts on from its present members, and not from all names ever used. Somebody who
-    # stole its former key may have used the highest possible number.
+    # A site continues the numbering from its present members, and not from all names ever used. An
+    # attacker with the site's former signing key may have added a member with the highest possible
+    # number. No number would then be available after it.
     ours = {member.name for member in (*observed.own(known.members), *observed.joining)}
     predecessors = ours if desired.has_policy else taken
     suffixes = (name.removeprefix(prefix) for name in predecessors)
     numbers = [int(suffix) for suffix in suffixes if suffix.isdecimal()]
-    # A name is never reused: the former member's volume is kept under that name, and the new
-    # replica would start on it.
+    # A name is never reused. The former member's volume is kept under that name, so the new replica
+    # would start on the old volume.
     names = (f"{prefix}{number}" for number in count(max(numbers, default=-1) + 1))
     unused = (name for name in names if name not in taken)
     return (*waiting, *islice(unused, need - len(waiting)))
 
 
 def never_joined(observed: Observed) -> list[str]:
-    """The abandoned learners whose volumes can be deleted, although they have copied data.
+    """Return the abandoned learners whose volumes are safe to delete.
 
-    An old order could still make such a learner a member, until the order's epoch ends. Numbers
-    only rise, so that epoch has ended once a member with a higher number exists.
+    An order may stay valid until its epoch ends. Until then, an old order could still make an
+    abandoned learner a member. New names get ever higher numbers. So if some member has a higher
+    number than the learner, that member joined later, and the epoch of the old order has ended.
     """
     known = observed.membership
     if known is None or not known.is_current:
@@ -109,14 +115,14 @@ def never_joined(observed: Observed) -> list[str]:
 
 
 def _is_given_up(desired: Desired, member: MemberObserved) -> bool:
-    """Whether a learner has not answered for too long. Its node may be gone too."""
+    """Whether to abandon a learner that has been silent for too long or has lost its node."""
     is_waiting = member.cause is not None and member.cause.may_pass
     is_late = is_overdue(desired, member) and not is_waiting
     return member.report is None and (is_late or is_stranded(desired, member))
 
 
 def change(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
-    """The steps that lead to the desired members, and that stop former ones."""
+    """Yield the steps that bring in the desired members and stop the former members."""
     wanted = wanted_change(desired, observed)
     yield from _clean_up(desired, observed, wanted.joining if wanted else ())
     if wanted is None:
@@ -130,7 +136,10 @@ def change(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
 
 
 def next_own_members(desired: Desired, observed: Observed) -> tuple[tuple[str, ...], bool]:
-    """A site's next members (empty if unknown), and whether some still copy the data."""
+    """Return a site's next members, and whether any of them is still copying the data.
+
+    The tuple of members is empty if they are not known yet.
+    """
     names = desired.members
     is_learning = False
     if wanted_change(desired, observed) is not None:
@@ -156,7 +165,7 @@ def _advance(
         if not member.running:
             yield steps.StartMember(member.name)
         elif _is_outdated(desired, member):
-            # Its old revision may be the reason why it does not catch up.
+            # The old Pod template may be the reason why the learner does not catch up.
             yield steps.RemoveMember(member.name)
         elif member.identity is not None and member.report is None:
             yield steps.InviteMember(member.name)
@@ -164,7 +173,8 @@ def _advance(
             waits.append(member.name)
     learners = tuple(m.name for m in joining if m.report is not None)
     behind = waits or _without_documents(desired, wanted, observed)
-    # Announce in every round: members forget their learners with each epoch, and after ten minutes.
+    # Repeat the announcement in every reconcile. Members forget their learners after ten minutes,
+    # and also whenever an epoch begins.
     if behind and len(learners) == len(joining):
         yield steps.AnnounceMembers(wanted.members)
     if behind:
@@ -182,16 +192,19 @@ def _is_outdated(desired: Desired, member: MemberObserved) -> bool:
 
 def _has_caught_up(member: MemberObserved, agreed: Agreement) -> bool:
     report = member.report
-    # In a young restored cluster, a learner without any state would seem to lag only a little.
+    # A freshly restored cluster has a lot of data but a short log. Judging by the log index alone,
+    # a learner with no data at all would seem to have caught up.
     if report is None or (report.applied_index == 0 and agreed.final_index > 0):
         return False
     return agreed.final_index - report.applied_index <= LAG_MAX
 
 
 def _without_documents(desired: Desired, wanted: MembershipChange, observed: Observed) -> list[str]:
-    """The next members that lack documents, unless enough others have them.
+    """Return the members of the next epoch that must still copy documents before it can begin.
 
-    Documents are not in the log, and former members are not asked for them.
+    Documents are shared values that are replicated outside the log. Nobody fetches documents from
+    former members, so a quorum of the next members must have them beforehand. The list is empty if
+    such a quorum exists.
     """
     assert observed.membership is not None, "a change is wanted"
     reports = {
@@ -208,22 +221,22 @@ def _without_documents(desired: Desired, wanted: MembershipChange, observed: Obs
 def _is_safe(
     desired: Desired, wanted: MembershipChange, present: tuple[str, ...], good: Collection[str]
 ) -> bool:
-    """True if a quorum can vote for the change, and a quorum of the next members works."""
+    """True if both the present members and the next members have a working quorum."""
     if len(good) < quorum(len(present), desired.trust):
         return False
-    # Only a quorum of the next members can change the members again. Ordering an epoch without one
-    # would stop the cluster for good.
+    # Only a quorum of the next members can make further changes. An epoch without a working quorum
+    # could never be repaired.
     sound = [name for name in wanted.members if name in good or name in wanted.joining]
     return len(sound) >= quorum(len(wanted.members), desired.trust)
 
 
 def is_under_way(step: PlanStep) -> bool:
-    """True for a step of a change. Stopping a former member does not count."""
+    """True if the step shows that a change is in progress. Cleaning up afterwards doesn't count."""
     return not isinstance(step, steps.RemoveMember)
 
 
 def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) -> Iterator[PlanStep]:
-    """Stop former members, once a quorum of the members has settled in the new epoch."""
+    """Stop former members and abandoned learners as soon as the cluster no longer needs them."""
     known = observed.membership
     if known is None or not known.is_current:
         return
@@ -234,9 +247,11 @@ def _clean_up(desired: Desired, observed: Observed, joining: tuple[str, ...]) ->
     ]
     for name in (*observed.former, *abandoned):
         if desired.site is not None and name in known.members:
-            continue  # it still votes, even if this directory has the wrong site key
-        # Until a quorum has the start of the epoch, a former member may have entries that the new
-        # members still need.
+            # This replica is still a voter. It can look like a former member if the site runs with
+            # the wrong signing key.
+            continue
+        # A former member may have log entries that the new members still need. Keep it running
+        # until a quorum has all entries from before the new epoch.
         if settled or name not in known.used:
             yield steps.RemoveMember(name)
         else:

@@ -1,10 +1,11 @@
-"""Decides which key and which rights each client has in the next epoch.
+"""Decides which signing key and which rights each client has in the next epoch.
 
-An *epoch* is a period with fixed members and clients, which its *record* lists. Every new record
-takes its clients from `next_client`.
+An *epoch* is a period with fixed members and clients. They are listed in the epoch's *record*. The
+operator calls `next_client` for each client when it prepares a new record.
 
-One edit of the manifest can both widen a client's rights and ask for a new key, as after a leak.
-The old key must not get the wider rights, even if the operator stops before the new key exists.
+One edit of the manifest can both widen a client's rights and ask for a new key, for example after a
+leak. The old key must never get the wider rights. So the client keeps its old rights until the new
+key exists.
 """
 
 from __future__ import annotations
@@ -23,15 +24,16 @@ from dwcp_operator.resource.access import ClientSpec
 def next_client(
     wanted: ClientSpec, current: ClientIdentity | None, key: bytes | None, *, is_rotating: bool
 ) -> ClientIdentity | None:
-    """A client's entry in the next record, or None if it has no key yet.
+    """Return a client's entry in the next record, or None if the client has no key yet.
 
-    `key` is its stored public key, or None if that is missing or revoked. `is_rotating` says that
-    the manifest asks for a newer one.
+    `key` is the client's public key from the operator's storage. It is None if the stored key is
+    missing or revoked. `is_rotating` is true if the manifest asks for a new key.
     """
     if key is None:
         if current is None:
             return None
-        key = current.key  # only our copy is lost, and applications still use it
+        # Only the operator's copy of the key is lost. Applications still use the key.
+        key = current.key
     held = current.rights if current is not None and current.key == key else NO_RIGHTS
     must_wait = is_rotating and exceeds(wanted.rights, held)
     return ClientIdentity(wanted.name, key, held if must_wait else wanted.rights)
@@ -40,7 +42,7 @@ def next_client(
 def client_changes(
     before: Mapping[str, ClientIdentity], after: Mapping[str, ClientIdentity]
 ) -> Iterator[str]:
-    """Describe each difference between two epochs' clients in a sentence."""
+    """Yield one sentence for each difference between the clients `before` and `after`."""
     for name in sorted({*before, *after}):
         old = before.get(name)
         new = after.get(name)

@@ -1,17 +1,19 @@
 """Decides which members must leave the cluster, and why. change.py plans their replacement.
 
-A member leaves:
+A member leaves in these cases:
 
-- at once, if its volume or log is lost, if it is proven to lie, or if the user asks.
-- after `replace_after_ms`, if it does not vote or is far behind. The others must have a quorum.
-  Without a quorum, we cannot tell a failed member from an unreachable one.
-- if its volume ties it to a drained node. If the volume can move, the member waits for a new node.
-- while all are healthy, one at a time, if its volume has the wrong StorageClass or prevents a
-  better spread over nodes and zones (placement.py).
-- when the cluster scales down. Members that do not vote go first, then those on crowded nodes.
+- Its volume or log is lost, it is proven to lie, or the user removes it. It then leaves at once.
+- It has not voted, or has been far behind, for `replace_after_ms`. This rule applies only while the
+  other members have a quorum. Without a quorum, we cannot tell a failed member from a network
+  problem.
+- Its volume is tied to a drained node. If the volume can move, the member waits for a new node.
+- Its volume has the wrong StorageClass, or prevents a better spread over nodes and zones
+  (placement.py). Such members leave one at a time, and only while all members are healthy.
+- The cluster scales down. Members that do not vote leave first, then members on crowded nodes.
 
-A failing member stays if its successor would fail too. That is likely during a rolling update,
-with the wrong code of a state machine, behind a cut link, and for the causes in shared_causes.py.
+A failing member stays if its successor would probably fail too. That is the case if a rolling
+update is in progress, if the code of the user's state machine is wrong, or if a network link is
+broken. shared_causes.py recognizes more such cases.
 """
 
 from __future__ import annotations
@@ -35,9 +37,9 @@ from dwcp_operator.plan.placement import Crowding, crowded, crowding
 from dwcp_operator.plan.shared_causes import has_shared_cause
 
 LAG_MAX: Final = 100
-"""A member has caught up if it is at most this many entries behind the agreed final index."""
+"""A member has caught up if it lags behind the cluster by at most this many log entries."""
 STRANDED_MS: Final = 90_000
-"""How long a member with a local volume waits for its drained node, which may only be rebooting."""
+"""How long a member with a local volume waits for its drained node. The node may be rebooting."""
 
 
 class DepartureReason(StrEnum):
@@ -51,13 +53,13 @@ class DepartureReason(StrEnum):
     STORAGE_CLASS = "its volume is of another StorageClass"
     MISPLACED = "it is not at the address in spec.site"
     OLD_KEY = "a new key was requested"
-    STRANDED = "its node is drained, gone or no longer allowed, and no other can use its volume"
+    STRANDED = "its node is drained, gone or no longer allowed, and its volume cannot move"
     CROWDED = "the members can be spread better"
     FEWER = "the cluster is scaling down"
 
 
 def is_caught_up_voter(member: MemberObserved, agreed: Agreement) -> bool:
-    """True for a member that votes in the agreed view and is not far behind."""
+    """True if the member votes in the current leader's term and is not far behind."""
     report = member.report
     if report is None or member.name not in agreed.good:
         return False
@@ -65,18 +67,19 @@ def is_caught_up_voter(member: MemberObserved, agreed: Agreement) -> bool:
 
 
 def is_failing(member: MemberObserved, agreed: Agreement) -> bool:
-    """True for a member that does not vote or is far behind, unless a cut link explains that."""
+    """True if the member does not vote or is far behind. A broken link excuses the member."""
     return not is_caught_up_voter(member, agreed) and not is_behind_cut_link(member, agreed)
 
 
 def is_behind_cut_link(member: MemberObserved, agreed: Agreement) -> bool:
-    """True for a working member that reaches some members, but misses others or the operator."""
+    """True if the member works, but has a broken link to some members or to the operator."""
     report = member.report
     if report is None:
         return member.running and member.name in agreed.heard - agreed.suspected.keys()
     if report.mute or report.divergence:
         return False
-    # Only the member's own report counts. A lying leader could ignore the member, and deny it.
+    # Use only the member's own report. A lying leader could ignore the member's messages and still
+    # report that the link is fine.
     reports_a_cut = any(member.name in witnesses for witnesses in agreed.cuts.values())
     misses_leader = report.links.get(agreed.primary or "") == "down"
     return (reports_a_cut or misses_leader) and "up" in report.links.values()
@@ -85,16 +88,16 @@ def is_behind_cut_link(member: MemberObserved, agreed: Agreement) -> bool:
 def leaving(
     desired: Desired, observed: Observed, present: tuple[str, ...]
 ) -> Mapping[str, DepartureReason]:
-    """The members that should leave, broken ones first."""
+    """Return the members that should leave, each with a reason. Broken members come first."""
     agreed = agreement(verified_reports(observed), present, desired.trust)
     members = list(observed.own(present))
-    # Do not abandon a running change because one observation found no quorum.
+    # If a change is already in progress, continue it even if we see no quorum at this moment.
     may_time_out = len(agreed.good) >= quorum(len(present), desired.trust) or bool(observed.joining)
     reasons: dict[str, DepartureReason] = {}
     for member in members:
         if member.volume is Volume.ABSENT:
             reasons[member.name] = DepartureReason.VOLUME_LOST
-        elif may_time_out and member.has_lost_its_log:  # if it lies, it harms only itself
+        elif may_time_out and member.has_lost_its_log:  # a false report harms only its sender
             reasons[member.name] = DepartureReason.LOG_DAMAGED
         elif member.name in agreed.faulty:
             reasons[member.name] = DepartureReason.LIES
@@ -109,7 +112,7 @@ def leaving(
     staying = [member for member in members if member.name not in reasons]
     reasons |= dict.fromkeys(_surplus(desired, staying, agreed.good), DepartureReason.FEWER)
     if not reasons and len(members) == desired.count:
-        # As in a rolling update, give clients time to forget the old addresses.
+        # Pause between replacements, so that clients have time to forget the old addresses.
         pause_ms = desired.rolling.steady_ms
         steady = all(is_caught_up_voter(m, agreed) and m.steady_for_ms >= pause_ms for m in members)
         if (steady and desired.rolling.settled) or observed.joining:
@@ -118,7 +121,10 @@ def leaving(
 
 
 def _surplus(desired: Desired, members: list[MemberObserved], good: frozenset[str]) -> list[str]:
-    """The members that leave when scaling down: non-voters, the most crowded, the newest."""
+    """Choose the members that leave when the cluster scales down.
+
+    Non-voters leave first, then members on the most crowded nodes, then the newest members.
+    """
     staying = list(members)
 
     def rank_for_leaving(position: int) -> tuple[bool, Crowding, int]:
@@ -133,19 +139,20 @@ def _surplus(desired: Desired, members: list[MemberObserved], good: frozenset[st
 
 
 def is_stranded(desired: Desired, member: MemberObserved) -> bool:
-    """True if the member's node was taken away on purpose, and it has found no other in time."""
+    """True if the member's node was withdrawn on purpose, and no new node was found in time."""
     is_tied = member.reach is not None and member.reach.is_local
     wait_ms = STRANDED_MS if is_tied else desired.replace_after_ms
     is_late = desired.replace_after_ms > 0 and member.failing_for_ms >= wait_ms
     is_drained = member.node_state in (NodeState.CORDONED, NodeState.GONE)
     is_unsuitable = member.node_state in (NodeState.EXCLUDED, NodeState.TAINTED)
-    # Without a new template, the cause may be a taint that passes, as after a reboot.
+    # An unsuitable node counts only while a new Pod template is being rolled out. At other times,
+    # the node may just have a temporary taint, for example after a reboot.
     is_excluded = is_unsuitable and not desired.rolling.settled
     return member.is_unschedulable and is_late and (is_drained or is_excluded)
 
 
 def _has_failed(desired: Desired, observed: Observed, member: MemberObserved) -> bool:
-    """True for a member that has failed for long, if a successor might do better."""
+    """True if the member has been failing for too long, and a successor might do better."""
     if has_shared_cause(desired, observed, member) or not _may_have_successor(observed):
         return False
     lacks_code = member.cause is not None and member.cause.reason is CauseReason.MACHINE
@@ -155,12 +162,15 @@ def _has_failed(desired: Desired, observed: Observed, member: MemberObserved) ->
 
 
 def _may_have_successor(observed: Observed) -> bool:
-    """Without DNS, a new member cannot join. A change that has begun is not abandoned for that."""
+    """True if DNS works, or if a change has already begun. New members cannot join without DNS."""
     return observed.dns_problem is None or bool(observed.joining)
 
 
 def is_overdue(desired: Desired, member: MemberObserved) -> bool:
-    """True if the member has failed for spec.replaceAfter. A starting replica gets extra time."""
+    """True if the member has been failing for the time in `spec.replaceAfter`.
+
+    A replica that is still starting gets extra time.
+    """
     has_no_node = member.cause is not None and member.cause.reason is CauseReason.UNSCHEDULABLE
     allowed_ms = desired.replace_after_ms
     if member.is_starting and not has_no_node and member.node_state is not NodeState.NOT_READY:
@@ -171,7 +181,7 @@ def is_overdue(desired: Desired, member: MemberObserved) -> bool:
 def _outdated(
     desired: Desired, observed: Observed, members: list[MemberObserved], agreed: Agreement
 ) -> dict[str, DepartureReason]:
-    """Choose one member that differs from the spec in a way that a restart cannot fix."""
+    """Choose at most one healthy member to replace, for a reason that a restart cannot fix."""
     wanted = desired.storage_class
     known = observed.membership
     other = [
@@ -188,7 +198,8 @@ def _outdated(
             if member.name in known.old_keys
         }
     is_time = not desired.rolling.opens_in_ms or bool(observed.joining)
-    # Sites may change their members only a limited number of times. Save those for repairs.
+    # If several operators share the cluster, each may change its members only a limited number of
+    # times. Save those changes for repairs, and don't spend them on a better spread.
     if not reasons and is_time and not desired.has_policy:
         reasons = dict.fromkeys(crowded(desired, observed, members), DepartureReason.CROWDED)
     leader_last = sorted(reasons, key=lambda name: name == agreed.primary)

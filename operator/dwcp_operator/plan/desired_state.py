@@ -1,8 +1,9 @@
 """Turns the DWCPCluster resource into the planner's input, and chooses the revision to run.
 
 A *revision* identifies one version of the members' Pod template. If a member does not come back
-with a new revision, the status marks that revision as failed before anything is rolled back.
-Otherwise the same update would start again. The mark applies until the user changes the template.
+after restarting with a new revision, the operator rolls the update back. It first marks the
+revision as failed in the resource's status. Without that mark, the same update would start again
+after the rollback. The mark applies until the user changes the template.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _EPOCH_WEEKDAY: Final = 3
 
 
 def opens_in_ms(window: Window, now_ms: int) -> int:
-    """Milliseconds until the maintenance window opens, or 0 if it is open. Takes Unix time."""
+    """Return the time until the maintenance window opens, or 0 if it is open.
+
+    `now_ms` is Unix time.
+    """
     week_ms = (now_ms + _EPOCH_WEEKDAY * DAY_MS) % WEEK_MS
     waits = []
     hours, minutes = map(int, window.start.split(":"))
@@ -42,8 +46,10 @@ def opens_in_ms(window: Window, now_ms: int) -> int:
 class Rollout:
     """The state of a rolling update.
 
-    `template` is what the members should run now. `stable` is the last template that all ran.
-    `failed` is the requested revision if it was rolled back. Then `template` is the stable one.
+    - `template`: the Pod template that the members should run now.
+    - `stable`: the last template that worked on all members.
+    - `failed`: the revision that the user asked for, if it was rolled back. In that case,
+      `template` equals `stable`.
     """
 
     template: PodTemplate
@@ -52,12 +58,12 @@ class Rollout:
 
     @property
     def settled(self) -> bool:
-        """Whether all members have run the template together. True if no stable one is known."""
+        """True if the update is complete, or if no stable template is known yet."""
         return self.stable is None or self.stable.revision == self.template.revision
 
 
 def machine_problem(cluster: DWCPCluster, status: ClusterStatus | None) -> str | None:
-    """Why the members cannot change to the state machine that the resource names, or None."""
+    """Return why the members cannot switch to the spec's state machine, or None if they can."""
     agreed = machine_setting(status.machine if status else None)
     return machine_change_problem(agreed, machine_setting(cluster.template.machine))
 
@@ -78,7 +84,7 @@ def rollout(cluster: DWCPCluster, status: ClusterStatus | None) -> Rollout:
 def desired(
     cluster: DWCPCluster, target: Rollout, now_ms: int, present: tuple[str, ...] | None = None
 ) -> Desired:
-    """The desired state; `now_ms` is Unix time, `present` are the current members."""
+    """Build the planner's input. `now_ms` is Unix time, and `present` lists the current members."""
     upgrade = cluster.spec.upgrade
     window = upgrade.window
     return Desired(
@@ -121,7 +127,7 @@ class RollReason(StrEnum):
 
 
 def roll_reason(target: Rollout, member: MemberObserved) -> RollReason:
-    """Why this member is restarted. If several fields have changed, the first one counts."""
+    """Return why this member is restarted. If there are several reasons, return only the first."""
     if member.revision == target.template.revision:
         return RollReason.VOLUME_GROWN if member.needs_restart else RollReason.HAND_OVER
     if target.failed is not None:

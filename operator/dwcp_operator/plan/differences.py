@@ -1,7 +1,9 @@
-"""Puts changes of the settings and of the policy into words, for the status and the audit.
+"""Describes changes of a cluster's settings and policy in words that users can read.
 
-The *policy* is the agreement between the sites that share a cluster. It names the sites, and says
-which of them may write under each key prefix.
+The descriptions appear in the cluster's status and in audit reports.
+
+A *site* is one of several operators that share a cluster. The *policy* is the agreement between the
+sites. It lists them, and says which of them may write under each key prefix.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ def setting_changes(before: Settings, after: Settings) -> Iterator[str]:
 
 
 def _phrase(name: str, value: Any) -> str:
-    """Describe one setting, as in "request timeout 700 ms". Its name ends with its unit."""
+    """Describe one setting, as in "request timeout 700 ms". The unit is the last word of `name`."""
     if name == "machine":
         return f"machine {value.name} version {value.version}" if value else "no machine"
     if name == "keep_all":

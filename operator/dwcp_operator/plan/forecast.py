@@ -1,9 +1,10 @@
-"""Previews a change: runs the planner round by round, and assumes that each step succeeds.
+"""Predicts the steps that the operator will take for a change, such as scaling the cluster.
 
 The web console shows the result before the user confirms an action.
 
-The planner decides everything. This module only knows what a cluster looks like after a step. It
-does not assume that a broken member recovers, so a change that depends on one ends in a wait.
+This module calls the real planner repeatedly on a model of the cluster. After each call, it updates
+the model as if the planned steps had succeeded. It does not assume that a broken member recovers.
+If the change needs such a member, the forecast ends with a step that waits.
 """
 
 from __future__ import annotations
@@ -26,7 +27,11 @@ ROUNDS_MAX: Final = 200
 
 @dataclass(frozen=True, slots=True)
 class Forecast:
-    """The expected steps in order, and those that the planner still asks for after them."""
+    """The result of a forecast.
+
+    `steps` lists the expected steps in order. `remaining` lists the waits and other steps that
+    would still be pending afterwards.
+    """
 
     steps: tuple[PlanStep, ...]
     remaining: tuple[PlanStep, ...]
@@ -52,7 +57,7 @@ def forecast(desired: Desired, observed: Observed) -> Forecast:
 
 @dataclass(slots=True)
 class _Model:
-    """The cluster after the steps so far. `healthy` is what a working member reports."""
+    """The simulated cluster. `healthy` is the report that a working member would send."""
 
     desired: Desired
     observed: Observed
@@ -60,7 +65,7 @@ class _Model:
     announced: tuple[str, ...] = ()
 
     def name_learners(self) -> None:
-        """List the new members, as the status does before anything is created for them."""
+        """Add the new members to the model. The real operator also saves their names first."""
         wanted = wanted_change(self.desired, self.observed)
         known = {member.name: member for member in self.observed.joining}
         for name in wanted.joining if wanted else ():
@@ -68,7 +73,7 @@ class _Model:
         self.observed = replace(self.observed, joining=tuple(known.values()))
 
     def take(self, step: PlanStep) -> bool:
-        """Assume that the step succeeds. False if it changes nothing."""
+        """Update the model as if the step had succeeded, and return whether the model changed."""
         before = replace(self)
         match step:
             case steps.CreateVolume(name):

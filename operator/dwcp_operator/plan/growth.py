@@ -1,8 +1,11 @@
-"""Plans the growth of the members' volumes: all at once, whatever state the members are in.
+"""Plans the growth of the members' volumes after the user has asked for a larger size.
 
-A member whose disk is full does not vote, and if all disks are full there is no quorum. So growing
-must not wait for healthy members or for a quorum. That is safe, because it stops no member. If a
-volume shows its new size only after a restart, roll.py restarts the member.
+All volumes grow at once, even if the cluster is unhealthy. A member with a full disk does not vote,
+so a cluster with full disks has no quorum. If growth waited for a quorum, that cluster would never
+recover.
+
+Growing all volumes at once is safe, because no member has to stop. If a volume shows its new size
+only after a restart, roll.py restarts the member.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ def has_grown(member: MemberObserved, volume_bytes: int) -> bool:
 
 
 def grow(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[PlanStep]:
-    """Ask for larger volumes, and wait for those that still grow."""
+    """Ask for larger volumes, and wait for the volumes that are still growing."""
     present = [m for m in members if m.volume is Volume.PRESENT and m.volume_bytes > 0]
     for member in present:
         if member.volume_bytes < desired.volume_bytes:

@@ -1,21 +1,28 @@
-"""Notices that the members' history went back, as when their volumes are restored from snapshots.
+"""Detects that members have lost part of their log, for example after a restore from snapshots.
 
-Such members cannot notice it themselves. So the operator remembers a *position*, and asks the
-members about it in each round. The position is a log entry that a quorum has executed, and the
-newest *epoch record*, which is the signed list of the current members.
+We then say that their history *went back*. The members cannot notice this themselves. So the
+operator remembers a *position* in the history, and asks the members about it in each reconcile. The
+position has two parts:
 
-Up to f members may lie. They cannot cause any of these signs, so each proves that history was lost:
+- A log entry that a quorum has executed.
+- The newest *epoch record*. An epoch is a period with fixed members, and its signed record lists
+  those members.
 
-1. A quorum has a log that ends before the entry. That quorum shares an honest member with the
-   quorum that executed the entry. Fewer members prove nothing, because some may lag and others
-   may lie. We compare the end of the log, because a power failure can make members forget which
-   entries were final.
-2. A quorum votes in an epoch before the record, although a quorum has stored that the epoch ended.
-3. More than f members have another entry at that index, or another record for that epoch.
-4. A later certified record starts before the entry.
+Each of the following symptoms proves that history was lost. Up to f members may lie, but they are
+too few to fake any of these symptoms.
 
-The signs soon vanish, because the members write new entries and delete old ones. So the operator
-keeps the finding and the position until a quorum shows the remembered entry and record again.
+1. The logs of a whole quorum end before the remembered entry. Any two quorums share an honest
+   member, so an honest member has executed the entry and then lost it. Fewer short logs prove
+   nothing, because some members may lag and others may lie. We look at where the log ends, and not
+   at how much of it is committed. A mere power failure can make a member forget which entries were
+   committed.
+2. A quorum votes in an epoch that is older than the remembered record. These members have forgotten
+   that their epoch has ended.
+3. More than f members have a different entry or a different record at the remembered position.
+4. The record of a later epoch says that this epoch starts before the remembered entry.
+
+The symptoms soon vanish, because the members write new entries and delete old ones. So the operator
+keeps reporting the loss until a quorum has the remembered entry and record again.
 """
 
 from __future__ import annotations
@@ -39,10 +46,11 @@ HOW_TO: Final = "docs/how-to/alerts.md#dwcphistorywentback"
 class VerifiedHistory(Struct, frozen=True, kw_only=True, rename="camel"):
     """The highest position that the operator has verified. Hashes are hexadecimal.
 
-    - `epoch`, `record_hash`: the newest certified record
-    - `index`, `entry_hash`: an entry that a quorum of the epoch `witness_epoch` has executed
-    - `went_back`: the members contradict this position
-    - `lacking`: the members that have been seen without this position since the finding
+    - `epoch`, `record_hash`: the newest verified epoch record
+    - `index`, `entry_hash`: a log entry that a quorum has executed
+    - `witness_epoch`: the epoch to which that quorum belonged
+    - `went_back`: true if the members' reports have contradicted this position
+    - `lacking`: the members whose reports have shown that they lack this position
     - `protected`: the members that are kept stopped, because they may have the only good copy
     """
 
@@ -57,15 +65,16 @@ class VerifiedHistory(Struct, frozen=True, kw_only=True, rename="camel"):
 
     @property
     def query(self) -> HistoryQuery:
-        """What to ask the members."""
+        """The query that asks a member for its hashes at this position."""
         return HistoryQuery(self.epoch, self.index)
 
 
 def next_history(
     known: VerifiedHistory, chain: RecordChain, reports: Mapping[str, Report]
 ) -> VerifiedHistory:
-    """What to remember after these verified reports of the current members."""
-    # A late answer to an earlier query may be older than the position.
+    """Update the remembered history from the verified reports of the current members."""
+    # Ignore late answers to earlier queries. They may date from before the member reached the
+    # position, and would look like a loss.
     reports = {name: report for name, report in reports.items() if report.query == known.query}
     shorter = {name for name, report in reports.items() if _is_shorter(known, report)}
     outdated = {name for name, report in reports.items() if _is_in_ended_epoch(known, report)}
@@ -82,7 +91,9 @@ def next_history(
     if not (known.went_back or is_contradicted):
         return _advanced(known, chain.current, reports)
     lacking = {*known.lacking, *shorter, *outdated, *different}
-    if len(confirming & lacking) > _liars(chain.current):  # a liar must not end the protection
+    # More than f members must confirm that they have the position again. Otherwise a liar could
+    # shrink `lacking` below a quorum, and the protected members would be restarted.
+    if len(confirming & lacking) > _liars(chain.current):
         lacking -= confirming
     known = replace(known, went_back=True, lacking=tuple(sorted(lacking)))
     return replace(known, protected=_protected(known, chain.current, reports))
@@ -101,7 +112,7 @@ def loss_message(known: VerifiedHistory, members: Collection[str]) -> str:
         sentences.append(f"The only good copy may be on {', '.join(others)}{stopped}")
     sentences.append(
         "Stop the cluster. Then put the right volumes back, recover from an intact volume, or "
-        f"accept the loss and recover from the present ones: see {HOW_TO}"
+        f"accept the loss and recover from the present volumes: see {HOW_TO}"
     )
     return ". ".join(sentences)
 
@@ -109,7 +120,7 @@ def loss_message(known: VerifiedHistory, members: Collection[str]) -> str:
 def _advanced(
     known: VerifiedHistory, record: EpochRecord, reports: Mapping[str, Report]
 ) -> VerifiedHistory:
-    """Advance to this record, and to the highest entry that a quorum of its members executed."""
+    """Move the position forward to `record`, and to the highest entry executed by a quorum."""
     if record.epoch > known.epoch:
         known = replace(known, epoch=record.epoch, record_hash=record.hash().hex())
     witnesses = [report for report in reports.values() if report.epoch == record.epoch]
@@ -126,10 +137,11 @@ def _advanced(
 def _protected(
     known: VerifiedHistory, record: EpochRecord, reports: Mapping[str, Report]
 ) -> tuple[str, ...]:
-    """The members that must not run, because they might copy the wrong state over their own.
+    """Return the members that must be stopped to protect their intact data.
 
-    That can happen once the wrong history is the longer one. Until then they keep running, so that
-    the members who lost data can catch up from them.
+    The members that lost history keep writing new entries. When their log reaches the remembered
+    index, an intact member could think that it is behind, and overwrite its data with their state.
+    Until then, the intact members keep running, so that the lost entries can be copied from them.
     """
     if not _is_quorum(known.lacking, record):
         return ()
@@ -141,7 +153,7 @@ def _protected(
 
 
 def _is_shorter(known: VerifiedHistory, report: Report) -> bool:
-    # Skip a member that knows of its own loss. It does not vote, so it is not ready.
+    # A member that has noticed its own data loss stops voting and is not ready. Don't count it.
     return report.ready and max(report.last_index, report.applied_index) < known.index
 
 

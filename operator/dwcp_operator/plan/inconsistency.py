@@ -1,14 +1,15 @@
-"""Detects faults beyond what the protocol tolerates, after which the data cannot be trusted.
+"""Detects faults that are so severe that the cluster's data can no longer be trusted.
 
-There are three: the cluster has lost history, its members compute different states from the same
-log, or they hang on one entry. The last two are not reported if the cluster can tolerate losing the
-affected members, because those members are simply replaced.
+There are three such faults: the cluster has lost history, its members compute different states from
+the same log, or the members hang on one entry. If only a few members differ or hang, the operator
+simply replaces them, and reports no inconsistency.
 
-Every repair assumes that the majority is right. In an inconsistent cluster, the member that looks
-broken may have the only good copy. So the operator changes no members, and deletes no volume or
-key. It still starts, restarts and hibernates members, because a manual recovery needs that.
+Every repair assumes that the majority is right. In an inconsistent cluster, however, the member
+that looks broken may have the only good copy. So the operator stops replacing members, and deletes
+no volumes or signing keys. It still starts, restarts and stops members, because users need these
+operations for a manual recovery.
 
-A finding stops all repairs. So the few members that may lie must never be able to cause one.
+Because an inconsistency suspends all repairs, a few lying members must never be able to fake it.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _GUIDE: Final = "docs/how-to/backup.md"
 
 
 class InconsistencyReason(StrEnum):
-    """The reasons with which the condition Consistent is False."""
+    """The possible reasons why the status condition `Consistent` is False."""
 
     HISTORY_WENT_BACK = "HistoryWentBack"
     STATES_DIFFER = "StatesDiffer"
@@ -36,7 +37,7 @@ class InconsistencyReason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Inconsistency:
-    """A finding. `summary` has only a few words, and `message` also says how to recover."""
+    """A detected fault. `summary` has only a few words. `message` also says how to recover."""
 
     reason: InconsistencyReason
     summary: str
@@ -44,7 +45,7 @@ class Inconsistency:
 
 
 def find_inconsistency(desired: Desired, observed: Observed) -> Inconsistency | None:
-    """Why the members' data cannot be trusted, or None if nothing shows that."""
+    """Return why the members' data cannot be trusted, or None if no fault is detected."""
     if observed.lost_history is not None:
         reason = InconsistencyReason.HISTORY_WENT_BACK
         return Inconsistency(reason, "History went back", observed.lost_history)
@@ -56,13 +57,14 @@ def find_inconsistency(desired: Desired, observed: Observed) -> Inconsistency | 
 
 
 def differing_states(desired: Desired, observed: Observed) -> str | None:
-    """A message for the user if no quorum of the members has the same state, otherwise None."""
+    """Return a message for the user if too many members have differing states, otherwise None."""
     n = len(desired.members)
     reports = verified_reports(observed).values()
     found = [report.divergence for report in reports if report.divergence is not None]
     if len(found) <= faulty_max(n, desired.trust):
         return None
-    # Liars cannot stretch the range beyond what an honest member reports.
+    # Each report gives the range of log entries in which the states began to differ. Up to f
+    # members may lie, so ignore the f most extreme values at each end of the range.
     f = liars(n, desired.trust)
     first_index = sorted(divergence.first_index for divergence in found)[f]
     last_index = agreed_highest((divergence.last_index for divergence in found), f, 0)
@@ -73,17 +75,18 @@ def differing_states(desired: Desired, observed: Observed) -> str | None:
     )
     return (
         f"the members refuse requests, because their states differ: {agreed.cause}. "
-        f"To recover with all writes to keys, see {_GUIDE}#if-the-states-differ"
+        f"To recover without losing key-value writes, see {_GUIDE}#if-the-states-differ"
     )
 
 
 def stuck_entry(desired: Desired, observed: Observed) -> str | None:
-    """A message for the user if a hanging entry has cost the cluster its quorum, otherwise None."""
+    """Return a message for the user if the quorum is lost because members hang, otherwise None."""
     n = len(desired.members)
     own = observed.own(desired.members)
     causes = [member.cause for member in own if member.cause and member.report is None]
     texts = [cause.text for cause in causes if cause.reason is CauseReason.STUCK]
-    # A site cannot see why the members of other sites are silent.
+    # If several operators share the cluster, each sees the cause only for its own members. So it is
+    # enough if all our own members hang.
     needed = min(faulty_max(n, desired.trust) + 1, len(own))
     has_quorum = len(verified_reports(observed)) >= quorum(n, desired.trust)
     if not texts or len(texts) < needed or has_quorum:

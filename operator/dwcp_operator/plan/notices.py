@@ -1,11 +1,17 @@
-"""Evaluates the sites' notices, to found a cluster, to join one, or to change its policy.
+"""Evaluates the notices that sites exchange to create, join or reconfigure a shared cluster.
 
-A *site* runs some of a cluster's members. The *policy* names the sites and their rights. Each site
-publishes a signed *notice* with the policy that it wants, its *approval* of that policy, and the
-*list* of its members and clients. The policy that our own site wants is the *pending* one.
+A *site* is an operator that runs some of a cluster's members. The *policy* defines the sites and
+their rights. The *pending* policy is the new policy that our own site wants. Each site publishes a
+signed *notice*, which contains:
+
+- the policy that the site wants
+- the site's signed *approval* of that policy
+- the site's signed *list* of its members and clients
+
+Each agreed configuration is stored in a signed *record*. The first record is the *genesis*.
 
 cluster/site.py fetches the notices and acts on the results. A site can sign any lie, so everything
-is checked here. A site that is not needed for a step cannot hold it up, whatever its notice says.
+is checked here. A bad notice can block a change only if the change needs that site.
 """
 
 from __future__ import annotations
@@ -28,15 +34,15 @@ from dwcp_runtime.wire import site_rules
 from dwcp_runtime.wire.notices import Notice
 
 SKEW_MS_MAX: Final = 60_000
-"""How far the time in a notice may differ from our clock. The notice's age counts too."""
+"""The largest allowed gap between a notice's timestamp and our clock, including any delay."""
 
 
 @dataclass(frozen=True, slots=True)
 class Heard:
     """A site's notice and the URL where it was found.
 
-    `problem` is a phrase to follow the site's name, such as "does not answer". `records` are the
-    site's epoch records after our newest one. They are not verified yet.
+    `problem` is a phrase such as "does not answer". Messages put the site's name in front of it.
+    `records` holds any records from the site that are newer than ours. They are not verified yet.
     """
 
     notice: Notice | None = None
@@ -47,7 +53,11 @@ class Heard:
 
 @dataclass(frozen=True, slots=True)
 class Notices:
-    """The notices by site key. `clock_ms` is the cluster's clock, if a quorum has reported it."""
+    """The notices of all sites.
+
+    `heard` is indexed by each site's public key. `clock_ms` is the cluster's clock, or None if no
+    quorum has reported it.
+    """
 
     standing: Standing
     heard: Mapping[bytes, Heard]
@@ -60,7 +70,10 @@ class Notices:
         return self.heard.get(site.key, Heard()).notice
 
     def problem(self, site: Site) -> str | None:
-        """Why a site cannot take part in our policy, as a phrase to follow its name, or None."""
+        """Return why a site cannot take part in our policy, or None if it can.
+
+        The result is a phrase such as "has applied no policy".
+        """
         standing = self.standing
         heard = self.heard.get(site.key, Heard())
         notice = heard.notice
@@ -79,7 +92,7 @@ class Notices:
         skew_ms = notice.wall_ms - self.wall_ms
         if abs(skew_ms) > SKEW_MS_MAX:
             way = "ahead of" if skew_ms > 0 else "behind"
-            return f"has a clock that is {round(abs(skew_ms) / 60_000)} min {way} ours: set both"
+            return f"has a clock that is {round(abs(skew_ms) / 60_000)} min {way} ours: sync both"
         if standing.genesis and notice.genesis not in (None, standing.genesis):
             return "has another genesis: see docs/how-to/sites.md#start-again"
         if site in standing.signers and notice.listed and (fault := self._list_fault(site)):
@@ -92,22 +105,26 @@ class Notices:
         listed = notice.listed if notice else None
         policy = standing.pending
         if not listed or policy is None or listed.site != site.name:
-            return "it is not its own"
+            return "the list belongs to another site"
         if standing.genesis is None and not is_founding(policy):
-            return None  # we are joining, and neither check nor use lists until we have the genesis
+            # Our site is joining. It neither checks nor uses lists until it has the genesis.
+            return None
         if not standing.is_founded and (listed.is_learning or listed.expires_ms):
             return "it is for a running cluster"
         genesis = standing.genesis if standing.is_founded and standing.genesis else ZERO_HASH
         return site_rules.list_problem(genesis, standing.cluster, policy, listed, self.verifier)
 
     def obstacles(self) -> Iterator[str]:
-        """The problems of the sites that must sign a list for the pending policy."""
+        """Yield the problem of each site whose list is needed for the pending policy."""
         for site in self.standing.signers:
             if problem := self.problem(site):
                 yield f"{site.name} {problem}"
 
     def reports(self) -> dict[str, list[str]]:
-        """Map each reported obstacle to the next policy to the sites that report it."""
+        """Collect what the sites say is blocking the next policy.
+
+        The result maps each obstacle to the names of the sites that report it.
+        """
         policy = self.next_policy()
         names = defaultdict(list)
         for site in self.standing.everybody:
@@ -116,7 +133,7 @@ class Notices:
         return names
 
     def lists(self) -> tuple[SiteList, ...] | None:
-        """The valid lists that the pending policy needs. None until all are there."""
+        """Return the lists needed for the pending policy, or None if any is missing or invalid."""
         notices = [self.of(site) for site in self.standing.signers]
         lists = tuple(notice.listed for notice in notices if notice and notice.listed)
         return lists if len(lists) == len(notices) and not any(self.obstacles()) else None
@@ -134,7 +151,8 @@ class Notices:
     def anchor(self) -> tuple[bytes, bytes, list[str]] | None:
         """Identify the cluster to join, if enough sites vouch for it.
 
-        Returns the hashes of its genesis and its configuration, and URLs that serve its records.
+        The result is (genesis hash, configuration hash, URLs). The cluster's records can be
+        downloaded from those URLs.
         """
         if (policy := self.standing.pending) is None:
             return None
@@ -144,14 +162,15 @@ class Notices:
             if notice and notice.genesis and notice.configuration and not self.problem(site):
                 groups[notice.genesis, notice.configuration].append(site)
         for (genesis, configuration), sites in groups.items():
-            # Before the first policy, the founder controls the cluster alone, so we can trust it.
+            # The founder is the site that created the cluster. It has full control until the first
+            # policy takes effect, so its word alone is enough.
             has_founder = policy.version == 1 and any(s.name == policy.founder for s in sites)
             if has_founder or sum(site.members for site in sites) > faults(policy.size):
                 return genesis, configuration, [self.heard[site.key].url for site in sites]
         return None
 
     def keeps_quorum(self, ready: Collection[str]) -> bool:
-        """True if a quorum of the members under the pending policy would work."""
+        """True if the cluster would still have a working quorum under the pending policy."""
         sites = self.standing.sites
         policy = self.standing.pending
         signers = self.standing.signers
@@ -163,12 +182,15 @@ class Notices:
         return staying + sum(site.members for site in signers) >= quorum(policy.size)
 
     def supporters(self, policy: Policy) -> list[Site]:
-        """The current sites whose notices ask for this policy."""
+        """Return the current sites that ask for this policy in their notices."""
         sites = self.standing.agreed.sites if self.standing.agreed else ()
         return [site for site in sites if (notice := self.of(site)) and notice.policy == policy]
 
     def approvals(self, policy: Policy) -> tuple[Approval, ...]:
-        """The valid approvals of a policy. With one invalid approval, members would refuse all."""
+        """Return only the valid approvals of a policy.
+
+        The members would refuse the whole change if it included a single invalid approval.
+        """
         agreed = self.standing.agreed
         genesis = self.standing.genesis
         if agreed is None or genesis is None or self.clock_ms is None:
@@ -187,7 +209,7 @@ class Notices:
         return tuple(valid)
 
     def next_policy(self) -> Policy | None:
-        """Our pending policy. If we have none, the newer policy that most other sites want."""
+        """Return our pending policy. If we have none, return the best-supported new policy."""
         agreed = self.standing.agreed
         if self.standing.pending is not None or agreed is None:
             return self.standing.pending
@@ -198,7 +220,7 @@ class Notices:
         return max(newer, key=lambda policy: len(self.supporters(policy)), default=None)
 
     def needs_people(self) -> bool:
-        """True if the pending policy waits until somebody acts at another site."""
+        """True if the pending policy cannot proceed until a person at another site acts."""
         standing = self.standing
         if standing.record is None and self.anchor() is not None:
             return False

@@ -1,11 +1,14 @@
 """The planner's two inputs: the `Desired` and the `Observed` state of a cluster.
 
-They are plain data, and are the same for both *platforms*: Kubernetes and local processes.
+Both inputs are plain data, so the same planner works on both *platforms*: Kubernetes and local
+processes. These terms appear below:
 
-- An *epoch* is a period with fixed members. A signed *record* lists them, and the first record is
-  the *genesis*. A *view* is the term of one leader within an epoch.
+- An *epoch* is a period with fixed members. A signed *record* lists those members, and the first
+  record is the *genesis*. A *view* is the term of one leader within an epoch.
 - A *revision* identifies one version of the members' Pod template.
-- A *site* is one of several operators that share a cluster.
+- A *site* is one of several operators that share a cluster. The *policy* is their agreement.
+- The *admin key* signs changes of members and settings in a cluster that has no policy.
+- The *mode* selects the consensus protocol.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ class Source(StrEnum):
 
 
 class NodeState(StrEnum):
-    """The state of a member's node. A cordoned one may also be down."""
+    """The state of a member's node. A cordoned node may also be down."""
 
     READY = "ready"
     NOT_READY = "not ready"
@@ -44,12 +47,12 @@ class NodeState(StrEnum):
     GONE = "gone"
     TAINTED = "tainted"
     EXCLUDED = "not allowed by spec.podTemplate"
-    """Set only if another node is allowed. A template that allows none is probably a mistake."""
+    """Used only if the template allows some other node. Excluding all nodes is likely a mistake."""
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node and its zone. Without a name, it stands for the zone's unknown nodes."""
+    """A node and its zone. A `name` of None stands for any unknown node in the zone."""
 
     name: str | None
     zone: str | None
@@ -59,8 +62,8 @@ class Node:
 class Reach:
     """Where a volume can be used.
 
-    A local volume is tied to one node. For other volumes, `zones` are the zones where a node could
-    attach the volume, and `nodes` are the nodes to which its member could move now.
+    A local volume is tied to one node. For other volumes, `zones` lists the zones in which the
+    volume can be attached. `nodes` lists the nodes to which the member could move now.
     """
 
     volume: str
@@ -90,18 +93,19 @@ class Cause:
     reason: CauseReason
     text: str
     may_pass: bool = False
-    """True if the process only waits for a node, a disk or an address, and not for too long yet."""
+    """True if the process is just waiting for a node, a disk or an address, and is not overdue."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rolling:
-    """How members are brought to another revision.
+    """The settings and the state of a rolling update.
 
     - `steady_ms`: how long a restarted member must be ready before the next one is stopped.
-    - `deadline_ms`: how long a member may take to come back before the step fails.
-    - `opens_in_ms`: time until the maintenance window opens; 0 if it is open or there is none.
-    - `settled`: all members have run this revision together, so failures are not blamed on it.
-    - `failed`: the requested revision, if it failed and was rolled back to this one.
+    - `deadline_ms`: how long a member may take to come back before the update fails.
+    - `opens_in_ms`: the time until the maintenance window opens. It is 0 if the window is open, or
+      if no window is configured.
+    - `settled`: the revision has worked on all members, so it is not blamed for later failures.
+    - `failed`: the revision that the user asked for, if it failed and was rolled back.
     """
 
     deadline_ms: int = 300_000
@@ -115,8 +119,8 @@ class Rolling:
 class SiteRule:
     """The site for which the planner acts, and the URLs that its members can have.
 
-    - `has_policy`: members change by the site's signed list, and not with the admin key.
-    - `turn`: the site's position and the number of sites. Sites restart members in this order.
+    - `has_policy`: the site changes its members by signing a list of them. No admin key is used.
+    - `turn`: the pair (this site's position, number of sites). Sites take turns to restart members.
     """
 
     name: str
@@ -127,22 +131,23 @@ class SiteRule:
 
 @dataclass(frozen=True, slots=True)
 class Desired:
-    """What the resource asks for.
+    """The state that the DWCPCluster resource asks for.
 
     - `adopt`: start from the volumes and genesis of an earlier cluster.
     - `revision`: the revision that members should run; "" disables rolling updates.
     - `volume_bytes`: the size of every volume.
-    - `paused`: only observe.
+    - `paused`: observe the cluster, but change nothing.
     - `hibernate`: stop all members and keep their data.
     - `restore`: start from a backup, which must be served to the members.
-    - `members`, `count`: the current members, and the desired number (0 if unknown).
+    - `members`: the names of the current members.
+    - `count`: the desired number of members, or 0 if unknown.
     - `replace_after_ms`: replace a member that has been failing for this long; 0 for never.
     - `storage_class`: a member whose volume has a different class is replaced.
     - `removals`: members that the user removes. They are replaced unless the cluster scales down.
-    - `has_zones`: spec.placement names the zones, and members must run in them.
-    - `hand_over`: "EPOCH/VIEW". The leader of that view is to hand over.
+    - `has_zones`: `spec.placement` lists zones, and members must run in those zones.
+    - `hand_over`: a view, written as "EPOCH/VIEW". The leader of that view must step down.
     - `settings`: changes that the members have yet to agree on, such as "mode Datacenter".
-    - `mode`: the inputs that decide which mode runs.
+    - `mode`: the rules for choosing the mode.
     - `site`: set if the operator is a site. `count` then covers only the site's own members.
     """
 
@@ -161,7 +166,7 @@ class Desired:
     removals: frozenset[str] = frozenset()
     settings: tuple[str, ...] = ()
     pending_clients: tuple[str, ...] = ()
-    """The clients whose key or rights have yet to change. `settings` names them too."""
+    """The clients with a pending change of signing key or rights. `settings` lists them too."""
     mode: ModePolicy = _AUTO
     hand_over: str | None = None
     has_zones: bool = False
@@ -175,11 +180,11 @@ class Desired:
 
     @property
     def has_policy(self) -> bool:
-        """True if the sites' policy governs the members, and not the admin key."""
+        """True if the sites' policy has replaced the admin key."""
         return self.site is not None and self.site.has_policy
 
     def is_misplaced(self, member: MemberObserved) -> bool:
-        """True for a replica without the site's name or address."""
+        """True if the replica's name or address does not match this site."""
         if self.site is None or not member.endpoint:
             return False
         return member.endpoint not in self.site.urls or not member.name.startswith(self.prefix)
@@ -187,10 +192,13 @@ class Desired:
 
 @dataclass(frozen=True, slots=True)
 class ObservedMembership:
-    """The members according to the newest verified epoch record, or to a newer stored status.
+    """The current members, according to the newest verified epoch record.
 
-    `used` are the names in any record, which are never reused. `is_current` is false if the members
-    come only from the status. `old_keys` are the members whose identity key must be rotated.
+    If the resource's status shows a newer epoch than that record, the members come from the status,
+    and `is_current` is false.
+
+    `used` holds every name that has appeared in a record. These names are never reused. `old_keys`
+    lists the members whose identity key must be rotated.
     """
 
     epoch: int
@@ -204,7 +212,7 @@ class ObservedMembership:
 
 @dataclass(frozen=True, slots=True)
 class EvidenceSeen:
-    """Evidence that one member reports against another. It counts only if enough others agree."""
+    """One member's claim that another has lied. It counts only if enough other members agree."""
 
     member: str
     kind: str
@@ -216,20 +224,21 @@ class EvidenceSeen:
 class Report:
     """A member's status, signed together with a fresh nonce.
 
-    The signature shows that the member sent it, not that it is true.
+    The signature shows that the member sent the report, not that the report is true.
 
-    - `seen_at`: when the operator asked, in RFC 3339.
-    - `illness`: the member's reason for not committing.
-    - `suspects`: the members that it suspects, each with a reason.
-    - `round_trip_us`: its measured round trip to a quorum.
-    - `clock_skew_ms`: how far its wall clock is ahead of those of most members.
-    - `clock_ms`: its reading of the cluster's clock.
-    - `age_ms`: the time since it was asked. Only set for a member of another site.
-    - `activity`: its store's revision, and whether requests wait after a second without a commit.
-    - `entry_hashes`, `record_hashes`: its answer to `query`.
-    - `silences_ms`: the time since it last heard each of the other members.
+    - `seen_at`: when the operator asked for the report, in RFC 3339 format.
+    - `illness`: the member's explanation of why it cannot commit entries.
+    - `suspects`: the members that this member suspects, each with a reason.
+    - `round_trip_us`: the member's measured round-trip time to a quorum.
+    - `clock_skew_ms`: how far the member's wall clock is ahead of most other members' clocks.
+    - `clock_ms`: the member's reading of the cluster's clock.
+    - `age_ms`: the age of the report. It is set only for a member of another site.
+    - `activity`: the pair (key-value store's revision, is stuck). A member is stuck if it has
+      waiting requests and has committed nothing for a second.
+    - `entry_hashes`, `record_hashes`: the member's answer to `query`.
+    - `silences_ms`: the time since the last message from each of the other members.
 
-    The other fields are those of StatusView.
+    The other fields are copied from `StatusView`, which documents them.
     """
 
     epoch: int
@@ -275,7 +284,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True)
 class GenesisSeen:
-    """The hash of a member's admin-signed genesis, and whether all members have signed it."""
+    """The genesis that a member holds. `complete` is true if all members have signed it."""
 
     hash: bytes
     complete: bool
@@ -283,9 +292,10 @@ class GenesisSeen:
 
 @dataclass(frozen=True, slots=True)
 class GenesisHeld:
-    """The stored genesis: its hash, the members' current keys, and who has signed it.
+    """The genesis that the operator has stored.
 
-    `published` says that clients can read the complete genesis.
+    `identities` holds the members' current public keys. `signed` holds the members that have signed
+    the genesis. `published` is true if clients can read the fully signed genesis.
     """
 
     hash: bytes
@@ -303,25 +313,28 @@ class GenesisHeld:
 class MemberObserved:
     """One member as seen now.
 
-    - `identity`: its public key, with proof and MAC verified.
-    - `attempts`: consecutive runs that ended before the member was steady.
-    - `stopped_for_ms`: the time since the last such run.
-    - `revision`: the revision that it runs; "" if unknown.
-    - `serving`: the platform considers it ready, whatever the member reports.
-    - `unready_for_ms`, `steady_for_ms`: how long the platform has found it unready, or ready.
-    - `needs_restart`: its volume has grown, but the new size needs a restart.
-    - `volume_bytes`: the requested size, 0 if unknown. `growing`: not reached yet.
-    - `storage_class`, `zone`, `node`, `node_state`: None if unknown. A member that does not run
-      keeps its last node.
-    - `reach`: where its volume can be used; None if unknown.
-    - `is_on_dead_node`: its Pod, and so its volume, is held by a node that is not ready.
-    - `was_refused`: it is new, and found no room in the place that the planner chose.
-    - `failing_for_ms`: how long it has not voted, or has lagged, while the others had a quorum.
-    - `cause`: why it does not run, if the platform knows.
-    - `cannot_be_created`: the platform has refused the last attempt to create its process.
-    - `is_starting`: the platform still prepares its process, or has only just started it.
-    - `evicted`: it is being stopped on purpose, as by a drain.
-    - `is_remote`: another site runs it, so only its report is known.
+    - `identity`: the member's public key, which the operator has authenticated.
+    - `attempts`: how many times in a row the process has exited soon after starting.
+    - `stopped_for_ms`: the time since the last such exit.
+    - `revision`: the revision that the member runs, or "" if unknown.
+    - `serving`: the platform considers the member ready. The member's own report may differ.
+    - `unready_for_ms`: how long the platform has considered the member unready.
+    - `steady_for_ms`: how long the platform has considered the member ready.
+    - `needs_restart`: the volume has grown, but the new size takes effect only after a restart.
+    - `volume_bytes`: the requested size of the volume, or 0 if unknown.
+    - `growing`: the volume has not reached the requested size yet.
+    - `storage_class`, `zone`, `node`, `node_state`: None if unknown. For a stopped member, `node`
+      is the node where it last ran.
+    - `reach`: where the volume can be used, or None if unknown.
+    - `is_on_dead_node`: the Pod is on a node that is not ready. That node still holds the volume.
+    - `was_refused`: the member is new, and the nodes that the planner chose had no room for it.
+    - `failing_for_ms`: how long the member has been lagging or not voting. Time counts only while
+      the other members have a quorum.
+    - `cause`: why the member does not run, if the platform knows.
+    - `cannot_be_created`: the platform has refused the last attempt to create the process.
+    - `is_starting`: the platform is still preparing the process, or has only just started it.
+    - `evicted`: the member is being stopped on purpose, for example by a node drain.
+    - `is_remote`: another site runs the member, so only its report is known.
     """
 
     name: str
@@ -362,7 +375,7 @@ class MemberObserved:
 
     @property
     def fault(self) -> Cause | None:
-        """Why the member does not run, unless it may only need more time."""
+        """Why the member does not run. None if the cause is unknown or may be temporary."""
         return None if self.cause is None or self.cause.may_pass else self.cause
 
     @property
@@ -372,17 +385,17 @@ class MemberObserved:
 
     @property
     def has_lost_its_log(self) -> bool:
-        """Whether the member reports damage after which it can never vote again."""
+        """Whether the member reports a log so damaged that the member can never vote again."""
         return self.report is not None and self.report.mute == "damaged middle"
 
 
 @dataclass(frozen=True, slots=True)
 class RequestResult:
-    """What became of a request that the operator sent through the log.
+    """The result of a test request that the operator sent to check that the cluster can commit.
 
-    - `problem`: why it did not get through.
-    - `was_sent`: false if there was no usable client key.
-    - `proves_quorum`: it got through while too few members were seen to vote.
+    - `problem`: why the request failed, or None.
+    - `was_sent`: false if the operator had no usable client key to sign the request.
+    - `proves_quorum`: the request succeeded, although the members' reports showed no quorum.
     """
 
     problem: str | None = None
@@ -394,17 +407,20 @@ class RequestResult:
 class Observed:
     """The observed state of a cluster. Members that are not listed do not exist yet.
 
-    - `keys`: no keys or tokens have to be created for the genesis.
+    - `keys`: true if the signing keys and tokens for creating the genesis are in place.
     - `source`: the state of the backup server during a restore.
     - `joining`: future members. Their reports say nothing about the rest of the cluster.
     - `former`: removed members that still have a process.
     - `retained`: replicas that are no longer wanted, but still have a volume.
-    - `request`: the result of the operator's test request, if any since the quorum formed.
+    - `request`: the result of the operator's test request. None if there has been no result since
+      the quorum formed.
     - `nodes`: the nodes that may have room for a new member.
-    - `dns_problem`: set if the operator can resolve none of the members' names.
-    - `resting_zones`: zones where members must not move for now, because a move was undone.
-    - `lost_history`: how the members contradict what the operator has verified, and what to do.
-    - `protected`: members that must not run, because they may have the only good copy.
+    - `dns_problem`: a message, set if DNS lookups fail for all members.
+    - `resting_zones`: zones where members must not move for now, because an earlier move there was
+      undone, for example by an autoscaler.
+    - `lost_history`: a message for the user, set if the members have lost log entries or epochs.
+    - `protected`: members that must stay stopped, because they may have the only good copy of the
+      data.
     """
 
     keys: bool = False
@@ -424,7 +440,7 @@ class Observed:
 
     @property
     def begun(self) -> bool:
-        """Whether the genesis is published. From then on, a restart can cost a vote."""
+        """Whether the genesis is published. From then on, members vote and restarts need care."""
         return self.genesis is not None and self.genesis.published
 
     def own(self, names: tuple[str, ...]) -> tuple[MemberObserved, ...]:
@@ -432,7 +448,7 @@ class Observed:
         return tuple(member for member in map(self.member, names) if not member.is_remote)
 
     def member(self, name: str) -> MemberObserved:
-        """The member with this name. An unknown name gives a member without volume or process."""
+        """Return the named member. For an unknown name, return a blank `MemberObserved`."""
         return next(
             (member for member in self.members if member.name == name), MemberObserved(name=name)
         )

@@ -1,17 +1,20 @@
-"""Spreads members over nodes and zones: where new ones start, and which ones move or are replaced.
+"""Spreads members over nodes and zones, so that one outage takes down as few members as possible.
 
-One measure decides all three: how crowded a node is, given where the other members are. A new
-member takes the least crowded node. A member gives up its node only for one that is strictly less
-crowded. Every change improves the spread, so members cannot move in circles. If somebody undoes a
-move, the platform pauses the moves in that zone (kube/moves.py).
+This module decides where a new member starts, and which existing members should change nodes. Both
+decisions use one measure, `Crowding`. A new member takes the least crowded node. An existing member
+changes nodes only if the new node is strictly less crowded. Every change improves the spread, so
+members cannot move in circles. If somebody undoes a move, kube/moves.py pauses the moves in that
+zone.
 
-If the volume can follow, the member moves: it restarts on the other node (roll.py). Otherwise it is
-replaced, which copies all data. A volume that is tied to a zone is given up only to even out the
-zones. An emptier node elsewhere is no reason, because its own zone may soon have one too.
+If a member's volume can be attached to the new node, the member *moves*: it restarts there
+(roll.py). Otherwise the member is *replaced*, and its successor must copy all data. Copying is
+expensive, so a member with a zonal volume is replaced only to balance the zones. It is not replaced
+just to reach an emptier node, because such a node may soon appear in its own zone.
 
-Only the scheduler knows whether a node has room and a volume. If it refuses a place, the platform
-hides those nodes for a while (kube/placement.py). A replacement for the spread is then given up.
-Any other new member starts wherever it can, because a repair matters more than the spread.
+Only the Kubernetes scheduler knows whether a node has room for a Pod and its volume. If the
+scheduler rejects the chosen nodes, kube/placement.py hides them from this module for a while. If
+the new member was only meant to improve the spread, the replacement is cancelled. Any other new
+member starts wherever it can, because a repair matters more than the spread.
 """
 
 from __future__ import annotations
@@ -26,14 +29,17 @@ from dwcp_operator.plan.observation import Desired, MemberObserved, Node, NodeSt
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Any node of a zone, except for the avoided ones. None stands for nodes without a zone."""
+    """A set of nodes: all nodes in `zone`, except the nodes in `avoided`.
+
+    If `zone` is None, the set consists of the nodes that have no zone.
+    """
 
     zone: str | None
     avoided: tuple[str, ...]
 
 
 class Crowding(NamedTuple):
-    """How bad a node is for one more member. Earlier fields weigh more."""
+    """A node's score as the place for one more member. Lower is better, compared field by field."""
 
     is_outside_zones: bool
     excess: int
@@ -42,31 +48,31 @@ class Crowding(NamedTuple):
 
     @property
     def of_zone(self) -> tuple[bool, int]:
-        """The part that all nodes of a zone share."""
+        """The part of the score that is the same for all nodes of a zone."""
         return self.is_outside_zones, self.in_zone
 
 
 def crowding(desired: Desired, node: Node, others: Sequence[Node]) -> Crowding:
-    """How bad this node is for one more member. `others` has the node of each other member."""
+    """Score `node` as the place for one more member. `others` lists the other members' nodes."""
     on_node = others.count(node) if node.name else 0
     in_zone = sum(other.zone == node.zone for other in others)
-    # `excess` counts the members on this node beyond what the cluster can lose. It weighs more than
-    # even zones, because nodes fail more often than zones.
+    # If this node failed, the cluster would lose `excess` more members than it can tolerate.
+    # Avoiding that matters more than balancing the zones, because nodes fail more often than zones.
     excess = max(0, on_node + 1 - down_max(desired.count, desired.trust))
     return Crowding(desired.has_zones and node.zone is None, excess, in_zone, on_node)
 
 
 def place(desired: Desired, observed: Observed, voters: tuple[str, ...], name: str) -> Place | None:
-    """Where the member `name` must start. None leaves the choice to the scheduler.
+    """Return where the new member `name` must start, or None to let the scheduler choose.
 
-    `voters` are all members after the present change.
+    `voters` lists the members that the cluster will have when the current change is complete.
     """
     is_founding = observed.genesis is None and not desired.adopt
     new = observed.own(voters) if is_founding else observed.joining
     members = [m for m in (*observed.members, *observed.joining) if m.name in voters]
     settled = [_node_of(m) for m in members if m.node]
     planned = list(settled)
-    # Those that already wait for a zone come first, so that the others plan around them.
+    # First place the members that already have a zone. The remaining members then fill the gaps.
     for member in sorted(new, key=lambda m: m.zone is None):
         nodes = [node for node in observed.nodes if member.zone in (None, node.zone)]
         if member.node or member.was_refused or member.name not in voters or not nodes:
@@ -82,7 +88,7 @@ def place(desired: Desired, observed: Observed, voters: tuple[str, ...], name: s
 def moves(
     desired: Desired, observed: Observed, members: Sequence[MemberObserved]
 ) -> dict[str, Place]:
-    """The members that could take their volumes to a better node, each with that node's zone."""
+    """Find the members that could move to a better node, and return the target zone for each."""
     if any(member.node_state is not NodeState.READY for member in members):
         return {}  # a drain is about to move members, and needs the disruption budget
     if observed.dns_problem is not None:
@@ -97,7 +103,11 @@ def moves(
 
 
 def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserved]) -> list[str]:
-    """The worst-placed members among those that need a new volume to reach a better node."""
+    """Return the candidates for a replacement that would improve the spread.
+
+    These members can reach a better node only with a new volume. If there are several, only the
+    members with the worst score are returned.
+    """
     nodes = observed.nodes
     learner = next(iter(observed.joining), None)
     # If a running member's node seems gone, our list of nodes is out of date.
@@ -112,7 +122,9 @@ def crowded(desired: Desired, observed: Observed, members: Sequence[MemberObserv
         return []
     ranks = {}
     for member in members:
-        # An autoscaler cannot take a zonal volume back to its old zone, so no pause is needed.
+        # The pause keeps us from fighting with an autoscaler. An autoscaler cannot undo the
+        # replacement of a zonal volume, because the new volume is tied to another zone. So the
+        # pause does not apply to zonal volumes.
         may_be_undone = member.reach is None or member.reach.is_local
         if not learner and may_be_undone and member.zone in observed.resting_zones:
             continue
@@ -129,8 +141,9 @@ def _better_nodes(
     members: Sequence[MemberObserved],
     nodes: Sequence[Node],
 ) -> list[Node]:
-    """The least crowded of these nodes, if they are better than the member's own."""
-    # This runs in every round, and in a large pool most nodes differ only in their name.
+    """Return the least crowded of `nodes`, if they are better than the member's current node."""
+    # This function runs in every reconcile, and there may be many nodes. All unused nodes of a zone
+    # have the same score, so score only one of them.
     used = {m.node for m in members}
     distinct = {(n.zone, n.name if n.name in used else False): n for n in nodes}.values()
     others = [_node_of(m) for m in members if m is not member]
@@ -143,7 +156,7 @@ def _better_nodes(
 def _needs_new_volume(
     desired: Desired, member: MemberObserved, node: Node, others: Sequence[Node]
 ) -> bool:
-    """True if moving to this node needs a new volume, and is worth copying the data."""
+    """True if the member needs a new volume to reach `node`, and the gain justifies the copying."""
     present = crowding(desired, _node_of(member), others)
     evens_zones = crowding(desired, node, others).of_zone < present.of_zone
     if member.reach is None:
@@ -152,5 +165,5 @@ def _needs_new_volume(
 
 
 def _node_of(member: MemberObserved) -> Node:
-    """The member's node. If we cannot list the nodes, it has no name, so only its zone counts."""
+    """Return the member's node. If the node's state is unknown, only the zone is filled in."""
     return Node(member.node if member.node_state else None, member.zone)

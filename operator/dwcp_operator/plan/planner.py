@@ -1,19 +1,25 @@
 """The planner: it compares what is wanted with what is observed, and returns the next safe steps.
 
-The reconciler calls `plan` in each round. A call does no I/O and remembers nothing, so the operator
-may be interrupted after any step. A new cluster starts like this:
+The reconcile loop calls `plan` in each round. `plan` does no I/O and remembers nothing between
+calls, so the operator may be interrupted after any step. A new cluster starts like this:
 
-1. The operator creates its keys, the volumes and the processes.
-2. Each process creates its own key on its volume, and waits.
-3. The operator creates the *genesis*, the record that names all members and their keys. It stores
-   the genesis before any member gets it.
-4. Each member signs the genesis. When all have signed, each gets the complete one and starts.
+1. The operator creates its signing keys, the volumes and the processes.
+2. Each process creates its own signing key on its volume, and waits.
+3. The operator creates the *genesis*, a record that lists all members and their public keys. The
+   operator stores the genesis before sending it to any member.
+4. Each member signs the genesis. Each member then gets the fully signed genesis and starts voting.
 
-After that, members are restarted for a new *revision* of their Pod template (roll.py), volumes grow
-(growth.py), and members are replaced (change.py) or get new keys (rekey.py), one change at a time.
+Other modules plan the changes to a running cluster:
 
-The planner never creates a second genesis, and never runs two processes of one member. Nor does it
-restart a member on an empty volume, because the member would have forgotten its votes.
+- roll.py restarts members with a new *revision* (version) of their Pod template.
+- growth.py enlarges volumes.
+- change.py adds, removes and replaces members.
+- rekey.py gives members new signing keys.
+
+The planner never creates a second genesis, and never runs two processes of one member. It also
+never restarts a member on an empty volume, because the member would have forgotten its votes.
+
+If several operators share a cluster, each is called a *site* and plans only for its own members.
 """
 
 from __future__ import annotations
@@ -43,7 +49,7 @@ SERVE_AGAIN_MS: Final = 20_000
 
 
 def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
-    """The steps that are safe now, in order; empty when everything is as wanted."""
+    """Return the steps that are safe now, in order. The result is empty if nothing needs doing."""
     if desired.paused:
         return (WaitFor(WaitReason.PAUSED, ()),)
     if not observed.keys and observed.genesis is None:
@@ -52,7 +58,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
     planned: list[PlanStep] = []
     genesis = observed.genesis
     if desired.hibernate and genesis is not None and genesis.complete and not genesis.published:
-        return (steps.CompleteGenesis(),)  # no member has to start for that
+        return (steps.CompleteGenesis(),)  # this step works while all members are stopped
     if desired.hibernate and observed.begun:
         planned.extend(steps.StopMember(member.name) for member in members if member.running)
         planned.extend(steps.ReportLostVolume(m.name) for m in members if m.volume is Volume.ABSENT)
@@ -70,7 +76,7 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
         restarts = dict.fromkeys((*roll(desired, observed), *_unstick(desired, members)))
         return (*planned, *grow(desired, members), *restarts)
     changing = tuple(change(desired, observed))
-    # One change at a time: members are not restarted while others take their places.
+    # Make one change at a time: don't do a rolling restart while the membership is changing.
     is_changing = any(map(is_under_way, changing))
     rolling = () if is_changing else tuple(roll(desired, observed))
     rolling = tuple(dict.fromkeys((*rolling, *_unstick(desired, members))))
@@ -79,15 +85,19 @@ def plan(desired: Desired, observed: Observed) -> tuple[PlanStep, ...]:
     if desired.settings and observed.begun:
         planned.append(WaitFor(WaitReason.SETTINGS, desired.settings))  # see cluster/clients.py
     if desired.has_policy and any(isinstance(step, steps.ORDERS) for step in changing):
-        # A site has no admin key. cluster/site.py orders the change, and reports its own waits.
+        # These steps need the cluster's admin key, which a site does not have. cluster/site.py
+        # requests the change instead, and also reports what the change is waiting for.
         changing = tuple(s for s in changing if not isinstance(s, (*steps.ORDERS, WaitFor)))
     return (*planned, *grow(desired, members), *changing, *rolling, *keys)
 
 
 def _unstick(desired: Desired, members: tuple[MemberObserved, ...]) -> Iterator[PlanStep]:
-    """Restart members that cannot start with their old revision. A change may need their votes."""
+    """Give the new revision to members that cannot start with their old revision.
+
+    This happens even during a change of members, because the change may need their votes.
+    """
     causes = [(m, m.cause.reason) for m in members if m.cause and m.report is None]
-    # If the new revision fails too, leave crashed members on the old one, where they may recover.
+    # If the new revision fails too, keep crashed members on the old revision. They may recover.
     fails = not desired.rolling.settled and any(m.revision == desired.revision for m, _ in causes)
     spared = (CauseReason.MEMORY, CauseReason.CRASH) if fails else ()
     for member, reason in causes:
@@ -126,11 +136,12 @@ def _run(desired: Desired, observed: Observed, member: MemberObserved) -> Iterat
 def _serve(
     desired: Desired, observed: Observed, members: tuple[MemberObserved, ...]
 ) -> Iterator[PlanStep]:
-    """Serve the backup until every member votes, and therefore has its state."""
+    """During a restore, serve the backup until all members vote. By then, all have loaded it."""
     if not desired.restore:
         return
     begun = observed.begun
-    # An adopted cluster has its state, although its manifest may still name the backup.
+    # A cluster that has adopted existing volumes already has its data. It does not need the backup,
+    # even if the manifest still names one.
     lacking = not (begun or desired.adopt) or any(_lacks_state(member) for member in members)
     if observed.source is Source.ABSENT and lacking:
         yield steps.ServeBackup()
@@ -139,7 +150,7 @@ def _serve(
 
 
 def _lacks_state(member: MemberObserved) -> bool:
-    """True for a member that has run for a while without a report: it may wait for the backup."""
+    """True if the member has run for a while without a report. It may still need the backup."""
     has_started = member.running and not member.is_starting
     return has_started and member.report is None and member.unready_for_ms >= SERVE_AGAIN_MS
 
@@ -147,33 +158,34 @@ def _lacks_state(member: MemberObserved) -> bool:
 def _begin(
     desired: Desired, observed: Observed, members: tuple[MemberObserved, ...]
 ) -> Iterator[PlanStep]:
-    """No genesis is stored: adopt the one that members hold, or create it."""
+    """Get a genesis when the operator has none: adopt the members' genesis, or create a new one."""
     holders = [member for member in members if member.genesis is not None]
     hashes = {member.genesis.hash for member in holders if member.genesis is not None}
     if len(hashes) > 1:
-        # Choosing one could discard the data of the right cluster, so a person decides.
+        # The members belong to different clusters. A wrong choice could discard the data that the
+        # user wants, so a person must decide.
         yield steps.ReportForeignGenesis(tuple(member.name for member in holders))
     elif hashes:
         yield steps.AdoptGenesis(holders[0].name, hashes.pop())
     elif unknown := tuple(
         member.name for member in members if not member.running or member.identity is None
     ):
-        # Any of them may hold an earlier genesis, so wait until all have answered.
+        # A member that has not answered may hold an earlier genesis, so wait for all answers.
         yield WaitFor(WaitReason.IDENTITY, unknown)
-    elif desired.adopt or observed.retained:  # these may have a genesis, too
+    elif desired.adopt or observed.retained:  # old volumes may also hold a genesis
         yield WaitFor(WaitReason.ADOPTED_VOLUME, observed.retained or desired.members)
     elif desired.restore and observed.source is not Source.SERVING:
         yield WaitFor(WaitReason.BACKUP, ())
     elif not any(
         is_outdated(desired, member) for member in members
-    ):  # the new revision may fail to start
+    ):  # update all members first, because the new revision may fail to start
         yield steps.CreateGenesis()
 
 
 def _distribute_genesis(
     genesis: GenesisHeld, members: tuple[MemberObserved, ...]
 ) -> Iterator[PlanStep]:
-    """A genesis is stored: collect signatures, publish it, give it to all, wait for votes."""
+    """Have the members sign the stored genesis, distribute the result, and wait until they vote."""
     if genesis.complete and not genesis.published:
         yield steps.CompleteGenesis()
     silent = []

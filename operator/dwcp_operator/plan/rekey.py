@@ -1,11 +1,15 @@
-"""Plans new identity keys for the members: one member at a time, and the leader last.
+"""Plans the rotation of the members' signing keys: one member at a time, and the leader last.
 
-A member creates its next key itself, and signs it with both the old and the new key. The operator
-then orders a new *epoch*, whose record lists the member with the new key (docs/how-to/members.md).
-Nobody restarts, and no data is copied. The next member waits until a quorum has entered that epoch,
-because only then is the old key erased.
+An *epoch* is a period with fixed members and keys, which are listed in the epoch's *record*. So
+each new key needs a new epoch (docs/how-to/members.md).
 
-The progress needs no state of its own: the epoch records show who still has an old key.
+The member creates its new key itself, and signs the change with both the old and the new key. The
+operator then tells the cluster to begin an epoch with the new key. No member restarts, and no data
+is copied. The old key is erased only after a quorum has entered the new epoch. The operator waits
+for that quorum before it turns to the next member.
+
+The operator does not have to store its progress: the records show which members still have an old
+key.
 """
 
 from __future__ import annotations
@@ -19,10 +23,11 @@ from dwcp_operator.plan.observation import Desired, Observed
 from dwcp_operator.plan.steps import ChangeKey, PlanStep, WaitFor, WaitReason
 
 PAUSE_MS_MAX: Final = 10_000
-"""The pause between two keys is the spec's `settleTime`, but at most this long.
+"""The longest pause between two key changes. Up to this limit, the spec's `settleTime` applies.
 
-Each new key causes new connections and a new leader. Without a pause, these delays would add up.
-A longer `settleTime` only helps with DNS caches, and no address changes here.
+Each key change briefly delays requests, because members reconnect and choose a leader. Without a
+pause, these delays would add up. A long `settleTime` is meant to let DNS caches expire. That is not
+needed here, because all members keep their addresses.
 """
 
 
@@ -32,7 +37,8 @@ def rekey(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
     if known is None or not known.is_current or not known.old_keys or desired.hibernate:
         return
     if desired.has_policy:
-        return  # a site replaces the member instead: see departures.py
+        # If several operators share the cluster, the member is replaced instead (departures.py).
+        return
     reports = verified_reports(observed)
     agreed = agreement(reports, known.members, desired.trust)
     pause_ms = min(desired.rolling.steady_ms, PAUSE_MS_MAX)
@@ -45,7 +51,7 @@ def rekey(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         yield WaitFor(WaitReason.READY, known.old_keys)
         return
     member = able[0]
-    # The others must be able to begin the epoch without the member whose key changes.
+    # The other members must have a quorum on their own, so that they can begin the new epoch.
     other_votes = agreed.connected_votes(agreed.good - {member})
     if other_votes < quorum(len(known.members), desired.trust):
         yield WaitFor(WaitReason.QUORUM, known.old_keys)

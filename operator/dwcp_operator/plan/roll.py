@@ -1,18 +1,19 @@
 """Plans rolling restarts, which give the members a new *revision* of their Pod template.
 
-No member is stopped unless signed reports show that the others have a quorum without it. Members
-that do not vote come first: they have no vote to lose, and the new revision may repair them. The
-leader (or *primary*) comes last, so that the lead moves only once.
+A voting member is stopped only if signed reports show that the other members have a quorum without
+it. Members that do not vote restart first: stopping them does no harm, and the new revision may
+repair them. The leader (or *primary*) restarts last, so that the leadership changes only once.
 
-Only one member restarts at a time. It must vote again and catch up before the next one stops. It
-must also have been ready for a while, because clients may still remember its old address. If it
-does not come back in time, the restarts stop there.
+Only one member restarts at a time. It must vote again and catch up before the next member stops. It
+must also have been ready for a while, because clients may still be using its old address. If the
+member does not come back in time, no further members are restarted.
 
-The same rules apply to two other restarts:
+The same rules apply to two other kinds of restart:
 
-- A leader is asked to hand over. The request names the leader's term (its *view*), so it is never
-  carried out twice.
-- A member moves to a better node (placement.py). This waits until the cluster is healthy and calm.
+- The user asks for a different leader, so the current leader is restarted. The request includes the
+  leader's term (its *view*). The restart ends that term, so the request is never carried out twice.
+- A member moves to a better node (placement.py). A move waits until all members have been healthy
+  for a while.
 
 If several operators (*sites*) share the cluster, they take turns.
 """
@@ -44,10 +45,13 @@ from dwcp_operator.plan.steps import (
 )
 
 CALM_MS: Final = 30_000
-"""How long all members must be ready before one moves. One drain often follows another."""
+"""How long all members must be ready before a move. Nodes are often drained one after another."""
 TURN_MS: Final = 6000
 OPEN_MS: Final = 2000
-"""A site stops a member only this early in its turn, so that the next site sees the effect."""
+"""The length of the window at the start of a site's turn in which the site may stop a member.
+
+The rest of the turn gives the next site time to notice that the member has stopped.
+"""
 REPORT_AGE_MS_MAX: Final = 2500
 DRAIN_RETRY_MS: Final = 5000
 """How often `kubectl drain` tries to evict a Pod."""
@@ -71,7 +75,8 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
         return
     others = tuple(member for member in members if member not in outdated)
     busy = tuple(member for member in others if _is_returning(member, agreed))
-    # Even a voting member can be late, as when a failing sidecar keeps its Pod unready.
+    # Even a voting member can miss the deadline. For example, a failing sidecar can keep its Pod
+    # unready.
     expected = (
         member
         for member in others
@@ -98,7 +103,10 @@ def roll(desired: Desired, observed: Observed) -> Iterator[PlanStep]:
 
 
 def _move(desired: Desired, observed: Observed, agreed: Agreement) -> Iterator[PlanStep]:
-    """Move one member for a better spread. Nobody has asked for it, so long waits stay silent."""
+    """Move one member to improve the spread over nodes and zones.
+
+    The user has not asked for the move, so long waits are not shown in the status.
+    """
     members = observed.own(desired.members)
     calm_ms = max(CALM_MS, desired.rolling.steady_ms)
     is_calm = all(member.steady_for_ms >= calm_ms for member in members)
@@ -125,9 +133,11 @@ def _next(
     """Restart one member, or say why none can be restarted now."""
     names = tuple(member.name for member in outdated)
     good = agreed.good
-    # Both signals must agree: a member that we cannot reach may still be voting.
+    # A member is idle only if it fails its readiness check and also is not known to vote. A missing
+    # report alone is not enough: a member that we cannot reach may still be voting.
     idle = [member.name for member in outdated if not member.serving and member.name not in good]
-    if desired.has_policy:  # another site's restart can make ours look idle for a moment
+    # A restart at another site can make our members look idle for a moment.
+    if desired.has_policy:
         idle = [name for name in idle if _is_stuck(observed.member(name))]
     if idle:
         return RollMember(idle[0])
@@ -135,7 +145,8 @@ def _next(
         return WaitFor(WaitReason.ROLLED, recently_ready)
     if desired.rolling.opens_in_ms > 0:
         return WaitFor(WaitReason.WINDOW, names)
-    # Non-voters come first and the primary last. If the first may not stop, none may.
+    # Non-voters come first, and the primary comes last. If the first candidate cannot be stopped
+    # safely, wait instead of trying another member.
     first = min(
         outdated,
         key=lambda member: (member.name in good, member.serving, member.name == agreed.primary),
@@ -147,25 +158,34 @@ def _next(
 
 
 def _has_turn(desired: Desired, observed: Observed, staying: frozenset[str]) -> bool:
-    """True during this site's turn. Turns follow the clock, as a hostile site could keep a lock."""
+    """True during this site's turn to stop a member.
+
+    Turns are based on the cluster's clock. A lock would not work, because a hostile site could hold
+    it forever.
+    """
     if desired.site is None or desired.site.turn is None:
         return True
     reports = verified_reports(observed)
     n = len(desired.members)
     clock_ms = cluster_clock_ms(reports, n)
     position, sites = desired.site.turn
-    # An older report may come from a member that another site has stopped since.
+    # Ignore old reports. Another site may have stopped those members in the meantime.
     fresh = [name for name in staying if reports[name].age_ms <= REPORT_AGE_MS_MAX]
     if clock_ms is None or len(fresh) < quorum(n):
         return False
     cycle_ms = sites * TURN_MS
-    if cycle_ms % DRAIN_RETRY_MS == 0:  # a drain that misses one turn would miss them all
+    # Keep the cycle out of step with the retries of `kubectl drain`. Otherwise every retry could
+    # fall outside this site's window.
+    if cycle_ms % DRAIN_RETRY_MS == 0:
         cycle_ms += OPEN_MS
     return (clock_ms - position * TURN_MS) % cycle_ms < OPEN_MS
 
 
 def may_drain(desired: Desired, observed: Observed) -> bool:
-    """True while a drain may stop any one member of a site, by the rules for a restart."""
+    """True if a node drain may now evict any one of this site's members.
+
+    The rules are the same as for a restart.
+    """
     if desired.site is None or desired.site.turn is None or observed.joining or observed.former:
         return False
     agreed = agreement(verified_reports(observed), desired.members, desired.trust)
@@ -182,7 +202,10 @@ def _is_stuck(member: MemberObserved) -> bool:
 
 
 def _recently_ready(desired: Desired, members: tuple[MemberObserved, ...]) -> tuple[str, ...]:
-    """The members that have not been ready for long enough. Mute members never vote: skip them."""
+    """Return the members that have not been ready for long enough.
+
+    Mute members are skipped. They have given up voting, so waiting for them would not help.
+    """
     mute = {
         member.name
         for member in members

@@ -1,8 +1,13 @@
-"""Decides which of the resource's settings the cluster can use next, and whether a backup fits.
+"""Decides which of the settings in the DWCPCluster resource can take effect now.
 
-All members must change their settings at the same log entry. So each change begins a new *epoch*,
-whose signed record contains the settings. Some settings have to wait: a larger quota for larger
-volumes, and a new *machine* (the user's state machine) until all members have its code.
+All members must switch to new settings at the same log entry. So each change begins a new *epoch*,
+a period with fixed settings. The epoch's signed *record* contains those settings.
+
+Some changes have to wait. A larger quota waits until the volumes have grown. A new *machine* (the
+user's state machine) waits until all members have its code. If several operators share the cluster,
+the settings come from their agreement, the *policy*.
+
+This module also checks that a backup can be restored into a cluster with these settings.
 """
 
 from __future__ import annotations
@@ -39,9 +44,10 @@ def machine_obstacle(
     members: Collection[MemberObserved],
     template: PodTemplate | None,
 ) -> str | None:
-    """Why the next epoch cannot have the wanted machine yet, or None.
+    """Return why the next epoch cannot have the wanted machine yet, or None if it can.
 
-    `template` is a Pod template that is known to work. Members that run it have its machine's code.
+    `template` is a Pod template that is known to work. A member that runs this template has the
+    code of `template.machine`.
     """
     old = record.settings.machine
     new = wanted.machine
@@ -67,7 +73,7 @@ def settings_of(
     the volumes of all `members` have grown. For `template`, see `machine_obstacle`.
     """
     if spec.policy is not None:
-        return record.settings  # only the policy changes them
+        return record.settings  # only a new policy can change the settings
     wanted = decode_settings(spec.settings.encoded(record.version))
     if machine_obstacle(record, wanted, members, template):
         wanted = msgspec.structs.replace(wanted, machine=record.settings.machine)
@@ -86,7 +92,8 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
             "all sites need the same file and the same acceptedLoss"
         )
     quota_bytes = spec.quota_bytes
-    # The history takes room too until it is deleted, but only on the volume.
+    # The history (old versions of keys) does not count towards the quota, but it must fit on the
+    # volume.
     volume_bytes = 3 * largest_quota(None, spec.storage.size, spec.log_retention) // 2
     for what, size_bytes, bytes_max in (
         ("data", origin.data_bytes, quota_bytes),
@@ -101,7 +108,7 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
                 "cluster that was backed up, or larger ones"
             )
     if spec.site and not spec.policy:
-        return None  # its first policy will name the machine and the append-only prefixes
+        return None  # the first policy will define the machine and the append-only prefixes
     shared = spec.policy or spec
     path = "spec.policy" if spec.policy else "spec"
     kept = shared.append_only or ()
@@ -114,10 +121,11 @@ def restore_problem(origin: Origin, spec: ClusterSpec) -> str | None:
 
 
 def protocol_for(record: EpochRecord, wanted: Settings) -> Protocol:
-    """The protocol of the next epoch, once `wanted` are its settings.
+    """Choose the consensus protocol of the next epoch, which will have the settings `wanted`.
 
-    The protocol stays in mode Auto, where the members choose it. It also stays if the user has not
-    changed the mode, because the members may just have switched from Raft to PBFT after a failure.
+    In mode Auto, keep the current protocol, because the members choose it themselves. Also keep it
+    if the user has not changed the mode. The members may have switched from Raft to PBFT after a
+    failure, and an unrelated change must not switch them back.
     """
     policy = wanted.modes
     if policy.detect or policy == record.settings.modes:
@@ -132,7 +140,10 @@ def with_settings(
     members: Collection[MemberObserved] = (),
     template: PodTemplate | None = None,
 ) -> Desired:
-    """`desired` plus the settings that the record lacks. Unchanged before the genesis."""
+    """Return `desired` with the pending changes of settings filled in.
+
+    If the cluster has no record yet, return `desired` unchanged.
+    """
     if record is None:
         return desired
     wanted = settings_of(spec, record, members, template)

@@ -1,16 +1,22 @@
-"""Recognizes failures that a new member would have too, so that replacing a member cannot help.
+"""Recognizes failures that cannot be fixed by replacing the member.
 
-departures.py keeps a failing member in these cases, where f is the number of members that may lie:
+A cause is *shared* if it would also stop the member's successor. departures.py keeps a failing
+member in the following cases. Here f is the number of members that may lie.
 
-- DNS fails for the operator, or more than f members cannot resolve a member that answers us.
-- The platform refuses to create the member's process, as with a quota or a broken webhook.
-- The member gets no image, disk or address. Its node or its disk may be to blame, or the registry
-  or a driver. No message tells those apart, so a successor is tried after spec.replaceAfter. If
-  the successor is stuck on another node too, the cause is shared. The successor and its empty
-  volume are removed, and the next try comes after another spec.replaceAfter.
+- DNS is broken. Either the operator's own lookups fail, or the member answers the operator but more
+  than f members cannot resolve its name.
+- Kubernetes refuses to create the member's Pod, for example because of a quota or a broken webhook.
+- Both the member and its successor cannot get an image, a disk or an address.
 
-A member with such a cause does not count as failing, so spec.replaceAfter starts again when the
-cause ends. No rule relies on the member's own report, or on the reports of only f members.
+In the last case, the error message does not show whether the fault is local (one node or disk) or
+general (the registry or a driver). So the operator tries a successor after the time in
+`spec.replaceAfter`. If the successor gets stuck on a different node, the cause is shared. The
+operator then removes the successor and its empty volume, and waits for the same time before it
+tries again.
+
+A member with a shared cause does not count as failing, so its `spec.replaceAfter` timer restarts
+when the cause ends. Liars cannot fake a shared cause: neither the member's own report nor the
+reports of f other members are enough.
 """
 
 from __future__ import annotations
@@ -27,12 +33,13 @@ _OF_PLATFORM: Final = frozenset(
 
 
 def has_shared_cause(desired: Desired, observed: Observed, member: MemberObserved) -> bool:
-    """True if a cause that would also stop a successor can explain why this member fails."""
+    """True if this member's failure can be explained by a shared cause."""
     if member.cannot_be_created:
         return True
     if _is_stuck(member):
         return any(_is_stuck(new) and new.node != member.node for new in observed.joining)
-    # DNS is no excuse for a broken member. Occasional DNS failures would keep it forever.
+    # Ignore DNS problems if the member is clearly broken. Otherwise occasional DNS failures would
+    # keep restarting its timer, and it would never be replaced.
     if _is_broken(member):
         return False
     return observed.dns_problem is not None or _is_unresolved(desired, observed, member)
@@ -50,7 +57,7 @@ def _is_broken(member: MemberObserved) -> bool:
 
 def _is_unresolved(desired: Desired, observed: Observed, member: MemberObserved) -> bool:
     if member.report is None:
-        return False  # a Pod that does not run has no name, even if DNS works
+        return False  # a Pod that does not run has no DNS name, even if DNS works
     reports = verified_reports(observed)
     witnesses = {name for name, report in reports.items() if member.name in report.unresolved}
     return len(witnesses - {member.name}) > liars(len(desired.members), desired.trust)

@@ -1,10 +1,12 @@
 """Works out one site's role in its cluster: which members it runs, and which policy it asks for.
 
-A *site* is one of several operators that share a cluster. The *policy* has a *line* for each site,
-with its name, key and address. Each site signs a *list* of its own members and clients. The newest
-*record* of the cluster contains the agreed policy and all lists. The first record is the *genesis*.
+A *site* is one of several operators that share a cluster. The *policy* is their agreement. It has
+one *line* for each site, with the site's name, public key and address. Each site signs a *list* of
+its own members and clients. The cluster stores the agreed policy and all lists in a signed
+*record*, and adds a new record for each change. The first record is the *genesis*.
 
-The user changes the policy in the site's manifest. It is then *pending* until enough sites agree.
+To change the policy, the user edits the site's manifest. The new policy is *pending* until enough
+sites agree to it.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from dwcp_runtime.wire.site_rules import lists_needed
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Standing:
-    """A site's manifest and key, and the newest record that it has verified.
+    """A site's role, derived from its manifest, its public key and its newest verified record.
 
     - `wanted`: the policy in the manifest.
     - `is_founded`: all members have signed the genesis.
@@ -52,7 +54,7 @@ class Standing:
 
     @property
     def is_admin(self) -> bool:
-        """True while this site still manages the whole cluster with the admin key."""
+        """True if this site created the cluster and still manages it alone, without a policy."""
         return self.is_creator and self.sites is None
 
     def line_in(self, policy: Policy | None) -> Site | None:
@@ -62,7 +64,7 @@ class Standing:
 
     @property
     def listed(self) -> SiteList | None:
-        """This site's list in the record. None before it joins, and after its eviction."""
+        """This site's list in the record. None if the site has not joined yet or was evicted."""
         return self.sites.list_of(self.name) if self.sites and self.line_in(self.agreed) else None
 
     def _has_named(self, member: str) -> bool:
@@ -76,13 +78,13 @@ class Standing:
 
     @property
     def pending(self) -> Policy | None:
-        """The policy that this site works towards. None if it follows the agreed one."""
+        """The new policy that this site asks for. None if the site asks for no change."""
         wanted = self.wanted
         agreed = self.agreed
         if agreed is not None and not self.is_founded:
             return agreed
         if self.is_admin and self.record is not None:
-            # Other sites cannot reach members that were created before spec.site was set.
+            # Other sites cannot reach members that were created before `spec.site` was set.
             is_reachable = all(self._has_named(member.name) for member in self.record.members)
             return wanted if is_reachable and wanted and wanted.founder == self.name else None
         agreed_version = agreed.version if agreed else 0
@@ -103,12 +105,12 @@ class Standing:
 
     @property
     def everybody(self) -> list[Site]:
-        """The sites of the agreed and of the pending policy, once for each key."""
+        """All sites in the agreed or the pending policy, without duplicates."""
         policies = filter(None, (self.agreed, self.pending))
         return list({site.key: site for policy in policies for site in policy.sites}.values())
 
     def desired(self, asked: Desired) -> Desired:
-        """What the planner should do at this site."""
+        """Adapt the desired state `asked` so that the planner manages only this site's members."""
         line = self.line_in(self.pending) or self.line_in(self.agreed)
         has_policy = not self.is_admin or self.pending is not None
         names = [site.name for site in self.agreed.sites] if self.agreed and self.listed else []
@@ -120,7 +122,7 @@ class Standing:
 
 
 class ListContent(NamedTuple):
-    """What a site chooses in its list."""
+    """The parts of a list that the site itself chooses."""
 
     members: tuple[SiteMember, ...]
     clients: tuple[SiteClient, ...]
@@ -128,10 +130,11 @@ class ListContent(NamedTuple):
 
 
 def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, ListContent]]:
-    """Yield the possible next lists, each with a description. The site uses the first allowed one.
+    """Yield the candidates for the site's next list, each with a description.
 
-    Members limit how often a site changes its list. The alternatives keep a new client that has to
-    wait from delaying a revocation or the replacement of a member.
+    The members limit how often a site may change its list, so they may refuse a new client for a
+    while. That must not delay more urgent changes. So there are also candidates that only revoke
+    clients, or that only change members. The site uses the first candidate that is allowed.
     """
     keys = {client.key for client in wanted.clients}
     staying = tuple(client for client in before.clients if client.key in keys)
@@ -145,9 +148,9 @@ def own_changes(before: SiteList, wanted: ListContent) -> Iterator[tuple[str, Li
 def first_policy_problem(
     spec: ClusterSpec, key: bytes, record: EpochRecord | None, *, is_creator: bool
 ) -> str | None:
-    """Why the site with this public key cannot start with spec.policy, or None.
+    """Return why this site cannot use `spec.policy` as its first policy, or None if it can.
 
-    `record` is the newest one, if the cluster has begun.
+    `key` is the site's public key. `record` is the newest record, or None if there is none yet.
     """
     if (site := spec.site) is None or spec.policy is None:
         return None
@@ -164,7 +167,7 @@ def first_policy_problem(
         own = policy_line(site, key)
         return f"spec.policy.sites has {what} for {site.name}. Its line is:\n{own}"
     if is_creator and not is_founder:
-        return f"this cluster exists: give its first policy version: 1 and founder: {site.name}"
+        return f"this cluster exists: set `version: 1` and `founder: {site.name}` in spec.policy"
     before = record.settings.append_only if record else ()
     if lifted := [prefix for prefix in before if not prefix.startswith(spec.policy.append_only)]:
         return f"add {lifted} to spec.policy.appendOnly, or these keys would lose their protection"

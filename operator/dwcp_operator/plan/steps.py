@@ -1,9 +1,12 @@
 """The steps that the planner can return: actions, reports of faults, and waits.
 
-cluster/executor.py carries out the actions. Faults and waits appear in the cluster's status.
+The planner compares a cluster's desired state with its observed state, and returns these steps as
+plain data. cluster/executor.py carries out the actions. Faults and waits appear in the cluster's
+status.
 
-The *genesis* is the first signed record of the cluster's members and their keys. An *order* asks
-the members to change that record, which begins a new *epoch*.
+An *epoch* is a period with fixed members. A signed *record* lists those members and their public
+keys. The first record is the *genesis*. An *order* tells the members to begin a new epoch. The
+operator signs each order with the cluster's *admin key*.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from dwcp_operator.plan.placement import Place
 
 
 class WaitReason(StrEnum):
-    """Why the operator waits. The status shows it as the reason of the condition Progressing."""
+    """Why the operator waits. The value appears in the status condition `Progressing`."""
 
     ADOPTED_VOLUME = "WaitingForAdoptedVolume"
     BACK_OFF = "BackingOff"
@@ -76,12 +79,12 @@ class StartMember(MemberAction):
 
 @dataclass(frozen=True, slots=True)
 class CreateGenesis(PlanAction):
-    """Create the genesis record from the verified identities. Fails if one exists."""
+    """Create the genesis from the members' verified public keys. This fails if a genesis exists."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServeBackup(PlanAction):
-    """Serve the members the backup from which the cluster is restored."""
+    """Start a server from which the members download the backup during a restore."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +100,7 @@ class AdoptGenesis(MemberAction):
 
 
 class DeliverGenesis(MemberAction):
-    """Give the member the genesis with all signatures known, and keep the signature it adds."""
+    """Send the member the genesis with the signatures so far, and store the member's signature."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,9 +109,10 @@ class CompleteGenesis(PlanAction):
 
 
 class RollMember(MemberAction):
-    """Stop the member, so that it is started again as the resource asks.
+    """Stop the member, so that it restarts with the current Pod template.
 
-    A leader hands over first. If the disruption budget refuses this step, it is retried.
+    A leader first hands over to another member. If the Pod disruption budget forbids the stop, the
+    step is retried.
     """
 
 
@@ -129,24 +133,27 @@ class InviteMember(MemberAction):
 
 @dataclass(frozen=True, slots=True)
 class AnnounceMembers(PlanAction):
-    """Announce the joining replicas, so that members let them copy data. Members don't store it."""
+    """Tell the members which replicas are joining, so that those replicas may copy the data.
+
+    The members keep the announcement only in memory.
+    """
 
     members: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class OrderMembers(PlanAction):
-    """Sign an order with the admin key that sets the members of the next epoch."""
+    """Order a new epoch with these members."""
 
     members: tuple[str, ...]
 
 
 class ChangeKey(MemberAction):
-    """Have the member create a new identity key, and order an epoch that uses it."""
+    """Ask the member to create a new signing key, and order a new epoch with that key."""
 
 
 class RemoveMember(MemberAction):
-    """Stop a former member, or a joining one that is no longer wanted."""
+    """Stop a former member, or a joining replica that is no longer wanted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,7 +165,7 @@ class GrowVolume(MemberAction):
 
 @dataclass(frozen=True, slots=True)
 class ReportRollFailed(ReportFault):
-    """A member did not come back with this revision, so the rolling restart stops."""
+    """A member did not come back with this Pod template revision, so the rolling restart stops."""
 
     member: str
     revision: str
@@ -166,14 +173,14 @@ class ReportRollFailed(ReportFault):
 
 @dataclass(frozen=True, slots=True)
 class ReportLostVolume(ReportFault):
-    """A member's volume is gone, and its key with it."""
+    """A member's volume is gone, including the member's signing key."""
 
     member: str
 
 
 @dataclass(frozen=True, slots=True)
 class ReportForeignVolume(ReportFault):
-    """The member's volume holds another key or another cluster's genesis."""
+    """The member's volume holds an unexpected signing key, or the genesis of another cluster."""
 
     member: str
 
@@ -187,7 +194,7 @@ class ReportForeignGenesis(ReportFault):
 
 @dataclass(frozen=True, slots=True)
 class ReportStopped(ReportFault):
-    """The member stopped with an exit code that says not to start it again."""
+    """The member has exited, and its exit code means that a restart cannot help."""
 
     member: str
     exit_code: int
@@ -202,8 +209,8 @@ class WaitFor(PlanStep):
 
 
 ABOUT_GENESIS = (CreateGenesis, AdoptGenesis, DeliverGenesis, CompleteGenesis)
-"""Steps towards a genesis that all members have signed, and that clients can read."""
+"""Steps that create, sign and publish the genesis."""
 ABOUT_MEMBERS = (InviteMember, AnnounceMembers, OrderMembers, RemoveMember)
 """Steps that change the members."""
 ORDERS = (AnnounceMembers, OrderMembers)
-"""Steps that name the next members."""
+"""Steps that carry the list of the next epoch's members."""
