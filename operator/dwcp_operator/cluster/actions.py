@@ -1,8 +1,8 @@
 """Turns the web console's actions, such as scaling, into patches of the DWCPCluster resource.
 
-The user first gets a preview: the patch, and the steps that the planner expects to take for it.
-The preview includes a *basis*, which is a hash of the resource and the patch. The confirmation
-sends the basis back, and is refused if the basis has changed meanwhile.
+The user first gets a preview, which shows the patch and the steps that the operator is expected to
+take. The preview includes a *basis*, which is a hash of the resource and the patch. When the user
+confirms, the console sends the basis back. If the hash no longer matches, the action is refused.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def refuse(message: str) -> NoReturn:
 
 
 def change_of(action: Action) -> ClusterChange:
-    """The change that carries out an action from `offers_of`."""
+    """Convert one of the actions listed by `offers_of` into a `ClusterChange`."""
     if action.kind == "scale":
         return Scale(int(action.value))
     if action.kind == "mode":
@@ -72,7 +72,7 @@ def change_of(action: Action) -> ClusterChange:
 
 
 def offers_of(now: Resource) -> list[ActionOffer]:
-    """List the actions that change the resource. Those that are impossible now say why."""
+    """List the actions that change the resource. An action that is impossible now has a reason."""
     sizes = tuple(map(str, SIZES[now.spec["trust"]]))
     replicas = now.spec["replicas"]
     mode = now.spec.get("policy", now.spec).get("mode", "Auto")
@@ -94,7 +94,7 @@ def _refusal(change: ClusterChange, now: Resource) -> str:
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """A cluster as the operator's next round would see it."""
+    """A snapshot of a cluster, as the operator would see it in its next reconcile."""
 
     cluster: DWCPCluster
     status: ClusterStatus | None
@@ -120,7 +120,7 @@ class ClusterView:
         return change_of(action).patch(self._resource)
 
     def confirmed_patch(self, action: Action) -> Tree:
-        """The patch, if it and the resource are still as in the preview. Raises errors.Refused."""
+        """Return the patch if nothing has changed since the preview. Raises errors.Refused."""
         patch = self.patch(action)
         # The user confirmed the steps of the preview. On a changed resource, the same patch could
         # do something else.
@@ -129,14 +129,15 @@ class ClusterView:
         return patch
 
     def preview(self, action: Action) -> ActionPreview:
-        """What the operator would do with the patched resource. Raises errors.Refused."""
+        """Predict what the operator would do after the action. Raises errors.Refused."""
         patch = self.patch(action)
         after = DWCPCluster.model_validate(patched(self._resource.raw, patch))
         now_ms = time.time_ns() // 1_000_000
         asked = desired(after, rollout(after, self.status), now_ms, self._members)
         if (site := after.spec.site) is not None:
-            # A site changes its members in the same steps as an operator with the admin key. The
-            # forecast only models the second case, so pretend that there is no policy.
+            # A site is one of several operators that share a cluster under a common policy. The
+            # forecast can only model an operator that manages a cluster alone. The steps are the
+            # same in both cases, so pretend that there is no policy.
             count = len(self.observed.own(self._members)) if after.spec.policy else asked.count
             rule = SiteRule(site.name, slot_urls(site.address), has_policy=False, turn=None)
             asked = replace(asked, site=rule, count=count)

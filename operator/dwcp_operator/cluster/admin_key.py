@@ -1,15 +1,16 @@
 """Rotates the admin key, and reports when somebody else uses it (docs/how-to/members.md).
 
-The admin key signs *orders*, which tell the members to change their members, clients or settings.
-Each order that they carry out begins a new *epoch*, and the epoch's record shows the result. A
-change in a record that the operator never wanted is called *foreign*: the key may have leaked.
+The operator uses the admin key to sign *orders*. An order tells the cluster to change its members,
+clients or settings. Each executed order begins a new *epoch*, and the epoch's signed *record* shows
+the new configuration. If a record shows a change that the operator never asked for, the change is
+called *foreign*. A foreign change means that the key may have leaked.
 
 A rotation takes these steps:
 
-    next key stored --> ordered --> an epoch record names it --> it overwrites the old key
+    store the new key --> order the change --> wait for the record --> erase the old key
 
-Each round continues from what is stored, so the operator may be killed at any step. A stored next
-key is never discarded, because the members may still carry out its order.
+Each reconcile continues from the stored keys, so the operator may be killed at any step. A stored
+new key is never discarded, because the members may still execute an order to switch to it.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ FOREIGN_CHANGES_MAX: Final = 8
 HOW_TO: Final = "docs/how-to/members.md#if-the-admin-key-has-leaked"
 
 _Own = bytes | ClientIdentity | tuple[str, ClientRights] | str
-"""An admin key, a client's key, a client's rights, or the name of a joining member."""
+"""Something that the operator has asked for.
+
+This is an admin key, a client's key, a client's rights, or the name of a joining member.
+"""
 
 
 class AdminKey:
@@ -54,12 +58,15 @@ class AdminKey:
         self._genesis = genesis
         self._observer = observer
         self._own: deque[_Own] = deque(maxlen=4 * CLIENTS_MAX)
-        """What we have wanted recently. Members may carry out an order that we no longer want."""
+        """Everything that the operator has asked for recently.
+
+        Old items are kept, because the members may execute an order after the manifest has changed.
+        """
         self._first_seen: tuple[int, float] | None = None
-        """The first epoch that this process saw, and when, by the monotonic clock."""
+        """The first epoch that this process saw, and the monotonic time at that moment."""
 
     def pending(self) -> tuple[str, ...]:
-        """A phrase for the status while a rotation is wanted and possible."""
+        """Return a phrase for the cluster's status if a rotation is requested and possible."""
         chain = self._chain()
         keys = self._stored()
         if chain is None or keys is None or keys.find(chain.current.admin) is None:
@@ -67,7 +74,10 @@ class AdminKey:
         return ("a new admin key",) if keys.successor or self._is_requested(keys) else ()
 
     async def round(self, *, votes: bool) -> None:
-        """Take the next step of a rotation. `votes` is true with a quorum. Raises ActionError."""
+        """Take the next step of a rotation.
+
+        `votes` is true if the cluster has a quorum. Raises ActionError.
+        """
         chain = self._chain()
         platform = self._platform
         if chain is None or not (self.pending() or self._is_requested(self._stored())):
@@ -76,19 +86,19 @@ class AdminKey:
         keys = self._keyring.admin()
         if keys.successor is not None and keys.successor.public_key == admin.public_key:
             await self._keyring.promote_admin()
-            note = f"the new admin key counts since epoch {chain.current.admin_epoch}"
+            note = f"the new admin key is in force since epoch {chain.current.admin_epoch}"
             await platform.report(EventReason.ADMIN_KEY_CHANGED, f"{note}; the old one is erased")
         elif votes:
             if keys.successor is None:
                 await self._keyring.create_next_admin()
-            # Order only a key that was read back from storage. If the members switched to a key
-            # that we had lost, nobody could manage the cluster.
+            # Read the new key back from storage before ordering the change. If the members switched
+            # to a key that we had lost, nobody could manage the cluster.
             if (successor := self._keyring.admin().successor) is not None:
                 change = admin_change(chain.genesis, chain.current, admin, successor)
                 await post_order(self._genesis, self._observer, admin_change=change)
 
     def status(self) -> AdminKeyStatus | None:
-        """The key in force, and the changes that the operator did not order."""
+        """Return the status of the current admin key, including any foreign changes."""
         before = self._platform.state.status
         chain = self._chain()
         keys = self._stored()
@@ -119,7 +129,7 @@ class AdminKey:
     ) -> Iterator[str]:
         """Describe each change from `old` to `new` that the operator has not asked for.
 
-        `due` are the members that the operator still has to give a new key.
+        `due` lists the members for which the user has requested a new key.
         """
         if has_keys and new.admin != old.admin and new.admin not in self._own:
             yield "another admin key"
@@ -132,26 +142,30 @@ class AdminKey:
                 yield f"member {member.name}"
 
     def _is_own_client(self, client: ClientIdentity, old: EpochRecord) -> bool:
-        """True if the record before had this client, or the operator may have ordered it."""
-        # The key needs its own check: a wanted client keeps a key that has replaced ours.
+        """True if the client is the same as in `old`, or if we may have ordered the change."""
+        # Check the key separately from the rights. If an attacker has replaced a client's key,
+        # `wanted_clients` may return the attacker's key. So trust only the previous record and the
+        # keys that we have stored.
         had_key = any((known.name, known.key) == (client.name, client.key) for known in old.clients)
         if not had_key and ClientIdentity(client.name, client.key) not in self._own:
             return False
         if client in old.clients or (client.name, client.rights) in self._own:
             return True
-        # The operator before this one may have ordered the rights of an earlier manifest.
+        # The operator may have just restarted. The previous process may have ordered these rights
+        # for an earlier version of the manifest. Accept them until such an order has expired.
         assert self._first_seen is not None, "set with the first status"
         first_epoch, since_s = self._first_seen
         has_expired = time.monotonic() - since_s > VALID_MS / 1000
         return old.epoch <= first_epoch and not has_expired
 
     def _is_own_learner(self, name: str, epoch: int) -> bool:
-        """True if the operator has created this replica to join after the epoch."""
+        """True if the operator created this replica to join the cluster after `epoch`."""
         records = self._genesis.chain.records if self._genesis.chain else ()
         is_new = all(
             record.member_named(name) is None for record in records if record.epoch <= epoch
         )
-        # The status may have dropped the name while the order was under way, but the volume stays.
+        # The replica's name may have been dropped from the status while the order was in progress.
+        # Its volume still shows that the operator created it.
         has_volume = self._platform.member(name).volume is Volume.PRESENT
         return is_new and (name in self._own or has_volume)
 
@@ -170,20 +184,23 @@ class AdminKey:
         return bool(asked) and (keys is None or asked != keys.request)
 
     def _stored(self) -> AdminKeys | None:
-        """The stored keys, or None if they are damaged or missing. Users may keep them offline."""
+        """Return the stored keys, or None if they are damaged or missing.
+
+        A missing key is not an error, because users may keep the admin key offline.
+        """
         try:
             return self._keyring.admin()
         except StoreError:
             return None
 
     def _chain(self) -> RecordChain | None:
-        """The epoch records. None unless they are up to date and the admin key governs them."""
+        """Return the epoch records, or None if they are outdated or no admin key is in use."""
         known = self._genesis.membership()
         is_current = self._genesis.published and known is not None and known.is_current
         return self._genesis.chain if is_current and self._genesis.is_admin else None
 
     def concerns(self, status: AdminKeyStatus | None) -> Iterator[Concern]:
-        """What the user must do about the key."""
+        """Yield a warning for the user if the admin key is lost or has been misused."""
         if status is None:
             return
         if not status.held and self._stored() is not None:

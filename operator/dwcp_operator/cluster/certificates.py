@@ -1,4 +1,8 @@
-"""Reports in a cluster's status when its TLS certificates expire, and which must be renewed."""
+"""Reports the expiry dates of a cluster's TLS certificates in the cluster's status.
+
+Clients cannot connect after a certificate has expired, so the status also warns when it is time to
+renew a certificate.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +14,11 @@ from dwcp_operator.status.events import EventReason
 from dwcp_runtime.expiry import Validity, time_text
 
 Certificates = Mapping[tuple[str, str], Validity]
-"""Certificates by the name of their Secret and file."""
+"""The validity period of each certificate, keyed by (Secret name, file name)."""
 
 
 def certificate_status(certificates: Certificates) -> tuple[CertificateStatus, ...]:
-    """When each certificate expires."""
+    """Return one status entry for each certificate, with its expiry and renewal dates."""
     return tuple(
         CertificateStatus(
             secret=secret,

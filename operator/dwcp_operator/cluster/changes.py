@@ -1,11 +1,17 @@
-"""The changes that users ask for. The command line, the kubectl plugin and the console share them.
+"""The changes that users can ask for, such as scaling a cluster or replacing a member.
 
-A change checks the resource, patches it, and recognizes its own result in the status. The operator
-does the work. Two rules keep concurrent changes from undoing each other:
+The command line, the kubectl plugin and the web console share these classes. Each class checks that
+the change is possible, builds a patch for the DWCPCluster resource, and recognizes the result in
+the resource's status. The operator does the actual work.
 
-- A patch is saved only if the resource is still the one that it was computed from. Local commands
-  hold a lock, and on Kubernetes the patch names the resourceVersion.
-- A change is done when the status shows its effect, and not just when the operator is idle.
+Two rules keep concurrent changes from undoing each other:
+
+- A patch is saved only if the resource has not changed since it was read. Local commands ensure
+  this with a lock. On Kubernetes, the patch includes the `resourceVersion`.
+- A change is done only when the status shows its effect. An idle operator is not enough.
+
+A *site* is one of several operators that share a cluster. The *mode* selects the consensus
+protocol.
 """
 
 from __future__ import annotations
@@ -43,7 +49,10 @@ class ConflictError(ChangeError):
 
 
 class Resource:
-    """A resource with its status. It is not validated: the operator may run another version."""
+    """A DWCPCluster resource with its status.
+
+    The resource is not validated, because the operator may run a different version of DWCP.
+    """
 
     def __init__(self, raw: Tree, why_stale: str | None = None) -> None:
         self.raw = raw
@@ -70,15 +79,15 @@ class Resource:
 
     @property
     def leaving(self) -> set[str]:
-        """The members whose removal was requested, and that have not left yet."""
+        """The current members that a user has asked to remove."""
         names = self.annotations.get(REMOVE_MEMBERS_ANNOTATION, "").split(",")
         return {name.strip() for name in names}.intersection(self.members)
 
     @property
     def is_settled(self) -> bool:
-        """True if the operator is idle, or only waits for other sites or a switch of the mode.
+        """True if the operator has no work left that a command should wait for.
 
-        These two waits can take days, so commands do not wait for them.
+        The operator may still be waiting for other sites or for a mode switch. Both can take days.
         """
         doing = self.condition("Progressing")
         long_waits = (WaitReason.SITES, Reason.SWITCHING_MODE)
@@ -87,19 +96,19 @@ class Resource:
 
     @property
     def is_applied(self) -> bool:
-        """Like `is_settled`, but the members also have the mode and the clients of the spec."""
+        """Like `is_settled`, but the spec's mode and clients must also have taken effect."""
         if self.status.get("pendingClients") or self.inconsistency:
             return False
         return self.is_settled and self.condition("Progressing")["reason"] != Reason.SWITCHING_MODE
 
     @property
     def inconsistency(self) -> str | None:
-        """The reason and the message of the condition Consistent, if it is False."""
+        """The reason and the message of the condition `Consistent`, if it is False."""
         shown = self.condition("Consistent")
         return f"{shown['reason']}: {shown['message']}" if shown["status"] == "False" else None
 
     def has_settled_since(self, before: Resource) -> bool:
-        """Like `is_settled`, but also true if the only members that are down were down before."""
+        """Like `is_settled`, but does not wait for members that were already down in `before`."""
         has_only_old_failures = bool(self.down) and self.down <= before.down
         return self.is_settled or has_only_old_failures
 
@@ -127,7 +136,7 @@ class ClusterChange(ABC):
 
     @abstractmethod
     def patch(self, now: Resource, /) -> Tree:
-        """The merge patch. It keeps the requests of others that are not done yet."""
+        """Return the merge patch. The patch must preserve other users' pending requests."""
 
     @abstractmethod
     def is_done(self, before: Resource, now: Resource, /) -> bool:
@@ -137,7 +146,7 @@ class ClusterChange(ABC):
         """
 
     def result(self, now: Resource) -> str:
-        """What to tell the user at the end."""
+        """Return the message that the user sees when the change is done."""
         return f"epoch {now.membership['epoch']}: {', '.join(now.members)}"
 
 
@@ -178,14 +187,14 @@ class SetMode(ClusterChange):
         return {"spec": {"mode": self.mode}}
 
     def is_done(self, before: Resource, now: Resource) -> bool:
-        """True when the mode runs. A member that is down does not delay this."""
+        """True when the cluster runs in the new mode, even if a member is down."""
         _check_still(now, "mode", self.mode)
         has_new_epoch = now.membership.get("epoch") != before.membership.get("epoch")
         is_agreed = has_new_epoch or now.is_settled or before.spec["mode"] == self.mode
         return is_agreed and "mode" in now.status and self.mode in ("Auto", now.status["mode"])
 
     def result(self, now: Resource) -> str:
-        """The mode that runs, and why."""
+        """Say which mode the cluster runs in, and why."""
         return f"Mode {now.status['modeReason']}."
 
 
@@ -196,14 +205,14 @@ class ReplaceMembers(ClusterChange):
     names: tuple[str, ...]
 
     def check(self, now: Resource) -> None:
-        """Refuse without a quorum, or the change could surprise the user much later."""
+        """Refuse without a quorum, because a long-delayed change would surprise the user."""
         super().check(now)
         _check_own(now, self.names)
         if (available := now.condition("Available"))["reason"] == Reason.QUORUM_LOST:
             raise ChangeError(f"the members cannot agree on a change: {available['message']}")
 
     def patch(self, now: Resource) -> Tree:
-        """Add the names to those that are leaving."""
+        """Add the names to the annotation that lists the leaving members."""
         return annotation(REMOVE_MEMBERS_ANNOTATION, ",".join(sorted({*now.leaving, *self.names})))
 
     def is_done(self, before: Resource, now: Resource) -> bool:
@@ -215,10 +224,10 @@ class ReplaceMembers(ClusterChange):
 
 
 class RemoveMembers(ReplaceMembers):
-    """Remove members, without new ones in their places."""
+    """Remove members without replacing them."""
 
     def check(self, now: Resource) -> None:
-        """Refuse members that are already leaving, or a retry would shrink the cluster twice."""
+        """Refuse members that are already leaving, so that a retry cannot scale down twice."""
         super().check(now)
         _check_no_policy(now)
         if twice := now.leaving.intersection(self.names):
@@ -248,7 +257,7 @@ class RotateKey(ClusterChange):
         return annotation(ROTATE_KEYS_ANNOTATION, f"{self.name}@{secrets.token_hex(8)}")
 
     def is_done(self, before: Resource, now: Resource) -> bool:
-        """True when the current epoch has the new key."""
+        """True when the cluster has accepted the new key."""
         return not _is_rotating(now) and now.has_settled_since(before)
 
 
@@ -260,7 +269,10 @@ class Restart(ClusterChange):
         return annotation(RESTART_ANNOTATION)
 
     def is_done(self, before: Resource, now: Resource) -> bool:
-        """True when the newest requested restart is complete. A later restart includes ours."""
+        """True when the most recently requested restart is complete.
+
+        If somebody requests another restart after ours, that restart satisfies our request too.
+        """
         upgrade = now.status.get("upgrade", {})
         degraded = now.condition("Degraded")
         is_ours = upgrade.get("revision") != before.status.get("upgrade", {}).get("revision")
@@ -280,7 +292,7 @@ class MoveLeader(ClusterChange):
     """Make another member the leader."""
 
     def check(self, now: Resource) -> None:
-        """Refuse unless one of our members leads, and another member can take over."""
+        """Check that the leader belongs to this site, and that another member can take over."""
         super().check(now)
         if len(now.members) == 1:
             raise ChangeError("no other member can take over")
@@ -289,7 +301,7 @@ class MoveLeader(ClusterChange):
         _check_own(now, [now.leader])
 
     def patch(self, now: Resource) -> Tree:
-        """Name the term that is to end."""
+        """Set the annotation that asks the current term's leader to step down."""
         return annotation(HAND_OVER_ANNOTATION, now.term)
 
     def is_done(self, before: Resource, now: Resource) -> bool:
@@ -377,7 +389,7 @@ def common_backup_store(cluster: str, in_namespace: Iterable[Tree]) -> Tree:
 
 
 def new_backup(cluster: Tree, store: Tree) -> Tree:
-    """A DWCPBackup that takes one full backup. `store` has the fields that say where it goes."""
+    """Build a DWCPBackup resource for one full backup. `store` holds the destination's fields."""
     name = cluster["metadata"]["name"]
     namespace = cluster["metadata"]["namespace"]
     return {
@@ -394,7 +406,7 @@ def annotation(name: str, value: str = "") -> Tree:
 
 
 def patched(tree: Tree, patch: Tree) -> Tree:
-    """The tree after a merge patch that removes nothing."""
+    """Return `tree` with a merge patch applied. Removing fields is not supported."""
     return tree | {
         key: patched(tree.get(key, {}), value) if isinstance(value, dict) else value
         for key, value in patch.items()
@@ -422,7 +434,9 @@ def _check_own(now: Resource, names: Iterable[str]) -> None:
 
 def _check_still(now: Resource, field: str, wanted: object) -> None:
     if (value := now.spec.get(field, False)) != wanted:
-        raise ChangeError(f"somebody has set spec.{field} to {value} meanwhile, and that applies")
+        raise ChangeError(
+            f"somebody has set spec.{field} to {value} meanwhile, so your change is overridden"
+        )
 
 
 def _is_rotating(now: Resource) -> bool:
@@ -442,10 +456,10 @@ def wait_until(
     see: str,
     condition: str = "Progressing",
 ) -> Resource:
-    """Read a resource until its status is current and `is_done`. Raises ChangeError.
+    """Poll a resource until its status is up to date and `is_done` returns true.
 
-    `emit` gets the message of the condition when it changes, and every few seconds. `see` tells the
-    user where to look after a timeout.
+    `emit` is called with the message of `condition` every few seconds, and whenever the message
+    changes. `see` is a hint that tells the user where to look after a timeout. Raises ChangeError.
     """
     began_s = time.monotonic()
     report_s = 0.0
@@ -478,11 +492,11 @@ def wait_until(
 
 
 def _time_left(now: Resource, spent_s: float, timeout_s: float) -> str:
-    """Estimate a rolling restart from the members that are done. Otherwise name the timeout."""
+    """Describe the remaining time: an estimate for a rolling restart, otherwise the timeout."""
     upgrade = now.status.get("upgrade", {})
     count = len(now.own_members)
     restarts = upgrade.get("stable", {}).get("restart") != now.annotations.get(RESTART_ANNOTATION)
-    # The member that was started last may not vote yet.
+    # Subtract one, because the most recently restarted member may not be voting yet.
     if restarts and (done := upgrade.get("updated", 0) - 1) > 0:
         return f"{done} of {count} members done, about {spent_s * (count / done - 1):.0f} s left"
     return f"timeout in {timeout_s - spent_s:.0f} s"

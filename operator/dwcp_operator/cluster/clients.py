@@ -1,10 +1,14 @@
-"""Reconciles a cluster's clients: their keys, rights and files, and the epoch that lists them.
+"""Keeps the clients' signing keys, rights and connection files in line with the manifest.
 
-All members must change their clients and settings at the same log entry, so each change is an
-order signed with the admin key, and begins a new epoch. A revoked key is never used again: a client
-whose name comes back gets a new key. No client takes part in a change, so none can delay it.
+All members must switch to new clients and settings at the same log entry. So the operator sends
+each change as an *order*, signed with the cluster's admin key. The order begins a new *epoch*, and
+the epoch's signed *record* lists the clients. Clients take no part in the change, so they cannot
+delay it.
 
-    key created --> an epoch lists the name, key and rights --> its user gets the files
+A revoked key is never used again. If a client is removed and later added again, it gets a new key.
+A client is added in these steps:
+
+    create its key --> order an epoch that lists the client --> publish its connection files
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ RIGHTS_LENGTH_MAX: Final = 1024
 
 
 def _replacement(lost: bytes) -> str:
-    """The value of the rotation annotation with which the user agrees to replace a lost key."""
+    """Return the annotation value that a user must set to confirm the replacement of a lost key."""
     return f"lost-{lost.hex()[:8]}"
 
 
@@ -56,7 +60,7 @@ class Clients:
     async def round(self, *, votes: bool) -> bool:
         """Reconcile the clients, and return whether their files changed.
 
-        `votes` says whether a quorum votes. Raises ActionError.
+        `votes` is true if the cluster has a quorum. Raises ActionError.
         """
         known = self._genesis.membership()
         if not self._genesis.published or known is None or not known.is_current:
@@ -69,8 +73,9 @@ class Clients:
         try:
             changed = await self._genesis.publish()
         except ActionError as error:
-            failure = error  # raised at the end, so that it cannot delay a revocation
-        # If several sites share the cluster, site.py changes the clients instead.
+            # Raise the error only at the end, so that it cannot delay the revocation of a client.
+            failure = error
+        # If several operators share the cluster, site.py changes the clients instead.
         if votes and self._genesis.is_admin:
             await self.order()
         if self._genesis.wanted_clients() == self._genesis.own_clients(self._chain.current):
@@ -80,7 +85,7 @@ class Clients:
         return changed
 
     async def create_keys(self) -> None:
-        """Create the keys that are missing, were revoked, or that an annotation asks to replace."""
+        """Create a key for each client whose key is missing, revoked or due for rotation."""
         for name, public_key in self._lost().items():
             await self._keyring.restore_client(name, public_key)
         cluster = self._platform.state.cluster
@@ -94,13 +99,13 @@ class Clients:
                 await self._keyring.replace_client(name)
             elif self._keyring.is_rotating(name):
                 if self._genesis.is_admin:
-                    # This raises if the admin key is missing. We could not order the new client
-                    # key then, so we must not overwrite the old one.
+                    # This call raises if the admin key is missing. Without the admin key, we could
+                    # not register the new client key, so we must keep the old client key.
                     self._genesis.admin_key()
                 await self._keyring.replace_client(name)
 
     def _lost(self) -> dict[str, bytes]:
-        """The public keys of wanted clients for which the platform has no usable key."""
+        """Find the clients whose private key we have lost, and return their public keys."""
         wanted = self._platform.state.cluster.spec.client_names
         named = self._genesis.own_clients(self._chain.current)
         return {
@@ -110,12 +115,13 @@ class Clients:
         }
 
     def concerns(self) -> Iterator[Concern]:
-        """The clients whose keys are lost."""
+        """Yield a warning for the user if keys or files of clients are missing."""
         known = self._genesis.membership()
         stored = self._platform.state.genesis
         if not self._genesis.published or known is None or stored is None:
             return
-        if not known.is_current:  # as in a hibernated cluster, after a restart of the operator
+        # This happens, for example, if the operator restarts while all members are stopped.
+        if not known.is_current:
             if stored.published is None or self._keyring.missing(tokens=False):
                 advice = "restore them, or start the members so that they can be repaired"
                 message = f"keys or files of the clients are missing: {advice}"
@@ -133,7 +139,7 @@ class Clients:
             )
 
     async def order(self) -> None:
-        """Order an epoch with the resource's clients and settings, unless the current one has them.
+        """Order a new epoch if the manifest's clients or settings differ from the current epoch's.
 
         Raises ActionError, and MemberError if no member accepts the order.
         """
@@ -171,7 +177,7 @@ class Clients:
     # --- status ----------------------------------------------------------------------------------
 
     def pending(self) -> tuple[str, ...]:
-        """The names of the clients whose key or rights are not yet as in the resource."""
+        """Return the names of the clients whose key or rights do not match the manifest yet."""
         standing = self._genesis.standing
         is_outside = standing is not None and not (standing.is_admin or standing.listed)
         if self._genesis.chain is None or not self._genesis.published or is_outside:
@@ -190,7 +196,7 @@ class Clients:
         return key not in (None, client.key) or self._keyring.is_rotating(client.name)
 
     def status(self) -> tuple[ClientStatus, ...]:
-        """The clients in the newest record, or in the stored status until we have that record."""
+        """List the clients in the newest record. If we lack that record, repeat the last status."""
         known = self._genesis.membership()
         if known is None or not known.is_current:
             before = self._platform.state.status

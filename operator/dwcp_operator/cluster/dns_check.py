@@ -1,11 +1,12 @@
-"""Detects that DNS resolves none of the members' names, so that the status can warn of it.
+"""Detects that DNS lookups fail for all members, so that the cluster's status can warn of it.
 
 Such an outage is invisible at first, because connections stay open and processes remember
 addresses. But new clients cannot connect, and neither can a member that restarts.
 
-The operator's regular test request already looks up all members. This check reuses the results, so
-a healthy cluster costs no extra queries. It skips members that do not answer, because a stopped Pod
-has no DNS name. It also skips members of other sites, because somebody else controls their names.
+The operator regularly sends a test request to the cluster, and looks up all members to do so. This
+check reuses those results, so it sends no extra DNS queries while the cluster is healthy. It skips
+members that do not answer, because a stopped Pod has no DNS name. It also skips members that are
+run by other operators, because we don't control their DNS names.
 """
 
 from __future__ import annotations
@@ -18,19 +19,19 @@ from dwcp.net.resolve import look_up, lookup_problem
 from dwcp_operator.plan.observation import MemberObserved
 
 PATIENCE_S: Final = 8.0
-"""How long lookups must fail. This exceeds the 5 s after which libc repeats a lost query."""
+"""How long lookups must fail before we warn. This lets libc retry a lost query (after 5 s)."""
 REPEAT_S: Final = 2.0
 
 
 class DnsCheck:
-    """Follows the lookups for one cluster, and repeats them while they fail."""
+    """Watches the DNS lookups for one cluster, and retries them while they fail."""
 
     def __init__(self) -> None:
         self._failing_since_s: float | None = None
         self._repeat_at_s = 0.0
 
     def problem(self, members: Iterable[MemberObserved], now_s: float) -> str | None:
-        """A message for the user if all lookups have failed for PATIENCE_S, otherwise None."""
+        """Return a message for the user if all lookups have failed for `PATIENCE_S`, or None."""
         hosts = [
             host_of(member.endpoint) for member in members if member.report and not member.is_remote
         ]

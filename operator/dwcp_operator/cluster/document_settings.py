@@ -1,8 +1,11 @@
-"""Applies spec.documents, the settings of the shared documents, to the running cluster.
+"""Applies the settings in `spec.documents` to the running cluster.
 
-The reconciler calls `want` in its rounds. A background task then connects as a client, reads the
-present settings, and writes the wanted ones if they differ. Other administrators may change the
-settings too, so the task runs again every few minutes.
+Documents are values that several clients can edit at the same time. Their settings, such as the
+rules for resolving conflicts, are stored in the cluster itself.
+
+The reconcile loop calls `want` repeatedly. A background task then connects as a client, reads the
+current settings, and overwrites them if they differ from the spec. Administrators can also change
+the settings directly, so the task runs again every few minutes.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ TIMEOUT_MS: Final = 5_000
 
 
 class AgreedSettings:
-    """Reconciles one cluster's document settings. `want` never waits. Call `close` at the end."""
+    """Reconciles one cluster's document settings. `want` never blocks. Call `close` at the end."""
 
     def __init__(self, connect: Callable[[], Client], report: Callable[[str], None]) -> None:
         """`connect` returns a client with admin rights, or raises BadCluster or OSError."""
@@ -34,7 +37,7 @@ class AgreedSettings:
         self.problem = ""
 
     def want(self, settings: DocumentSettings | None) -> None:
-        """Start to apply these settings if an attempt is due. None leaves them as they are."""
+        """Start applying `settings` if an attempt is due. Do nothing if `settings` is None."""
         if settings is None or (self._task is not None and not self._task.done()):
             return
         is_new = self._applied != settings and not self.problem
@@ -42,7 +45,7 @@ class AgreedSettings:
             self._task = asyncio.create_task(self._apply(settings))
 
     def is_pending(self, settings: DocumentSettings) -> bool:
-        """Whether these settings are not yet known to apply, and no attempt has failed."""
+        """True while these settings are waiting to be applied. False after a success or failure."""
         return self._applied != settings and not self.problem
 
     async def close(self) -> None:

@@ -1,10 +1,11 @@
 """Carries out the planner's steps for the reconciler, on Kubernetes or with local processes.
 
-A step that fails does not stop the others. Its error is kept for the status, and the next round
-plans again from what it observes.
+A failed step does not stop the other steps. Its error is kept for the cluster's status. The next
+round of the reconcile loop observes the cluster again and makes a new plan.
 
-The *genesis* is the cluster's first record of its members, which all of them sign. An *order* is a
-signed request to change that record. Each order that the members carry out begins a new *epoch*.
+An *epoch* is a period with fixed members, who are listed in a signed *record*. The first record is
+the *genesis*, and all members sign it. An *order* tells the members to begin a new epoch. It is
+signed with the cluster's *admin key*. A *site* is one of several operators that share a cluster.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ from dwcp_operator.status.events import EventReason
 from dwcp_runtime.wire import admin_orders as changes
 
 FAILURES: Final = (ActionError, MemberError, OSError)
-"""Errors that fail only one step. The next round retries it."""
+"""Errors that affect only one step. The step is retried in the next round."""
 
 
 class Executor:
@@ -61,7 +62,7 @@ class Executor:
         self.admin_key = AdminKey(platform, genesis, observer)
         self.failures: dict[str, str] = {}
         self.files_changed = False
-        """Whether the last round changed client files that the next one must read."""
+        """True if the last round changed the clients' files, which must then be read again."""
 
     async def round(self, seen: Situation, target: Rollout) -> None:
         """Reconcile the supporting objects, run each step, then reconcile the clients.
@@ -73,7 +74,8 @@ class Executor:
         votes = len(seen.good) >= seen.quorum and not seen.desired.hibernate
         may_change_keys = seen.inconsistency is None
         if may_change_keys:
-            # Members carry out only one order in each epoch. A new admin key is the most urgent.
+            # Members execute only one order per epoch. Rotating the admin key is the most urgent
+            # change, so it goes first.
             await self._try("admin key", self.admin_key.round(votes=votes))
         for what, action in self._platform.upkeep(seen):
             await self._try(what, action)
@@ -87,14 +89,14 @@ class Executor:
             await self._try("clients", self._serve_clients(votes=votes))
 
     async def act_for(self, site: SiteAgent) -> bool:
-        """Let the site publish its notice and orders. True if it has stored a genesis."""
+        """Send this site's messages to other sites, and return whether a new genesis was stored."""
         self.failures.pop("sites", None)
         had_genesis = self._genesis.signed is not None
         await self._try("sites", site.act())
         return not had_genesis and self._genesis.signed is not None
 
     async def store_history(self, every_s: float) -> None:
-        """Store how far the members' log has been verified, if that is due (history.py)."""
+        """Save the latest verified log position, if it is time to do so (history.py)."""
         self.failures.pop("verified position", None)
         await self._try("verified position", self._observer.history.store(every_s))
 
@@ -144,11 +146,11 @@ class Executor:
                 await self._change(step, seen)
 
     def _knows(self, member: str) -> bool:
-        """Whether a member already has the published genesis, and needs no token."""
+        """Whether the member already has the genesis. If so, it needs no one-time token to join."""
         return self._genesis.published and member not in self._platform.state.joining
 
     async def _start(self, member: str, seen: Situation, target: Rollout) -> None:
-        """Start a member. If the platform refuses the new template, use the last stable one."""
+        """Start a member. If the new Pod template is refused, use the last stable template."""
         change = wanted_change(seen.desired, seen.observed)
         start = partial(
             self._platform.start_member,
@@ -181,7 +183,7 @@ class Executor:
             await self._platform.report(EventReason.MEMBER_ROLLED, note)
 
     async def _agree(self, step: PlanStep) -> None:
-        """Run a step towards a genesis that all members have signed and clients can read."""
+        """Run one of the steps that create, sign and publish the genesis."""
         genesis = self._genesis
         report = self._platform.report
         match step:
@@ -230,7 +232,7 @@ class Executor:
                 await report(EventReason.MEMBERS_ORDERED, note)
             case steps.ChangeKey(member):
                 await changes.change_key(member)
-                note = f"{member} has a new identity key, which counts from the next epoch on"
+                note = f"{member} has a new identity key, which takes effect in the next epoch"
                 await report(EventReason.KEY_CHANGED, note)
             case steps.RemoveMember(member):
                 if await self._platform.stop_member(member):
@@ -251,10 +253,10 @@ def _why(seen: Situation) -> str:
 
 
 class MemberChanges:
-    """Sends the requests for a change of members to one cluster's replicas.
+    """Sends the HTTP requests that change a cluster's members.
 
-    Every step may be repeated. A new replica proves itself with its one-time token; the members
-    check the admin's signature on every order.
+    Every request is safe to repeat. A new replica authenticates with a one-time token that it got
+    from the operator. The members check the admin key's signature on every order.
     """
 
     def __init__(self, platform: Platform, genesis: Genesis, observer: Observer) -> None:
@@ -272,7 +274,7 @@ class MemberChanges:
             raise MemberError(f"{member} has no address or no token yet")
         if self._genesis.is_admin:
             invitation = changes.invitation(signed, self._chain, self._genesis.admin_key())
-        else:  # a site vouches for the records with the MAC alone
+        else:  # a site has no admin key, so only the MAC below authenticates the invitation
             invitation = Invitation(signed, PackedRecords.of(self._chain.certified))
         body = msgspec.msgpack.encode(invitation)
         # A new replica knows no admin key yet. Without the MAC, anybody who reaches its port could
@@ -281,9 +283,10 @@ class MemberChanges:
         await probe.request("PUT", "/dwcp/v1/join", body, headers={"DWCP-Token-MAC": mac.hex()})
 
     async def send_order(self, names: tuple[str, ...], *, is_learning: bool = False) -> None:
-        """Give every member the order for these members, to announce them or to carry it out.
+        """Send all current members an order that lists `names` as the next members.
 
-        Raises MemberError when no member accepts it.
+        With `is_learning`, the order only announces the new replicas, so that they may copy the
+        data. Raises MemberError if no member accepts the order.
         """
         present = {member.name: member for member in self._chain.current.members}
         members = [present.get(name) or self._new(name) for name in names]
@@ -292,7 +295,7 @@ class MemberChanges:
         )
 
     async def change_key(self, name: str) -> None:
-        """Have a member create its next key, and order an epoch that uses it.
+        """Ask a member to create a new signing key, and order an epoch with that key.
 
         Raises ActionError, MemberError.
         """

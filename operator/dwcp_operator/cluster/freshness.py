@@ -1,7 +1,8 @@
-"""Recognizes a status that no operator updates any more.
+"""Detects that a resource's status is stale because the operator has stopped updating it.
 
-The operator renews `status.lastSeen` after rounds that have observed the resource. Readers compare
-it with the API server's clock, as `kubectl get` does, because a laptop's clock may be far off.
+A stale status could show a broken cluster as healthy. So the operator regularly writes the current
+time to `status.lastSeen`. Tools compare that time with the API server's clock. They avoid their own
+clock, because a laptop's clock may be far off.
 
 This module takes resources as dicts, because the kubectl plugin does not load the pydantic models.
 """
@@ -20,22 +21,25 @@ STALE_AFTER_S: Final = 90
 
 
 def is_renewal_due(stored: str | None, observed: str) -> bool:
-    """True if the stored lastSeen is missing, too old, or ahead because the clock has gone back."""
+    """True if the stored `lastSeen` is missing, too old, or too far in the future.
+
+    It can be in the future if the clock has been set back.
+    """
     return stored is None or abs(_unix_s(observed) - _unix_s(stored)) >= RENEW_EVERY_S
 
 
 def server_time_s(date_header: str | None) -> float:
-    """The Unix time in an HTTP Date header. Falls back to our own clock if it is invalid."""
+    """Parse an HTTP Date header into Unix time. If the header is invalid, use our own clock."""
     with suppress(ValueError):
         return parsedate_to_datetime(date_header or "").timestamp()
     return time.time()
 
 
 def why_stale(resource: dict[str, Any], now_s: float) -> str | None:
-    """Why the status of a DWCPCluster or DWCPBackup cannot be trusted, or None if it can."""
+    """Return why the status of a DWCPCluster or DWCPBackup is stale, or None if it is fresh."""
     status = resource.get("status", {})
     since = status.get("lastSeen")
-    if since is None and not status.get("conditions"):  # no operator has ever seen it
+    if since is None and not status.get("conditions"):  # no operator has ever seen the resource
         since = resource["metadata"].get("creationTimestamp")
     if since is None:
         return None
@@ -43,13 +47,16 @@ def why_stale(resource: dict[str, Any], now_s: float) -> str | None:
     if age_s <= -STALE_AFTER_S:
         return f"the status is dated {since}, in the future: check the clock of the operator's node"
     if age_s >= STALE_AFTER_S:
-        advice = "check that it runs, its log, and its node's clock"
+        advice = "check that it runs, and look at its log and its node's clock"
         return f"the operator has not updated the status since {since}: {advice}"
     return None
 
 
 def status_to_show(resource: dict[str, Any], now_s: float) -> dict[str, Any]:
-    """The cluster's status. If it is stale, show its problems, but its health as unknown."""
+    """Return the cluster's status for display.
+
+    If the status is stale, the health is shown as unknown. Reported problems are still shown.
+    """
     status: dict[str, Any] = resource.get("status", {})
     message = why_stale(resource, now_s)
     if message is None:

@@ -1,7 +1,8 @@
 """Exports one cluster's health and certificates as Prometheus gauges, for the alert rules.
 
 All clusters share the operator's gauges. The reconciler of each cluster uses `ClusterGauges` to
-remember which series it has set, so that a deleted cluster leaves none that could fire an alert.
+remember which time series it has set. When the cluster is deleted, those series are removed, so
+that they cannot fire an alert.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class ClusterGauges:
         self._certificates: dict[tuple[str, ...], Validity] = {}
         """The exported certificates, by their labels."""
         self._labels: tuple[str, str] | None = None
-        """The cluster's namespace and name, once its health has been exported."""
+        """The cluster's namespace and name. None until the first call of `export_health`."""
 
     def export_health(self, seen: Situation) -> None:
         """Set the gauges from the stored status and the latest observation."""
@@ -51,7 +52,7 @@ class ClusterGauges:
             self._metrics.inconsistent.labels(*self._labels, reason).set(applies)
 
     def export_certificates(self, *, exists: bool) -> None:
-        """Export when the certificates expire. `exists` is false if the resource is gone."""
+        """Export the certificates' expiry times. `exists` is false if the cluster was deleted."""
         current: dict[tuple[str, ...], Validity] = {}
         if exists:
             state = self._platform.state

@@ -1,13 +1,17 @@
-"""Keeps the operator's copy of a cluster's genesis, and of the epoch records that follow it.
+"""Keeps the operator's copy of a cluster's genesis, and of all later epoch records.
 
-The *genesis* is the first record of the cluster's members, clients and settings. Each change begins
-a new *epoch* with a new record. Clients verify all later records, starting from the genesis.
+The *genesis* is the first signed record of the cluster's members, clients and settings. Each change
+begins a new *epoch* with a new record. Clients verify all later records, starting from the genesis.
+The genesis goes through these stages:
 
     created --> stored --> signed by every member --> published to the clients
 
-There must never be two. So the genesis is stored before any member receives it, and the platform
-refuses to store a second one. Signatures are collected only in memory, because members give them
-again when asked.
+A cluster must never have a second genesis. So the genesis is stored before any member receives it,
+and the storage refuses to overwrite it. The members' signatures are collected only in memory,
+because the operator can ask for them again.
+
+Normally, one operator manages the cluster and signs changes with the *admin key*. If several
+operators share the cluster, each is called a *site*.
 """
 
 from __future__ import annotations
@@ -58,9 +62,9 @@ class Genesis:
         self.chain: RecordChain | None = None
         """The epoch records that were verified so far."""
         self.origin: Origin | None = None
-        """The verified origin from the backup that the cluster starts from."""
+        """A verified description of the backup, if the cluster is restored from a backup."""
         self.published = False
-        """True when clients can read the complete genesis."""
+        """True when clients can read the fully signed genesis."""
         self._site: Standing | None = None
         self._epoch = 0
         self._epoch_since_s = time.monotonic()
@@ -89,26 +93,28 @@ class Genesis:
             self.signed = signed
             self.chain = chain
             self.published = False
-        # The clients' copy can be deleted. If the cluster then counted as new, all members would be
-        # restarted at once for an update. So we also check status.adminKey, which is only set once
-        # the genesis has been published.
+        # Somebody may have deleted the published copy of the genesis. The cluster would then look
+        # new, and the planner updates a new cluster by restarting all members at once. To prevent
+        # that, also check `status.adminKey`, which is set only after the genesis has been
+        # published.
         is_ours = status is not None and status.genesis_hash == signed.record.hash().hex()
         was_published = is_ours and status is not None and status.admin_key is not None
         self.published = self.published or was_published or stored.published is not None
         if stored.published is not None and not is_complete(self.signed):
-            # A damaged copy does no harm: we get the signatures from the members, and rewrite it.
+            # Ignore a damaged copy. We will fetch the signatures from the members, and write the
+            # copy again.
             with suppress(StoreError):
                 self.collect(self._checked(stored.published, stored.place))
 
     def forget_unpublished_records(self) -> None:
-        """Go back to the stored epoch records. Later ones are fetched from the members again."""
+        """Drop the records that exist only in memory, so that they are fetched again."""
         stored = self._platform.state.genesis
         if self.signed is not None and stored is not None:
             self.chain = _chain(self.signed, stored.epochs)
 
     @property
     def standing(self) -> Standing | None:
-        """This site's role in the cluster according to the newest record. None without a site."""
+        """This site's role according to the newest record. None if the operator is not a site."""
         if self._site is None or self.chain is None:
             return self._site
         return replace(
@@ -127,7 +133,7 @@ class Genesis:
 
     @property
     def current_clients(self) -> tuple[ClientIdentity, ...]:
-        """The clients in the newest verified record, of all sites."""
+        """The clients of all sites, according to the newest verified record."""
         return self.chain.current.clients if self.chain else ()
 
     def owns(self, member: str) -> bool:
@@ -136,7 +142,7 @@ class Genesis:
         return standing is None or standing.owns(member)
 
     def own_clients(self, record: EpochRecord) -> dict[str, ClientIdentity]:
-        """This operator's clients in a record, with their names as in the spec."""
+        """Return this operator's clients in `record`, keyed by their names in the spec."""
         standing = self.standing
         if standing is not None:
             standing = replace(standing, record=record)
@@ -160,7 +166,10 @@ class Genesis:
         return clients
 
     def usable_key(self, client: str) -> bytes | None:
-        """A client's stored public key. None if it is lost, or was revoked and may have leaked."""
+        """Return a client's stored public key, or None if the key is lost or revoked.
+
+        A revoked key is never used again, because it may have leaked.
+        """
         signer = self._keyring.client_secret(client).valid_key()
         if signer is None or (self.chain and is_revoked(self.chain, signer.public_key)):
             return None
@@ -171,7 +180,7 @@ class Genesis:
         if self.signed is None or self.chain is None:
             return None
         members = self.chain.current.members
-        if self.chain.current.epoch > 0:  # later members were invited, and sign no genesis
+        if self.chain.current.epoch > 0:  # members that join later don't sign the genesis
             signed = frozenset(member.name for member in members)
         else:
             places = zip(members, self.signed.member_sigs, strict=True)
@@ -186,14 +195,16 @@ class Genesis:
     def membership(self) -> ObservedMembership | None:
         """The current members, or None before there is a genesis.
 
-        They come from the verified records, unless the last status names a later epoch.
+        The members come from the newest verified record. If the resource's status shows a later
+        epoch, they come from the status instead.
         """
         status = self._platform.state.status
         known = status.membership if status is not None else None
         if self.chain is None:
             if known is None or self._site is not None:
                 return None
-            # Our copy of the genesis is lost. The first members may be long gone, so ask these.
+            # Our copy of the genesis is lost, so we must fetch it from a member. The original
+            # members may be long gone, so use the members in the status.
             return ObservedMembership(
                 known.epoch, known.names, frozenset(known.names), is_current=False
             )
@@ -201,8 +212,8 @@ class Genesis:
         used = {member.name for past in self.chain.records for member in past.members}
         if known is not None:
             used.update(known.names)
-        # Members can withhold newer records. Planning from an older one would start or remove the
-        # wrong replicas, so `is_current` blocks changes until we have caught up.
+        # Members can withhold newer records. With an outdated record, the planner would start or
+        # remove the wrong replicas. So `is_current=False` blocks changes until we have caught up.
         if status is not None and known is not None and known.epoch > record.epoch:
             return ObservedMembership(known.epoch, known.names, frozenset(used), is_current=False)
         if self._epoch != record.epoch:
@@ -217,7 +228,7 @@ class Genesis:
         )
 
     def admin_key(self) -> Ed25519Signer:
-        """The admin key of the current record. Raises StoreError if the platform lacks it."""
+        """Return the current admin key. Raises StoreError if the private key is not stored."""
         assert self.chain is not None, "there is a genesis"
         key = self._keyring.admin().find(self.chain.current.admin)
         if key is None:
@@ -225,12 +236,13 @@ class Genesis:
         return key
 
     def collect(self, returned: SignedGenesis) -> None:
-        """Add the signatures that a member returned. The caller has verified them.
+        """Add the signatures that a member has returned. The caller must have verified them.
 
-        Raises StoreError for another record.
+        Raises StoreError if they belong to a different genesis.
         """
         assert self.signed is not None, "signatures come after the record"
-        # Signatures of another record are valid, but would make our genesis unverifiable.
+        # Signatures of a different genesis can be valid in themselves. Copying them into our
+        # genesis would make it fail verification.
         if returned.record.hash() != self.signed.record.hash():
             raise StoreError("a member returned a genesis that differs from the stored one")
         pairs = zip(self.signed.member_sigs, returned.member_sigs, strict=True)
@@ -238,7 +250,7 @@ class Genesis:
         self.signed = msgspec.structs.replace(self.signed, member_sigs=joined)
 
     async def create(self, identities: Mapping[str, Identity]) -> None:
-        """Create the record from verified identities, and store it before any member gets it.
+        """Create the genesis from the members' verified identities, and store it.
 
         Raises ActionError if a genesis is already stored.
         """
@@ -283,11 +295,12 @@ class Genesis:
     async def adopt(self, signed: SignedGenesis, chain: RecordChain) -> None:
         """Store a member's genesis and the later epochs. The caller has verified them.
 
-        Raises ActionError, and StoreError when it belongs to another cluster or admin.
+        Raises ActionError. Raises StoreError if the genesis belongs to another cluster or has
+        another admin key.
         """
         problem = self._foreign(signed.record)
-        # A lying member can sign a valid genesis with an admin key of its own. But it cannot name
-        # our key, because an admin key must sign before a record can name it.
+        # A lying member can forge a valid genesis with an admin key of its own. But it cannot put
+        # our admin key into a record, because that requires a signature made with our key.
         admins = (signed.record.admin, chain.current.admin)
         if problem is None and not any(map(self._keyring.admin().find, admins)):
             problem = "another admin key signed it"
@@ -296,22 +309,23 @@ class Genesis:
         await self._store(signed, chain)
 
     async def share(self, signed: SignedGenesis, chain: RecordChain | None = None) -> None:
-        """Store a genesis that the sites' notices vouch for. Raises ActionError."""
+        """Store a genesis that the sites have agreed on. Raises ActionError."""
         if problem := check_genesis(signed, Ed25519Verifier()) or self._foreign(signed.record):
             raise StoreError(f"the genesis of the sites cannot be used: {problem}")
         await self._store(signed, chain or RecordChain(signed.record, Ed25519Verifier()))
 
     async def _store(self, signed: SignedGenesis, chain: RecordChain) -> None:
-        # With this hash in the status, Kubernetes refuses changes of the fixed fields. The write
-        # fails if one has changed since we read it.
+        # Some fields of the spec must not change after the genesis. Kubernetes enforces that as
+        # soon as this hash is in the status. If the resource has changed since we read it, this
+        # write fails.
         status = self._platform.state.status or ClusterStatus()
         founded = status.model_copy(update={"genesis_hash": signed.record.hash().hex()})
         if not await self._platform.write_status(founded):
             raise ActionError("the resource has just changed")
         epochs = records_file(chain.shortest()) if chain.certified else None
         await self._platform.store_genesis(msgspec.msgpack.encode(signed), epochs)
-        # Only now may members receive it. If they signed a record that a crash then lost, the next
-        # operator could create a second genesis.
+        # Members may receive the genesis only after it is stored. Otherwise we could lose it in a
+        # crash after they have signed it, and create a second genesis after the restart.
         self.signed = signed
         self.chain = chain
 
@@ -379,7 +393,7 @@ def member_of(shown: Identity, platform: Platform) -> Member:
 
 
 def _chain(signed: SignedGenesis, epochs: bytes | None) -> RecordChain:
-    """The epochs stored with the genesis. Later ones come from the members."""
+    """Load the epoch records that were stored with the genesis. Members may have newer records."""
     chain = RecordChain(signed.record, Ed25519Verifier())
     with suppress(msgspec.DecodeError):
         chain.extend(read_records(epochs) if epochs is not None else ())

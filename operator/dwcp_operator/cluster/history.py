@@ -1,11 +1,13 @@
-"""Stores how far the members' log has come, so that the operator notices if the log goes back.
+"""Remembers how far the members' log has advanced, so that the operator notices lost entries.
 
-That happens when volumes are restored from snapshots. plan/history.py detects it by comparing the
-members' reports with a *position*: an epoch record and a log entry that were verified earlier. The
-position is stored with the genesis, where a restore of the members' volumes cannot change it.
+Entries are lost if the members' volumes are restored from old snapshots. plan/history.py detects
+such a loss by comparing the members' reports with a *position* that was verified earlier. The
+position consists of a log entry and an *epoch record*, which is a signed version of the cluster's
+configuration. This module stores the position outside the members' volumes, so that a restore
+cannot change it.
 
 An outdated position causes no false alarm. At worst, a restarted operator misses a small loss. So
-normal progress is stored only now and then, but a detected loss is stored at once.
+normal progress is stored only occasionally, but a detected loss is stored at once.
 """
 
 from __future__ import annotations
@@ -27,7 +29,10 @@ from dwcp_operator.plan.observation import Observed
 from dwcp_operator.platform import Platform
 
 IDLE_FACTOR: Final = 30
-"""Store this many times less often if no key changes. Our test requests still add log entries."""
+"""While no data changes, the interval between saves is multiplied by this factor.
+
+The position advances even then, because the operator's test requests add log entries.
+"""
 
 
 class HistoryKeeper:
@@ -44,11 +49,11 @@ class HistoryKeeper:
 
     @property
     def query(self) -> HistoryQuery | None:
-        """What to ask the members. None before the cluster has begun."""
+        """The query that asks members about the position. None until there is a position."""
         return None if self._known is None else self._known.query
 
     def load(self) -> None:
-        """Read the stored position, unless this has been done. Raises StoreError."""
+        """Read the stored position if it is not loaded yet. Raises StoreError."""
         stored = self._platform.state.genesis
         chain = self._genesis.chain
         if self._known is not None or stored is None or chain is None:
@@ -67,7 +72,7 @@ class HistoryKeeper:
         self._stored = self._known
 
     def checked(self, observed: Observed) -> Observed:
-        """Compare the reports with the position, and add any finding to the observation."""
+        """Compare the members' reports with the position, and add any loss to the observation."""
         before = self._known
         if before is None or self._genesis.chain is None:
             return observed
@@ -79,15 +84,17 @@ class HistoryKeeper:
         if known.went_back:
             message = loss_message(known, [member.name for member in observed.members])
             return replace(observed, lost_history=message, protected=known.protected)
-        if before.went_back:  # the wrong history may have had epochs of its own
+        # The lost entries are back. Any epoch records that we fetched in the meantime may belong to
+        # the wrong history, so discard them.
+        if before.went_back:
             self._genesis.forget_unpublished_records()
             return replace(observed, membership=self._genesis.membership())
         return observed
 
     async def store(self, every_s: float) -> None:
-        """Store the position if it has changed. Mere progress waits for `every_s` seconds.
+        """Store the position if it has changed.
 
-        Raises ActionError, OSError.
+        Normal progress is stored at most once in `every_s` seconds. Raises ActionError, OSError.
         """
         known = self._known
         stored = self._stored

@@ -1,11 +1,17 @@
-"""The private keys and one-time tokens of a cluster, in its platform's store of secrets.
+"""Reads, creates and replaces a cluster's private keys and one-time tokens.
 
-The admin key signs changes of the cluster, and each client has a key for its requests. A token lets
-a new replica prove that the operator has started it. The *genesis*, the cluster's first record,
-names the public keys, so a lost key cannot simply be created again.
+They are stored in Kubernetes Secrets, or in files for a local cluster. There are four kinds:
 
-Nothing is kept in memory, so only a key that was stored is ever used. `admin_key.py` and
-`clients.py` decide when a key is replaced.
+- The admin key signs changes to the cluster's configuration.
+- Each client has a key with which it signs its requests.
+- If several operators share a cluster, each has a site key.
+- A token lets a new replica prove that it was started by the operator.
+
+The public keys are listed in the *genesis*, the cluster's first signed configuration. So a lost key
+cannot simply be generated again: the cluster would not accept the new key.
+
+This module caches nothing. That ensures that a key is never used before it is stored.
+`admin_key.py` and `clients.py` decide when a key is replaced.
 """
 
 from __future__ import annotations
@@ -29,7 +35,8 @@ TOKEN_BYTES: Final = 32
 class AdminKeys:
     """The stored admin key, and its successor during a rotation.
 
-    `request` is the value of the annotation that asked for the newest of them.
+    Users request a rotation by setting an annotation. `request` is the annotation's value at the
+    time when the newest key was created.
     """
 
     key: Ed25519Signer
@@ -65,7 +72,7 @@ class Keyring:
     # --- a new cluster ---------------------------------------------------------------------------
 
     def missing(self, *, tokens: bool) -> list[Secret]:
-        """The missing keys that a genesis needs. `tokens` adds the members' missing tokens."""
+        """List the keys that are still missing for a genesis. With `tokens`, list tokens too."""
         state = self._platform.state
         get = self._platform.secret
         names = [] if state.cluster.spec.site else [ADMIN]
@@ -75,14 +82,18 @@ class Keyring:
         return absent + [secret for secret in clients if secret.valid_key() is None]
 
     async def create_missing(self) -> None:
-        """Create the missing keys and tokens. Raises StoreError if a genesis names a lost key."""
+        """Create the missing keys and tokens.
+
+        Raises StoreError if the cluster already exists and needs a key that is lost.
+        """
         state = self._platform.state
         missing = self.missing(tokens=False)
         clients = state.cluster.spec.client_names
         published = [name for name in clients if self._copy(name).valid_key()]
         was_founded = published or state.is_adopted or (state.status and state.status.membership)
         if was_founded:
-            # Only our copy of the genesis is lost. A new key would have no rights in the cluster.
+            # The cluster is not new: we have only lost our copy of its genesis. A new key would
+            # have no rights in that cluster.
             for secret in missing:
                 if secret.name == ADMIN or secret.name.owner in (clients[0], *published):
                     raise StoreError(
@@ -99,7 +110,7 @@ class Keyring:
     # --- tokens ----------------------------------------------------------------------------------
 
     def token(self, member: str) -> bytes | None:
-        """The token by which we recognize a replica before a record names its key."""
+        """Return the token that authenticates a new replica until its public key is known."""
         name = SecretId("token", member)
         return self._platform.secret(name).files.get(name.file, b"").strip() or None
 
@@ -113,7 +124,7 @@ class Keyring:
     # --- the site and the admin ------------------------------------------------------------------
 
     def site(self) -> Ed25519Signer:
-        """The key of spec.site. Raises StoreError."""
+        """Return this operator's site key. Raises StoreError."""
         return self._platform.secret(SITE).key()
 
     def admin(self) -> AdminKeys:
@@ -121,13 +132,13 @@ class Keyring:
         return admin_keys(self._platform.secret(ADMIN))
 
     async def create_next_admin(self) -> None:
-        """Store a successor of the admin key, with the annotation that asks for it."""
+        """Create the next admin key, and store it with the value of the rotation annotation."""
         files = {NEXT_ADMIN_FILE: new_key(), **self._platform.secret(ADMIN).files}
         request = self._platform.state.cluster.admin_key_rotation
         await self._platform.put_secret(ADMIN, files, request)
 
     async def promote_admin(self) -> None:
-        """Overwrite the admin key with its successor. A crash may leave that key in both files."""
+        """Replace the admin key with the new key. A crash may leave the new key in both files."""
         secret = self._platform.secret(ADMIN)
         files = dict(secret.files)
         files[ADMIN.file] = files.pop(NEXT_ADMIN_FILE)
@@ -154,7 +165,7 @@ class Keyring:
         return asked not in (None, secret.request)
 
     async def replace_client(self, client: str) -> None:
-        """Give a client a new key, and store the value of the annotation that asked for it."""
+        """Create a new client key, and store it with the value of the rotation annotation."""
         name = SecretId("client", client)
         request = self._platform.state.cluster.metadata.annotations.get(name.annotation)
         await self._platform.put_secret(name, {name.file: new_key()}, request)
@@ -163,7 +174,7 @@ class Keyring:
         """Restore a lost key from the client's own copy, if the copy matches `public_key`."""
         name = SecretId("client", client)
         copy = self._copy(client)
-        # Without this check, whoever may write the copy could choose the client's key.
+        # Without this check, anybody with write access to the copy could choose the client's key.
         if (key := copy.valid_key()) and key.public_key == public_key:
             await self._platform.put_secret(name, {name.file: copy.files[name.file]}, copy.request)
             note = f"restored {self.client_secret(client).place} from {copy.place}"

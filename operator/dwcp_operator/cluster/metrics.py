@@ -1,4 +1,7 @@
-"""Defines the operator's Prometheus metrics. All reconcile loops of a process share them."""
+"""Defines the operator's Prometheus metrics, which dashboards and alert rules use.
+
+One operator process runs a reconcile loop for each cluster. All these loops share the metrics.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ _BUCKETS: Final = (0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 
 
 class OperatorMetrics:
-    """The operator's metrics. Only the gauges that alerts use are labeled with resource names."""
+    """The operator's metrics. Only the gauges for alerts have resource names as labels."""
 
     def __init__(self) -> None:
         self._registry = new_registry()
@@ -40,7 +43,7 @@ class OperatorMetrics:
         self.clusters = self._gauge("clusters", "Resources that the operator manages")
         self.backups = self._gauge("backups", "DWCPBackups that the operator manages")
         self._add_figures_for_alerts()
-        self.leads = self._gauge("leader", "1 while this process holds the lease and acts")
+        self.leads = self._gauge("leader", "1 while this process is the active operator")
         self.age = self._gauge("last_reconcile_age_seconds", "Time since a round ended")
 
     def _add_figures_for_alerts(self) -> None:
@@ -64,16 +67,16 @@ class OperatorMetrics:
         )
         self._renew_by = self._gauge(
             "certificate_renew_by_timestamp_seconds",
-            "When the renewal of such a certificate is overdue",
+            "When a certificate in one of a cluster's Secrets becomes overdue for renewal",
             certificate_labels,
         )
         labels = ["cluster_namespace", "cluster_name"]
         self.votes = self._gauge(
-            "votes", "The members of a cluster that vote, including those at other sites", labels
+            "votes", "The number of voting members in a cluster, across all sites", labels
         )
         self.votes_needed = self._gauge(
             "votes_needed",
-            "A cluster's quorum, or 0 while it is being started or hibernates",
+            "The size of a cluster's quorum, or 0 while the cluster is starting or hibernated",
             labels,
         )
         self.spread = self._gauge(
@@ -84,18 +87,18 @@ class OperatorMetrics:
         )
         self.inconsistent = self._gauge(
             "inconsistent",
-            "1 while a cluster's condition Consistent is False with this reason",
+            "1 while a cluster's `Consistent` condition is False with this reason",
             [*labels, "reason"],
         )
         self._impaired = self._gauge(
             "impaired",
-            "1 for each link, disk or clock that a cluster's condition Impaired names",
+            "1 for each link, disk or clock listed in a cluster's `Impaired` condition",
             [*labels, "reason", "members"],
         )
         self._impairments: dict[tuple[str, str], set[tuple[str, str]]] = {}
 
     def show_backup(self, gauge: Gauge, labels: tuple[str, ...], value: float) -> None:
-        """Set a series of a DWCPBackup, until `hide_backup` removes it."""
+        """Set one time series of a DWCPBackup. The series stays until `hide_backup` is called."""
         namespace, _cluster, name, *_ = labels
         gauge.labels(*labels).set(value)
         self._backup_series.setdefault((namespace, name), {})[gauge] = labels
@@ -108,7 +111,7 @@ class OperatorMetrics:
     def replace_impairments(
         self, cluster: tuple[str, str], impairments: Iterable[Impairment]
     ) -> None:
-        """Replace the series of the cluster with this namespace and name."""
+        """Replace one cluster's series of the `impaired` gauge. `cluster` is (namespace, name)."""
         series = {(str(found.reason), listed(found.members)) for found in impairments}
         for labels in self._impairments.pop(cluster, set()) - series:
             self._impaired.remove(*cluster, *labels)
@@ -120,7 +123,7 @@ class OperatorMetrics:
     def replace_certificates(
         self, old: Iterable[tuple[str, ...]], new: Mapping[tuple[str, ...], Validity]
     ) -> None:
-        """Remove the certificates' series with the `old` labels, and set those in `new`."""
+        """Remove the series of the certificates in `old`, and add series for those in `new`."""
         for labels in old:
             self._expiry.remove(*labels)
             self._renew_by.remove(*labels)

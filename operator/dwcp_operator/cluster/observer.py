@@ -3,9 +3,13 @@
 The reconciler calls `Observer.observe` in each round, and gives the result to the planner. Any
 member may hang or lie. So signatures are checked, and a round waits only briefly for an answer.
 
-A member's key is in the record of the current *epoch*, a period with fixed members and settings.
-The first record is the *genesis*. If a member reports a later epoch, the observer fetches and
-verifies the missing records. A *learner* is a new replica that copies the data before it may vote.
+An *epoch* is a period with fixed members and settings. Its signed *record* lists the members'
+public keys. The first record is the *genesis*. If a member reports a later epoch than we know, the
+observer fetches and verifies the missing records.
+
+A *learner* is a new replica that copies the data before it may vote. A *site* is one of several
+operators that share a cluster. The *platform* runs the members: it is Kubernetes or the local
+machine.
 """
 
 from __future__ import annotations
@@ -48,7 +52,7 @@ from dwcp_runtime.expiry import time_text
 from dwcp_runtime.waiting import wait_at_most
 
 LATE_PATIENCE_S: Final = 0.05
-"""How long to wait for a member that was late last time. It must not slow down every round."""
+"""The short wait for a member that was late last time, so that it can't slow every round."""
 
 _Remote = tuple[Report | None, tuple[CertifiedRecord, ...]]
 
@@ -67,13 +71,13 @@ def utc_now() -> str:
 
 
 class Observer:
-    """Observes a cluster. It only caches identities and problems, and collects signatures."""
+    """Observes a cluster without changing it."""
 
     def __init__(self, platform: Platform, genesis: Genesis, http: aiohttp.ClientSession) -> None:
         self.answer_s_max = 5.0
-        """A late answer counts only this long after the question. The member may have died."""
+        """The maximum age of a usable answer. After this time, the member may be dead."""
         self.patience_s = 1.5
-        """How long an observation waits for a member. A later answer counts in the next one."""
+        """How long a round waits for a member. A later answer is used in the next round."""
         self._platform = platform
         self._keyring = Keyring(platform)
         self._genesis = genesis
@@ -91,7 +95,7 @@ class Observer:
         self.problems: dict[str, str] = {}
         """Problems with members whose answers failed verification."""
         self.silence = QuorumSilence()
-        """For how long this site's members had heard no quorum, at the last observation."""
+        """How long this site's members had been cut off from a quorum at the last observation."""
         self.clock_ms: int | None = None
         """The cluster's clock at the last observation. None if no quorum has answered."""
 
@@ -105,7 +109,7 @@ class Observer:
         await self._polls.close()
 
     def probe(self, member: str) -> Probe | None:
-        """A probe for the member's current address, or None if it has no address."""
+        """Return an HTTP client for the member, or None if the member has no address."""
         if (remote := self._remote_members().get(member)) is not None:
             return remote_probe(self._http, remote, self._recent)
         url = self._platform.contact(member).current_url
@@ -118,7 +122,7 @@ class Observer:
         return {name: self.probe(name) for name in self._members}
 
     def replicas(self) -> list[MemberObserved]:
-        """The members and those that are to join, as the platform sees them. Asks none of them."""
+        """Return the platform's view of our members and learners, without contacting them."""
         own = filter(self._genesis.owns, self._members)
         return list(map(self._platform.member, (*own, *self._platform.state.joining)))
 
@@ -128,8 +132,13 @@ class Observer:
         return self._platform.state.cluster.member_names if known is None else known.members
 
     async def observe(self) -> Observed:
-        """Observe the cluster. The genesis is read last, since members may add signatures."""
-        self.problems.clear()  # lasting problems are found again; former members are skipped
+        """Observe the cluster.
+
+        The state of the genesis is read last, because the members' answers may add signatures to
+        it.
+        """
+        # Lasting problems will be found again. Problems of former members must disappear.
+        self.problems.clear()
         self.history.load()
         status = self._platform.state.status
         known = status.membership if status is not None else None
@@ -137,11 +146,11 @@ class Observer:
         remote = await self._observe_remote()
         members = await self._observe_members()
         joining = await asyncio.gather(*map(self._learner, self._platform.state.joining))
-        # One member's word is enough here: it only makes us ask for records, and each record must
-        # be certified by the epoch before it.
+        # It is safe to believe a single member here. Its claim only makes us fetch records, and
+        # each record must be signed by the members of the previous epoch.
         newest = max((m.report.epoch for m in (*members, *joining) if m.report), default=0)
         if await self._follow(newest):
-            members = await self._observe_members()  # some may sign with another key now
+            members = await self._observe_members()  # their keys may have changed
         if self._genesis.standing is not None:
             self.silence = self._quorum_silence(members)
             remote = [self.silence.without_old_report(member) for member in remote]
@@ -155,7 +164,8 @@ class Observer:
             self.problems["backup"] = backup.problem
         dns_problem = self._dns.problem(members, time.monotonic())
         if dns_problem is not None:
-            self._silent.clear()  # another learner would not find the members either
+            # Don't time out the learners. Without DNS, their replacements would fail too.
+            self._silent.clear()
         observed = Observed(
             dns_problem=dns_problem,
             source=backup.state,
@@ -209,7 +219,8 @@ class Observer:
     async def _observe_remote(self) -> list[MemberObserved]:
         """The latest answers of other sites' members.
 
-        Each poll fetches new records itself, so a member that claims a false epoch delays nobody.
+        Each member is polled in its own background task, which also fetches any new records. So a
+        member that claims a false epoch delays only its own task.
         """
         chain = self._genesis.chain
         members = self._remote_members().values()
@@ -246,27 +257,28 @@ class Observer:
     # --- epochs ----------------------------------------------------------------------------------
 
     async def _follow(self, epoch: int) -> bool:
-        """Fetch and verify epoch records up to a reported epoch, as far as they are available.
-
-        True when there were new ones.
-        """
+        """Fetch and verify the available records up to `epoch`, and return whether any were new."""
         chain = self._genesis.chain
         if chain is None:
             return False
         known = chain.current.epoch
         if epoch > known:
-            # The round waits for this, and a liar can name any epoch and then answer slowly.
+            # Limit the time, because the round is blocked meanwhile. A liar could claim a high
+            # epoch and then answer slowly.
             await wait_at_most(self.answer_s_max, self._extend(chain))
         return chain.current.epoch > known
 
     async def chain(self, member: str, signed: SignedGenesis) -> RecordChain:
-        """Fetch all epochs of an adopted cluster that any of its members knows.
+        """Fetch all epoch records of an existing cluster that the operator is taking over.
 
-        Raises MemberError when the member that holds this genesis shows epochs that do not verify.
+        `signed` is the genesis from `member`. Raises MemberError if that member sends invalid
+        records.
         """
         chain = RecordChain(signed.record, Ed25519Verifier())
         probe = self.probe(member)
-        has_begun = is_complete(signed)  # before that there is no later epoch, and no answer
+        # Until the genesis is fully signed, there are no later records, and members don't answer
+        # requests for them.
+        has_begun = is_complete(signed)
         shown = await probe.records(0) if probe is not None and has_begun else ()
         if (fault := chain.extend(shown)) is not None:
             raise MemberError(f"{member} shows an epoch that does not verify: {fault}")
@@ -274,7 +286,8 @@ class Observer:
         return chain
 
     async def _extend(self, chain: RecordChain) -> None:
-        # The platform knows the current addresses, also of members that the chain lacks so far.
+        # Take the addresses from the platform, because our records may not list the newest members
+        # yet.
         def connect(_: object) -> Iterable[Probe]:
             # If all members were replaced at once, only their successors still answer.
             names = dict.fromkeys((*self._members, *self._platform.state.joining))
@@ -310,7 +323,7 @@ class Observer:
         )
 
     def _silent_ms(self, name: str, *, answers: bool) -> int:
-        """How long a learner has not answered; a restart of this process resets it."""
+        """Return how long a learner has been silent. An operator restart resets this time."""
         now = time.monotonic()
         since = self._silent.setdefault(name, now)
         if answers:
@@ -325,7 +338,9 @@ class Observer:
         name = member.name
         if name in self._asking and time.monotonic() - self._asked_s[name] > self.answer_s_max:
             self._asking.pop(name).cancel()
-            self._late.discard(name)  # rounds are far apart, so a late answer would never count
+            # The rounds are so far apart that a late answer would always be too old. So give the
+            # member the full waiting time again.
+            self._late.discard(name)
         if name not in self._asking:
             self._asked_s[name] = time.monotonic()
             self._asking[name] = asyncio.create_task(self._answer(name))
@@ -345,7 +360,10 @@ class Observer:
         return replace(member, identity=identity, genesis=genesis, report=report)
 
     async def _answer(self, name: str) -> _Shown | str | None:
-        """What a member shows, or what is wrong with its answer. None if it does not answer."""
+        """Return the member's verified answer.
+
+        Return an error text if the answer is invalid, and None if the member does not answer.
+        """
         try:
             return await self._ask(name)
         except MemberError as error:
@@ -353,7 +371,7 @@ class Observer:
                 if (probe := self.probe(name)) is not None:
                     why = await probe.why_not_ready()
                     return f"{error}; it says: {why}" if why else str(error)
-            return None  # it is still starting or is gone, which the platform reports
+            return None  # the member is starting or gone, and the platform reports both
 
     async def _ask(self, name: str) -> _Shown:
         """A running member's key, genesis and report. Raises MemberError."""
@@ -375,7 +393,9 @@ class Observer:
         if member_genesis is not None:
             seen = GenesisSeen(member_genesis.record.hash(), is_complete(member_genesis))
         if seen is not None and signed is None:
-            # Our copy is lost, and perhaps the token too. The signatures authenticate this genesis.
+            # We have lost our copy of the genesis, and perhaps also the token that authenticates
+            # this member. Skip the identity check: the genesis is authenticated by its own
+            # signatures.
             return _Shown(genesis=seen)
         token = self._keyring.token(name)
         shown = await probe.identity(token, known_key)
@@ -383,10 +403,10 @@ class Observer:
         return _Shown(shown.identity, seen)
 
     async def genesis_of(self, name: str) -> SignedGenesis | None:
-        """The genesis that a member serves. If we have stored none, also look on its volume.
+        """Fetch a member's genesis. If the operator has no genesis, also check the member's volume.
 
-        A member serves only a complete genesis. An incomplete one must be found too, or a second
-        genesis might be created. Raises MemberError.
+        A member serves its genesis only after all members have signed it. We must also find a
+        partly signed genesis, to avoid creating a second genesis. Raises MemberError.
         """
         probe = self.probe(name)
         served = None if probe is None else await probe.genesis()
@@ -396,7 +416,7 @@ class Observer:
         return None if stored is None else checked_genesis(name, stored)
 
     async def _collect(self, probe: Probe) -> None:
-        """Fetch the signatures that we lack after a restart. A running member has them all."""
+        """Fetch the genesis signatures from a running member, if we lost them in a restart."""
         signed = self._genesis.signed
         if signed is None or is_complete(signed):
             return
@@ -414,7 +434,7 @@ def _backs_off(member: MemberObserved) -> bool:
 
 
 def _learner_report(status: StatusView) -> Report | None:
-    """Convert a learner's signed status to the fields that a change of members needs."""
+    """Convert a learner's status into a report with just the fields that show its progress."""
     if status.epoch is None:
         return None
     return Report(

@@ -1,7 +1,8 @@
-"""Signs orders with the admin key, and sends them to the members.
+"""Signs orders with the cluster's admin key, and sends them to the members.
 
-An *order* asks for other members, clients, settings or another admin key. The members carry it out
-by starting a new *epoch*. An order expires, so that nobody can keep it and use it much later.
+An *order* asks the cluster to change its configuration: the members, clients, settings or admin
+key. The members execute the order by starting a new *epoch*, a period with a fixed configuration.
+Orders expire, so that nobody can save an order and replay it much later.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ from dwcp_runtime.wire.admin_orders import signed_order
 
 
 async def post_order(genesis: Genesis, observer: Observer, **changes: object) -> None:
-    """Order an epoch that differs from the current one in these fields of AdminOrder.
+    """Order a new epoch. `changes` gives new values for fields of `AdminOrder`.
 
-    Raises ActionError, and MemberError if no member accepts the order.
+    Raises ActionError if the order cannot be created, and MemberError if no member accepts it.
     """
     assert genesis.chain is not None, "there is a genesis"
     admin = genesis.admin_key()
-    # The time must come from a quorum. A single member could lie, so that the order never expires.
+    # The time must come from a quorum. A single member could report a time far in the future, and
+    # the order would then never expire.
     if observer.clock_ms is None:
         raise ActionError("the order waits until a quorum of the members answers")
     order = signed_order(genesis.chain, admin, expires_ms=observer.clock_ms + VALID_MS, **changes)

@@ -1,20 +1,24 @@
-"""Reads the notices of other sites, checks their ports, and fetches the cluster to join.
+"""Polls the other sites of a shared cluster, to read their notices and check their ports.
 
 A *site* is one of several operators that share a cluster under an agreed *policy*. Operators never
-talk to each other. Each leaves a signed *notice* on its own members, which says what it wants.
-`SiteAgent` (site.py) reads the other sites' notices through this module in every round.
+talk to each other directly. Instead, each operator describes its wishes in a signed *notice*, and
+its members serve that notice. `SiteAgent` (site.py) uses this module to read the other sites'
+notices in every round of the reconcile loop.
 
-Each round puts every other site into one of three states:
+A site that joins a cluster also uses this module to download the cluster's *records*. A record is
+one signed version of the configuration. The first record is the *genesis*.
+
+In each round, each of the other sites is in one of three states:
 
     state     when                                       what we do
-    SIGNING   the policy that we ask for needs a new     ask often, and check the ports of the
+    SIGNING   the policy that we ask for needs a new     poll often, and check the ports of the
               signed list of members from the site       members in that list
-    SETTLED   we ask for no new policy, and the site's   ask rarely, because no step waits for it
+    SETTLED   we ask for no new policy, and the site's   poll rarely, because nothing is urgent
               notice matches our newest record
-    WATCHED   otherwise                                  ask often
+    WATCHED   otherwise                                  poll often
 
-The state is computed from the manifest, the newest epoch record and the site's last notice, so it
-need not survive a restart.
+The state does not have to be stored. It is computed from the manifest, the newest record and the
+site's last notice.
 """
 
 from __future__ import annotations
@@ -59,7 +63,11 @@ class _SiteState(Enum):
 
 
 class _Question(NamedTuple):
-    """The key of a poll. An answer from before SIGNING must not count, since it checked no port."""
+    """Identifies the poll of one site.
+
+    When a site enters the state SIGNING, `checks_ports` changes, and so a new poll begins. This
+    discards the site's earlier answer, which did not include a port check.
+    """
 
     site: Site
     checks_ports: bool
@@ -76,14 +84,14 @@ class OtherSites:
         self._last_pending: Policy | None = None
 
     async def close(self) -> None:
-        """Stop asking."""
+        """Stop polling."""
         await self._polls.close()
 
     async def hear(self, standing: Standing) -> dict[bytes, Heard]:
-        """Ask the sites that are due. Return the latest answer of each, by its public key."""
+        """Poll the sites that are due, and return each site's latest answer by its public key."""
         if self._last_pending is None and standing.pending is not None:
-            # Old answers could make `dwcp up` say that it waits for a site that has just applied
-            # the same policy.
+            # We have just applied a new policy, so wait for fresh answers. With old answers, `dwcp
+            # up` could claim to be waiting for a site that has already applied the policy.
             self._polls.wait_longer(NEW_POLICY_PATIENCE_S)
         self._last_pending = standing.pending
         questions = {}
@@ -119,7 +127,7 @@ class OtherSites:
         return is_current and notice.policy == standing.agreed
 
     def _probe(self, url: str) -> Probe:
-        """A probe for a replica whose certificate is unknown. Trust only its signed answers."""
+        """Return an HTTP client that doesn't check the certificate. Trust only signed answers."""
         return Probe(self._http, url, url, recent=self._recent)
 
     async def _ask(self, standing: Standing, site: Site, state: _SiteState) -> Heard:
@@ -140,14 +148,15 @@ class OtherSites:
         if state is _SiteState.SIGNING or listed is None:
             return [self._probe(last_url)] if last_url else []
         probes = [remote_probe(self._http, entry.member, self._recent) for entry in listed.members]
-        # Prefer the member that answered last. If we asked all, the first answer would cancel the
-        # other questions and close their connections.
+        # Prefer the member that answered the previous poll. If we asked all members, the first
+        # answer would cancel the other requests and close their connections.
         answered_last = [probe for probe in probes if probe.url == last_url]
         return answered_last or probes
 
     async def _with_records(self, standing: Standing, heard: Heard) -> Heard:
-        """Add the site's later epoch records, if its notice names another configuration."""
-        # All members that we know may have been replaced while our site was down.
+        """Add the site's newer records, if its notice shows a different configuration from ours."""
+        # This may be our only source of records. All the members known to us may have been replaced
+        # while our site was down.
         record = standing.record
         notice = heard.notice
         if record and notice and notice.configuration not in (None, record.configuration):
@@ -156,7 +165,7 @@ class OtherSites:
         return heard
 
     async def _with_port_check(self, standing: Standing, heard: Heard, last: Heard) -> Heard:
-        """Check the ports of the offered members, unless they passed in the last answer."""
+        """Check the ports of the members in the site's list, unless the last check succeeded."""
         offered = heard.notice.listed if heard.notice else None
         if offered is None or names_problem(standing.cluster, offered):
             return heard
@@ -188,9 +197,9 @@ class OtherSites:
     async def fetch(
         self, genesis: bytes, configuration: bytes, urls: Iterable[str]
     ) -> tuple[SignedGenesis, RecordChain]:
-        """Download the genesis and the records up to a configuration, both given by their hashes.
+        """Download the genesis and all records up to a given configuration.
 
-        Raises MemberError.
+        The arguments `genesis` and `configuration` are hashes. Raises MemberError.
         """
 
         async def ask(probe: Probe) -> tuple[SignedGenesis, RecordChain]:
@@ -198,7 +207,8 @@ class OtherSites:
             if signed is None or signed.record.hash() != genesis or not is_complete(signed):
                 raise MemberError("another genesis")
             chain = RecordChain(signed.record, Ed25519Verifier())
-            # Former members can certify another history. It would lack this configuration.
+            # Former members could sign a forged chain of records. Such a chain would never reach
+            # the expected configuration.
             while all(record.configuration != configuration for record in chain.records):
                 epoch = chain.current.epoch
                 fault = chain.extend(await probe.records(epoch))

@@ -1,14 +1,16 @@
 """Detects quickly that a network partition has cut this site off from a quorum.
 
-A site runs only some of a cluster's members. Its operator polls the other sites' members, and uses
-each answer for several seconds, so that a few lost packets cause no alarm. In a partition, these
-old answers would show a quorum that is gone.
+A *site* is one of several operators that share a cluster. Each runs only some of the members. Our
+operator polls the other sites' members. It keeps using each answer for several seconds, so that a
+few lost packets cause no alarm. In a partition, however, these old answers would make the cluster
+look healthy.
 
-Our own members notice sooner, because they get heartbeats. If they have heard no quorum for a
-request timeout, the observer drops all answers that are older than that timeout.
+Our own members notice a partition sooner, because they stop getting heartbeats. They may report
+that they have not heard from a quorum for longer than the cluster's request timeout. The operator
+then ignores all answers that are older than that timeout.
 
-A false alarm is unlikely, because both the heartbeats and the polls would have to stall. And if one
-of our members lies, the sites that answer our polls in time still count.
+A false alarm is unlikely, because both the heartbeats and the polls would have to stall. A lying
+member cannot cause a false alarm either, because fresh answers from other sites are always used.
 """
 
 from __future__ import annotations
@@ -22,13 +24,13 @@ from dwcp.wire.records import Trust
 from dwcp_operator.plan.observation import MemberObserved
 
 PATIENCE_MS_MIN: Final = 2000
-"""The least timeout. Even a healthy member's answer can be a round old if it is far away."""
+"""The minimum timeout. Even a healthy member's answer can be a second old if it is far away."""
 NEAR_MS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class QuorumSilence:
-    """For how long none of our members has heard a quorum."""
+    """The time since any of our members last heard from a quorum, and the limit for that time."""
 
     silence_ms: int = 0
     patience_ms: int = PATIENCE_MS_MIN
@@ -44,7 +46,7 @@ class QuorumSilence:
         return abs(self.silence_ms - self.patience_ms) < NEAR_MS
 
     def without_old_report(self, member: MemberObserved) -> MemberObserved:
-        """Another site's member, without its report if a partition has made that outdated."""
+        """Return a remote member, and drop its report if the report is old and we are cut off."""
         is_old = member.report is not None and member.report.age_ms > self.patience_ms
         if is_old and self.is_over_limit:
             return replace(member, report=None)
@@ -54,7 +56,10 @@ class QuorumSilence:
 def quorum_silence(
     own_members: Iterable[MemberObserved], n: int, trust: Trust, request_timeout_ms: int
 ) -> QuorumSilence:
-    """Compute the silence. Skips members that do not answer or have never heard a quorum."""
+    """Compute how long our members have been cut off from a quorum.
+
+    A member is skipped if it does not answer, or if it has never heard from a quorum.
+    """
     others_needed = quorum(n, trust) - 1
     by_member_ms = []
     for member in own_members:

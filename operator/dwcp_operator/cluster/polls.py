@@ -1,8 +1,11 @@
-"""Asks other sites in the background, so that a slow or hostile one cannot slow down the rounds.
+"""Polls remote servers in the background, so that they cannot slow down the reconcile loop.
 
-In each round of the reconcile loop, the caller passes all its *questions*, which are async
-functions. `Polls` starts those that are due, waits briefly, and returns the latest answers. A slow
-question keeps running, and a later round gets its answer.
+When several organizations (*sites*) share a cluster, each operator must poll servers that it does
+not control. Those servers may be slow or hostile.
+
+In each round of the loop, the caller passes all its *questions*, which are async functions. `Polls`
+starts the questions that are due, waits briefly, and returns the latest answers. A slow question
+keeps running, and its answer is returned in a later round.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ V = TypeVar("V")
 
 PATIENCE_S: Final = 0.2
 FIRST_PATIENCE_S: Final = 3.0
-"""How long the first call waits. A command such as `dwcp status` makes no second call."""
+"""How long the first `ask` waits. It is longer, because `dwcp status` calls `ask` only once."""
 REST_S: Final = 5.0
 """How often a question is repeated if its answer is not urgent."""
 
@@ -44,7 +47,8 @@ class Polls(Generic[K, V]):
     ) -> dict[K, tuple[V, float]]:
         """Return the latest answers, each with the seconds since its question was asked.
 
-        Keys that are not in `questions` are forgotten. Those in `resting` are asked every REST_S.
+        If a key is no longer in `questions`, its task is cancelled and its answer is dropped. The
+        questions whose keys are in `resting` are repeated only every `REST_S` seconds.
         """
         for key in self._asked.keys() - questions.keys():
             self._asked.pop(key).task.cancel()
@@ -66,7 +70,7 @@ class Polls(Generic[K, V]):
         }
 
     def wait_longer(self, patience_s: float) -> None:
-        """Wait at least this long for the next questions, because old answers would mislead."""
+        """Let the next questions take up to `patience_s`. Use this if old answers would mislead."""
         self._patience_s = max(self._patience_s, patience_s)
 
     async def _ask(self, key: K, question: Callable[[], Awaitable[V]], asked_s: float) -> None:

@@ -1,7 +1,8 @@
-"""Finds the data that a policy would make read-only, because none of its prefixes covers it.
+"""Finds existing data that would become read-only under a new policy.
 
-When several sites share a cluster, their *policy* says who may write under each key prefix. The
-reconciler uses this module to warn the user when an existing cluster gets its first policy.
+When several organizations share a cluster, their *policy* says who may write under each key prefix.
+Nobody may write outside those prefixes. The operator uses this module to warn the user when an
+existing cluster gets its first policy.
 """
 
 from __future__ import annotations
@@ -19,7 +20,10 @@ _RULE: Final = "data outside spec.policy.prefixes becomes read-only"
 
 
 async def read_only_warning(client: Client, policy: Policy) -> str | None:
-    """A warning with examples of uncovered data, or None. Starts and closes the client."""
+    """Return a warning with examples of data outside the prefixes, or None if there is none.
+
+    This function starts and closes the client.
+    """
     prefixes = tuple(rule.prefix for rule in policy.prefixes)
     try:
         async with client:
@@ -47,7 +51,7 @@ async def _examples(client: Client, prefixes: tuple[str, ...]) -> AsyncIterator[
 
 
 def gaps(prefixes: tuple[str, ...]) -> Iterator[tuple[bytes, bytes]]:
-    """The ranges of keys before, between and after prefixes that do not overlap."""
+    """Yield the key ranges outside all `prefixes`. The prefixes must not overlap."""
     if "" in prefixes:
         return
     start = b"\0"

@@ -1,11 +1,14 @@
-"""The questions that only the operator asks a replica, and the checks of their answers.
+"""The operator's HTTP client for a replica. It verifies the answers, because replicas may lie.
 
 A replica is authenticated in one of two ways:
 
-- A running member signs its status together with our fresh nonce. Its public key is in the epoch
-  record, the signed list of the current members. The first such record is the *genesis*.
-- A new replica is in no record yet. It shows its public key, proves that it has the private key,
-  and adds a MAC with the one-time token that the operator gave it.
+- A running member signs its status together with our fresh nonce. Its public key is in the *epoch
+  record*, the signed list of the current members. The first such record is the *genesis*.
+- A new replica is not in any record yet. It sends its public key and proves that it has the private
+  key. It also adds a MAC, computed with a one-time token that it got from the operator.
+
+A *site* is one of several operators that share a cluster. Each site stores a signed *notice* on its
+replicas, where the other sites can read it.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ from dwcp_runtime.wire.notices import NONCE_HEADER, NOTICE_BYTES_MAX, NOTICE_PAT
 from dwcp_runtime.wire.rekey import NextKey, next_key_fault, request_key
 
 NEARBY_S_MAX: Final = 2.0
-"""The timeout for the operator's own replicas, for which its rounds wait."""
+"""The timeout for the operator's own replicas. It is short, because the reconcile loop waits."""
 ROUND_TRIP_US_MAX: Final = 60_000_000
 
 
@@ -63,16 +66,17 @@ class Probe(MemberClient):
         record: EpochRecord | None = None,
         query: HistoryQuery | None = None,
     ) -> Report | None:
-        """The member's verified status, or None while it waits or replays its log.
+        """Return the member's verified status, or None if the member is still starting.
 
-        `record` is the newest known epoch record, by default the genesis. It has the member's key.
-        Raises MemberError.
+        The member's public key is taken from `record`, the newest known epoch record. The default
+        is the genesis. Raises MemberError.
         """
         record = record or genesis
         number = record.member_named(self.name)
         try:
-            # A replica outside the record may still say that it is starting. Ask it with a key for
-            # which no signature is valid.
+            # If the replica is not in the record, we don't know its key. Ask anyway, because it may
+            # answer that it is still starting. `NO_ADMIN` is a dummy key that rejects every
+            # signature.
             key = NO_ADMIN if number is None else record.members[number].identity
             status = await self.status(genesis, key, query)
         except StartingError:
@@ -82,7 +86,7 @@ class Probe(MemberClient):
         return _report(status, now, query)
 
     async def identity(self, token: bytes | None, known_key: bytes | None) -> Identity:
-        """The identity of a waiting replica, authenticated by the token's MAC or a known key.
+        """Fetch a new replica's identity, and authenticate it with `token` or `known_key`.
 
         Raises MemberError.
         """
@@ -100,12 +104,12 @@ class Probe(MemberClient):
         return shown
 
     async def deliver(self, signed: SignedGenesis, token: bytes | None) -> SignedGenesis:
-        """Send the genesis to the member, and return it with the member's signature added.
+        """Send the genesis to the member, and get it back with the member's signature.
 
-        Raises MemberError with the member's message.
+        If the member refuses, this raises MemberError with the member's explanation.
         """
-        # A waiting member knows no admin key yet. The MAC keeps others from giving it a genesis of
-        # their own.
+        # A new member does not know yet whose signature to trust. Without the MAC, an attacker
+        # could send it a forged genesis.
         mac = hmac.digest(token or b"", b"genesis" + signed.record.hash(), hashlib.sha256)
         body = msgspec.msgpack.encode(signed)
         headers = {"DWCP-Token-MAC": mac.hex()}
@@ -119,14 +123,14 @@ class Probe(MemberClient):
         return returned
 
     async def notice(self) -> bytes:
-        """The message that the replica's site has left for other sites, unverified.
+        """Fetch the notice of the replica's site, without verifying it.
 
-        Empty if there is none. Raises MemberError.
+        The result is empty if there is no notice. Raises MemberError.
         """
         return (await self.poll(NOTICE_PATH, NOTICE_BYTES_MAX)).body
 
     async def leave_notice(self, signed: bytes, site: Signer) -> None:
-        """Give the site's own replica this notice, unless it has it. Raises MemberError."""
+        """Store the notice on our own replica, if it is not there yet. Raises MemberError."""
         answer = await self.poll(NOTICE_PATH, NOTICE_BYTES_MAX)
         if answer.body != signed:
             nonce = plain(answer.headers.get(NONCE_HEADER, ""))
@@ -137,12 +141,15 @@ class Probe(MemberClient):
 def remote_probe(
     http: aiohttp.ClientSession, member: Member, recent: RecentAnswers | None = None
 ) -> Probe:
-    """A probe for another site's member. That site chose the address, so TLS is checked."""
+    """Return a probe for a member of another site.
+
+    The other site chose the address, so the probe checks the member's TLS certificate.
+    """
     return Probe(http, member.name, member.client, pinned(member), recent=recent)
 
 
 async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes) -> None:
-    """Send an order to all members at once, since any of them may be down or drop it.
+    """Send a signed configuration change to all members, since some may be down or ignore it.
 
     `probes` has None for a member without an address. Raises MemberError if all members refuse.
     """
@@ -154,9 +161,10 @@ async def post_to_all(probes: Mapping[str, Probe | None], path: str, body: bytes
 
 
 async def next_key(probe: Probe, genesis: EpochRecord, record: EpochRecord, admin: Signer) -> bytes:
-    """A member's next identity key, signed with both that key and its key in `record`.
+    """Ask a member for its next public key.
 
-    The member returns the same key until it is used. Raises MemberError.
+    The answer must be signed with both the new key and the member's current key in `record`.
+    Repeated calls return the same key until that key takes effect. Raises MemberError.
     """
     scope = scope_of(genesis, record)
     request = request_key(record, scope, probe.name, admin)
@@ -177,10 +185,10 @@ def _is_mac_valid(token: bytes | None, shown: Identity) -> bool:
 
 def _report(status: StatusView, now: str, query: HistoryQuery | None) -> Report | None:
     if status.epoch is None or status.view is None or status.primary is None:
-        return None  # it holds the genesis, and has not replayed its log yet
+        return None  # the member has the genesis, but has not replayed its log yet
     is_stuck = status.pending_requests > 0 and (status.commit_age_ms or 0) > 1000
-    # A lying member chooses these texts and lists, and they go into the resource's status. The
-    # limits keep the status small enough for the API server.
+    # These texts and lists go into the resource's status, and a lying member could make them huge.
+    # Truncate them, so that the API server still accepts the status.
     return Report(
         epoch=status.epoch,
         view=status.view,

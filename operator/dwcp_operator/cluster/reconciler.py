@@ -1,17 +1,19 @@
 """The reconcile loop of one cluster: read, observe the members, plan, act, write the status.
 
-The Kubernetes operator and `dwcp up` both run this loop. A `Platform` hides their differences.
+The Kubernetes operator and `dwcp up` both run this loop. A `Platform` hides their differences. One
+pass through the loop is a *round*.
 
-Reading everything from an API server takes about twenty requests, so there are two kinds of round:
+Reading a cluster's objects from the API server takes about twenty requests. To save requests, there
+are two kinds of round:
 
-- A full round reads everything, and carries out the planner's steps. It runs after an event, and
-  every RESYNC_S (RESYNC_SETTLED_S if the cluster is idle).
-- The rounds in between only ask the members. If such a round plans an action, it starts again as
-  a full round.
+- A full round reads all objects, and carries out the planner's steps. It runs after an event, and
+  also every `RESYNC_S` seconds (`RESYNC_SETTLED_S` if the cluster is idle).
+- The rounds in between only poll the members. If such a round finds that an action is needed, it
+  starts again as a full round.
 
 The *genesis* is the cluster's first signed record of its members, clients and settings. Each change
-of these begins a new *epoch* with a new record. A *site* is one of several operators that share a
-cluster under an agreed *policy*.
+begins a new *epoch* with a new record. A *site* is one of several operators that share a cluster
+under an agreed *policy*.
 """
 
 from __future__ import annotations
@@ -85,7 +87,7 @@ from dwcp_runtime.waiting import wait_at_most
 
 RESYNC_S: Final = 10.0
 RESYNC_SETTLED_S: Final = 120.0
-"""The resync interval of an idle cluster. It catches lost events."""
+"""How often an idle cluster gets a full round, in case a watch event was lost."""
 KEYS_S: Final = 40.0
 """How often an idle cluster's Secrets are checked. The operator may get no events for them."""
 IDLE_S: Final = 1.0
@@ -94,17 +96,17 @@ AFTER_FAILURE: Final = Backoff(500, 16_000)
 PROGRESS_S: Final = 10.0
 """How often the status is written if only the members' progress has changed."""
 CHECK_S: Final = 30.0
-"""How often a request is sent to a healthy cluster, to see whether it gets through."""
+"""How often a test request is sent to a healthy cluster."""
 CONFIRM_S: Final = 0.1
 NOISE_PERIODS: Final = 6
-"""Figures that change even in an idle cluster are written after this many times PROGRESS_S."""
+"""Noisy figures, such as disk usage, are written only every `NOISE_PERIODS * PROGRESS_S`."""
 LONG_WAITS: Final = frozenset(
     {WaitReason.WINDOW, WaitReason.PAUSED, WaitReason.GROWTH, WaitReason.GATEWAYS, WaitReason.SITES}
 )
 TROUBLE_ROUNDS_SHOWN: Final = 5
 """An error that lasts this many rounds is not transient, and appears in the status."""
 STARTING_S: Final = 10.0
-"""A member that is starting may give odd answers for this long."""
+"""How long invalid answers from a starting member are kept out of the status."""
 LAST_LOOK_S_MAX: Final = 0.5
 USED_NAMES_MAX: Final = 64
 
@@ -112,7 +114,7 @@ _log = logging.getLogger(__name__)
 
 
 class _ReadSchedule:
-    """Decides when a round must read everything. All times are by the monotonic clock."""
+    """Decides when a round must read everything. All times come from the monotonic clock."""
 
     def __init__(self) -> None:
         self.is_idle = False
@@ -141,14 +143,14 @@ class _ReadSchedule:
 
 @dataclass(slots=True)
 class _Streak:
-    """Since when, and in how many consecutive rounds, a problem has occurred."""
+    """When a problem first occurred, and for how many consecutive rounds it has lasted."""
 
     since_s: float
     rounds: int = 0
 
 
 class _Troubles:
-    """Hides problems that pass by themselves, and sends an event when the lasting ones change."""
+    """Filters out transient problems, and sends an event when the lasting problems change."""
 
     def __init__(self, platform: Platform) -> None:
         self._platform = platform
@@ -156,9 +158,9 @@ class _Troubles:
         self._reported = ""
 
     async def report_lasting(self, cluster: str, grace_s: dict[str, float]) -> str:
-        """Count this round's problems, and return the lasting ones as a text for the status.
+        """Note this round's problems, and describe the lasting problems for the status.
 
-        `grace_s` maps each problem to the least time that it must last.
+        `grace_s` gives, for each problem, how long it must last before it is shown.
         """
         now_s = time.monotonic()
         self._streaks = {text: self._streaks.get(text, _Streak(now_s)) for text in grace_s}
@@ -237,9 +239,10 @@ class Reconciler:
         await self._observer.close()
 
     async def round(self) -> float | None:
-        """Run one round. Returns the seconds until the next, or None if the resource is gone.
+        """Run one round, and return the delay in seconds until the next round.
 
-        Raises the platform's error if the cluster cannot be read. Nothing has changed then.
+        Return None if the resource is gone. If the cluster cannot be read, the platform's error is
+        raised, and nothing is changed.
         """
         began = time.monotonic()
         full = self._reads.is_read_due(began)
@@ -261,14 +264,14 @@ class Reconciler:
             self._metrics.rounds.labels(kind).observe(time.monotonic() - began)
 
     async def store_last_position(self) -> None:
-        """Store how far the members' logs have come. Call this before stopping all members."""
+        """Save the members' latest log position. Call this before stopping all members."""
         if self._observer.history.query is not None:
             with suppress(StoreError):
                 await wait_at_most(LAST_LOOK_S_MAX, self._observer.observe())
             await self._executor.store_history(0)
 
     async def report_failure(self, problem: str) -> None:
-        """Show in the status that rounds fail."""
+        """Report in the status that the reconcile loop is failing."""
         await self._platform.report_unusable(EventReason.ACTION_FAILED, problem)
 
     async def _report_unusable(self, reason: EventReason, error: Exception) -> float:
@@ -294,8 +297,8 @@ class Reconciler:
         acts = any(isinstance(step, PlanAction) for step in seen.steps)
         is_allowed = not (acts or seen.desired.paused) and may_drain(seen.desired, seen.observed)
         self._is_drainable = await self._platform.allow_drain(is_allowed=is_allowed)
-        # The last read can be a minute old. Acting on it could undo a change that the user has made
-        # since, such as a pause.
+        # Our copy of the resource may be outdated, so read it again before acting. For example, the
+        # user may have paused the cluster in the meantime.
         if acts and not full:
             return await self._round(full=True)
         seen = await self._with_request(seen, full=full)
@@ -320,7 +323,8 @@ class Reconciler:
         can_write = seen.begun and len(seen.good) >= seen.quorum and may_change
         if documents is not None and can_write and self._genesis.is_admin:
             self._agreed.want(documents.settings())
-            # A restarted operator checks the settings again. That must not end Ready.
+            # A restarted operator checks the settings again. That check must not make a ready
+            # cluster look unready.
             was_ready = "Ready" in held_conditions(before, state.cluster.metadata.generation)
             if self._agreed.is_pending(documents.settings()) and not was_ready:
                 wait = WaitFor(WaitReason.SETTINGS, ("spec.documents",))
@@ -344,10 +348,14 @@ class Reconciler:
                 await self._platform.report(EventReason.READ_ONLY_DATA, warning, kind="Warning")
 
     def _losses(self, seen: Situation) -> tuple[Concern, ...]:
-        """Problems that the user may solve without causing an event, as by restoring a Secret."""
+        """Return the problems for which we must poll, because fixing them may cause no event.
+
+        For example, the operator may get no event when the user restores a missing Secret.
+        """
         standing = self._genesis.standing
         if standing is not None and self._platform.state.refusals:
-            # The platform hides a refused policy. That must not look as if the user had removed it.
+            # The platform removes a refused policy from the spec. Put the agreed policy in its
+            # place, so that the status doesn't claim that the user removed the policy.
             standing = replace(standing, wanted=standing.wanted or standing.agreed)
         of_site = site_concerns(standing, was_listed=self._site.was_listed) if standing else ()
         others = (*self._platform.concerns(seen), *self._executor.clients.concerns())
@@ -357,7 +365,10 @@ class Reconciler:
         return replace(seen, steps=(*seen.steps, *self._platform.waits(seen)))
 
     async def _read(self) -> bool:
-        """Read everything; False if the resource is gone. If it fails, the next round retries."""
+        """Read all objects, and return False if the resource is gone.
+
+        If reading fails, the next round reads again.
+        """
         self._reads.mark_stale()
         began = time.monotonic()
         exists = await self._platform.read()
@@ -390,20 +401,24 @@ class Reconciler:
         watched_s = time.monotonic() - (self._quorum_since or time.monotonic())
         observed = await self._observer.observe()
         self._site.follow()
-        # A new record can change what a site may do, even if the members stay.
+        # A new record can change what a site may do, even if the members are the same.
         if self._genesis.standing != standing and await self._read():
             return await self._observe_and_plan(
                 rollout(self._platform.state.cluster, self._platform.state.status)
             )
         observed = with_failing(observed, *self._failure_times(observed), watched_s)
-        # A new operator keeps the last verdict until its own first request has a result.
+        # After an operator restart, trust the stored status until our first test request has a
+        # result.
         before = RequestResult() if is_available(self._platform.state.status) else None
         observed = replace(observed, request=self._check.result or before)
         waits = await self._site.observe(wanted, observed)
         return situation(wanted, observed, (*plan(wanted, observed), *waits))
 
     def _failure_times(self, observed: Observed) -> tuple[ClusterStatus | None, str]:
-        """The last status and the time of this observation, by the same wall clock."""
+        """Return the last status and the time of this observation.
+
+        If the wall clock has jumped, the times in the status are adjusted to match.
+        """
         status = self._platform.state.status
         now = observed_at(observed, utc_now())
         return self._failure_clock.adjusted(status, now, time.monotonic()), now
@@ -419,13 +434,14 @@ class Reconciler:
         ill = sum(bool(report.illness) for report in reports)
         activities = (report.activity for report in reports)
         activity = agreed_highest(activities, seen.down_max, (0, False))
-        # Cut links can stop writes while all members vote. A liar alone must not cause checks.
+        # Broken links can stop writes even while all members vote, so they trigger a test. Require
+        # two witnesses, so that a single liar cannot trigger tests.
         cuts = [ends for ends, witnesses in seen.agreed.cuts.items() if len(witnesses) > 1]
         hidden = set(seen.good) - seen.agreed.good
         self._check.start_if_due(
             self._request_timeout_ms, (activity, cuts, hidden), is_urgent=ill > seen.down_max
         )
-        if full:  # a busy operator's next round can be far away
+        if full:  # wait briefly, because a busy operator may not run the next round soon
             await self._check.wait_for_first(BUSY_S)
         request = self._check.result or seen.observed.request
         return replace(seen, observed=replace(seen.observed, request=request))
@@ -478,7 +494,10 @@ class Reconciler:
             await self._disconnect()
 
     async def observe(self) -> tuple[Observed, RecordChain] | None:
-        """The planner's input and the verified records, for a preview. None without a genesis."""
+        """Return the observed state and the verified records, or None if there is no genesis.
+
+        The web console uses this to preview a change.
+        """
         if not await self._read() or self._genesis.chain is None:
             return None
         observed = await self._observer.observe()
@@ -490,7 +509,8 @@ class Reconciler:
         if self._is_drainable:
             return BUSY_S
         if self._failed_rounds:
-            # A site would miss its turns, and the answers of distant members would be too old.
+            # A site must not back off for long. It would miss its turns to restart members, and the
+            # answers from other sites' members would become too old to use.
             delay_s_max = RESYNC_S if self._genesis.standing is None else IDLE_S
             return min(AFTER_FAILURE.wait_s(self._failed_rounds - 1), delay_s_max)
         if self._unconfirmed or self._observer.silence.is_near_limit:
@@ -506,24 +526,25 @@ class Reconciler:
         before = self._platform.state.status
         after = self._status(seen, target, trouble)
         if before is None or before.membership != after.membership:
-            self._reads.mark_stale()  # the new members' objects must be read by their names
+            self._reads.mark_stale()  # read the objects of the new members
         elif seen.desired.settings and before.upgrade != after.upgrade:
-            self._reads.mark_stale()  # a machine's new version may be due
+            # The members may now be ready for a new version of the user's state machine.
+            self._reads.mark_stale()
         self._unconfirmed = self._quorum_loss.is_unconfirmed(before, after, seen.quorum)
         too_few_answer = len(verified_reports(seen.observed)) < seen.quorum
         if too_few_answer and self._observer.silence.is_over_limit:
-            self._unconfirmed = False  # the long silence confirms it
+            self._unconfirmed = False  # the long silence confirms that the quorum is lost
         if self._unconfirmed:
             return
         votes = len(seen.good) >= seen.quorum and seen.inconsistency is None
         if not votes:
-            await self._check.close()  # its result says nothing about the next quorum
+            await self._check.close()  # test again when the quorum is back
             self._quorum_since = None
         elif self._quorum_since is None:
             self._quorum_since = time.monotonic()
             self._reads.mark_stale()  # with a quorum, the clients can be brought up to date
         if after.summary.startswith(WORKING) and (trouble or self._failed_rounds > 1):
-            # A single failure is usually a conflict with another writer.
+            # Don't show a single failed round. Its usual cause is a conflict with another writer.
             after = after.model_copy(
                 update={"summary": "Action failed" if trouble else "Repairing"}
             )
@@ -536,7 +557,7 @@ class Reconciler:
         await self._report(self._warnings.due(after, time.monotonic()))
 
     def _is_write_due(self, before: ClusterStatus, after: ClusterStatus) -> bool:
-        """True at once after a real change, but only now and then after mere progress."""
+        """Decide whether to write the status. Minor changes are written only occasionally."""
         if after.last_seen and is_renewal_due(before.last_seen, after.last_seen):
             return True
         age_s = time.monotonic() - self._written_at
@@ -583,7 +604,7 @@ class Reconciler:
         }
         status = status.model_copy(update=update)
         if (chain := self._genesis.chain) is not None:
-            first = chain.genesis  # it may be newer than the observation
+            first = chain.genesis  # this round may have created it after observing
             ids = {"cluster_id": first.cluster_id.hex(), "genesis_hash": first.hash().hex()}
             status = status.model_copy(update={**ids, "cluster_version": chain.current.version})
             status = status.model_copy(update=machine_status(chain.current, seen))
@@ -594,7 +615,7 @@ class Reconciler:
             status = status.model_copy(update={"policy": policy})
         expiring = certificate_concerns(certificates, time.time())
         lost = self._losses(seen)
-        # The sites' status says how a site's policy differs from the agreed one.
+        # With a policy, the status of the sites already reports a mismatch of the state machine.
         misfit = None if seen.desired.has_policy else machine_problem(state.cluster, status)
         refusals = filter(None, (*state.refusals, misfit))
         refused = [Concern(EventReason.SPEC_REFUSED, "Spec refused", r) for r in refusals]
@@ -621,7 +642,7 @@ class Reconciler:
         if known is None or chain is None or not known.is_current:
             return remembered
         if seen.inconsistency is not None and remembered is not None:
-            return remembered  # the learners stay too
+            return remembered  # this also keeps the replicas that are joining
         change = wanted_change(seen.desired, seen.observed)
         status = MembershipStatus(
             epoch=known.epoch,
@@ -634,7 +655,7 @@ class Reconciler:
         return status.model_copy(update={"keys": keys})
 
     def _problems(self, seen: Situation) -> dict[str, float]:
-        """Failed steps and unverifiable members, each with the seconds until it may be shown."""
+        """Collect the errors of failed steps and invalid answers, each with its grace period."""
         refusals = self._platform.state.refusals  # the status has them already
         failures = self._executor.failures.values()
         grace_s = {text: 0.0 for text in failures if not text.endswith(refusals)}
@@ -648,14 +669,17 @@ class Reconciler:
 
 
 def newest_names(names: Collection[str]) -> tuple[str, ...]:
-    """The USED_NAMES_MAX names with the highest numbers. New members get higher ones."""
+    """Keep the `USED_NAMES_MAX` newest names. A newer member has a higher number in its name."""
     return tuple(sorted(names, key=lambda name: (len(name), name))[-USED_NAMES_MAX:])
 
 
 def rotation(
     asked: str | None, before: MembershipStatus | None, epoch: int
 ) -> KeyRotationStatus | None:
-    """The keys to rotate. A new cluster's keys count as fresh, whatever the annotation says."""
+    """Return the state of the key rotation that the annotation value `asked` requests.
+
+    A new cluster has fresh keys, so they are not rotated even if the annotation is set.
+    """
     if asked is None:
         return None
     if before is None:
@@ -667,7 +691,7 @@ def rotation(
 
 
 def _is_long_wait(step: PlanStep) -> bool:
-    """True for a wait that may last for days, and ends with an event or at a known time."""
+    """True if the step is a wait that may last for days, and so needs no fast polling."""
     return isinstance(step, WaitFor) and step.reason in LONG_WAITS
 
 
@@ -696,7 +720,7 @@ def _with_trouble(
     trouble: str,
     reason: str = EventReason.ACTION_FAILED,
 ) -> ClusterStatus:
-    """Add these problems to the condition Degraded."""
+    """Add the text `trouble` to the `Degraded` condition."""
     earlier = before.conditions if before else ()
     old = next((c for c in earlier if c.type == "Degraded"), None)
     shown = {c.type: c for c in after.conditions}

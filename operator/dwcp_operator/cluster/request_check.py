@@ -1,14 +1,17 @@
 """Finds out whether a write would succeed, by sending a request as a new client would.
 
-Members can vote while no request gets through: a leader may ignore clients, or sessions may be
-refused. So each check connects, opens a session, and sends a write that changes nothing.
+Requests can fail even while all members vote. For example, the leader may ignore clients, or new
+client sessions may be refused. So each check connects, opens a session, and sends a write that
+changes nothing. The reconciler shows the result in the cluster's status.
 
 A check is too costly to run every few seconds. It also tells us little while other clients write
-successfully, or while nobody tries to write. So regular checks are rare, and an extra check runs
-when writes stop or requests begin to wait. The reconciler shows the result in the status.
+successfully, or while nobody tries to write. So regular checks are rare. An extra check runs when
+the clients' writes stop, or when requests begin to queue up.
 
-Requests can also get through while too few members are seen to vote, because some do not answer us,
-or lie. `QuorumProof` finds that out.
+The opposite also happens: requests succeed although the members' reports show no quorum. Some
+members may be lying, or may be unreachable only for the operator. `QuorumProof` detects this case.
+
+If several operators share a cluster, each is called a *site* and runs its own checks.
 """
 
 from __future__ import annotations
@@ -26,26 +29,33 @@ from dwcp.wire.operations import LeaseKeepAliveRequest
 from dwcp_operator.plan.observation import RequestResult
 
 PROBE: Final = LeaseKeepAliveRequest(0)
-"""Renews a lease that cannot exist. It goes through the log even if the client may not write."""
+"""The test request. It renews a lease that cannot exist.
+
+This request goes through the log like a write, but needs no write permission.
+"""
 RETRY: Final = Backoff(500, 5000)
 QUIET_S: Final = 0.9
-"""A little less than the time between two rounds."""
+"""How long a change must last to cause a check. This is just under one reconcile interval."""
 FEW_SITES_MAX: Final = 6
 FEW_SITES_PAUSE_S: Final = 30.0
 PAUSE_PER_SITE_S: Final = 10.0
 TIMEOUT_MS_MIN: Final = 5_000
 REQUEST_TIMEOUTS: Final = 3
-"""A check waits this many times spec.requestTimeout, so it outlasts a change of leader."""
+"""A check's timeout, as a multiple of `spec.requestTimeout`. It allows for a leader change."""
 PROOF_EVERY_S: Final = 5.0
-"""How often a request is sent while nothing else shows that there is a quorum."""
+"""How often `QuorumProof` sends a request."""
 _EARLY: Final[Allowance[None]] = Allowance(per_s=2, burst=20)
-"""Limits the extra checks of all clusters. If writes are rare, each would cause a check."""
+"""A rate limit for extra checks, shared by all clusters.
+
+Without it, a cluster with only occasional writes would be checked after every write.
+"""
 
 
 def site_pause_s(site_count: int) -> float:
-    """The least time between two regular checks of one site. 0 for a cluster without sites."""
-    # Every site checks, and all members send their votes to all others. So this traffic grows with
-    # the cube of the sites. Many sites therefore share one rate.
+    """Return the minimum time between a site's regular checks, or 0 if there are no sites."""
+    # With n sites, one check causes about n * n messages, because every member sends its vote to
+    # every other member. All n sites run checks, so the traffic would grow with n cubed. In a large
+    # cluster, the pause therefore grows with n, which keeps the total rate of checks constant.
     if site_count > FEW_SITES_MAX:
         return site_count * PAUSE_PER_SITE_S
     return FEW_SITES_PAUSE_S if site_count else 0.0
@@ -57,12 +67,12 @@ class RequestCheck:
     def __init__(
         self, names: Callable[[], Iterable[str]], connect: Callable[[str], Client], every_s: float
     ) -> None:
-        """`names` lists the clients. `connect` creates one of them, or raises BadCluster."""
+        """`names` returns the clients' names. `connect` creates a client or raises BadCluster."""
         self.new_key_s_max = 15.0
-        """How much longer the last success counts while the client's key is being replaced."""
+        """A grace period. Errors from a rotation of the client's key are ignored for this long."""
         self.timeout_ms_min = TIMEOUT_MS_MIN
         self.site_count = 0
-        """The number of sites in the cluster's policy, if it has one."""
+        """The number of sites, or 0 if a single operator manages the cluster."""
         self._names = names
         self._connect = connect
         self._every_s_min = every_s
@@ -73,7 +83,7 @@ class RequestCheck:
         self._activity: object = None
         self._checked_activity: object = None
         self._activity_s: float | None = None
-        """When `_activity` last changed, unless a check has begun since."""
+        """When `_activity` last changed. None if that change needs no further check."""
         self.result: RequestResult | None = None
         """The result of the latest check. None if there is none yet."""
 
@@ -84,12 +94,16 @@ class RequestCheck:
     def start_if_due(
         self, request_timeout_ms: int, activity: object, *, is_urgent: bool = False
     ) -> None:
-        """Start a check if the last one is old enough, or `activity` has stopped changing."""
+        """Start a check if the regular interval has passed, or if `activity` has stopped changing.
+
+        `activity` is any value that changes while clients write.
+        """
         now_s = time.monotonic()
         if activity != self._activity:
             self._activity = activity
-            # In an idle cluster, another site's check looks like a stuck request for a moment. If
-            # that caused a check here, the sites would keep each other busy.
+            # Don't check if the activity is back at the value that we last checked. In an idle
+            # cluster, another site's check briefly looks like a stuck request. If we reacted to it,
+            # the sites would trigger each other's checks forever.
             self._activity_s = None if activity == self._checked_activity else now_s
         if self._task is not None:
             if not self._task.done():
@@ -106,7 +120,7 @@ class RequestCheck:
             self._task = asyncio.create_task(self.run(request_timeout_ms))
 
     async def wait_for_first(self, timeout_s: float) -> None:
-        """Wait for the running check, unless an earlier one has a result."""
+        """Wait for the running check if there is no result yet."""
         if self._task is not None and self.result is None:
             await asyncio.wait((self._task,), timeout=timeout_s)
 
@@ -120,11 +134,11 @@ class RequestCheck:
         self._pause_s = 0.0
 
     async def run(self, request_timeout_ms: int) -> None:
-        """Check now, and set `result`. It fails if no client's request gets through."""
+        """Run a check now, and set `result`. One client's success is enough to pass."""
         timeout_ms = max(self.timeout_ms_min, REQUEST_TIMEOUTS * request_timeout_ms)
         failures: list[Exception] = []
         was_sent = False
-        # A limit that refuses only one client is no outage of the cluster.
+        # Try each client in turn. One client may have hit a limit while the cluster is healthy.
         for name in self._names():
             try:
                 connection = self._connect(name)
@@ -151,10 +165,11 @@ class RequestCheck:
 
 
 class QuorumProof:
-    """Sends requests while too few members are seen to vote. Call `close` at the end.
+    """Tests whether there is a quorum although the members' reports show none.
 
-    A request counts only while the same members are seen as before it was sent. So an earlier
-    success cannot hide the loss of another member.
+    A successful request proves a quorum. The proof is discarded as soon as the observed members
+    change, so that an earlier success cannot hide the loss of another member. Call `close` at the
+    end.
     """
 
     def __init__(
@@ -170,7 +185,8 @@ class QuorumProof:
             await self.close()
             self._members = members
             self._members_since_s = time.monotonic()
-        # Votes are missing for a moment at each change of the leader. That is not worth a session.
+        # Reports briefly show no quorum at each leader change. Wait a moment, to avoid a needless
+        # check.
         if time.monotonic() >= self._members_since_s + QUIET_S:
             self._check.start_if_due(request_timeout_ms, activity=None)
         return self._check.result == RequestResult()
@@ -182,12 +198,15 @@ class QuorumProof:
 
 
 def as_proof(result: RequestResult | None) -> RequestResult | None:
-    """Count a success as proof of a quorum. The request must be newer than the observation."""
+    """Mark a successful result as proof of a quorum.
+
+    The caller must have sent the request after observing the members.
+    """
     return RequestResult(proves_quorum=True) if result == RequestResult() else result
 
 
 def _is_about_key(error: Exception) -> bool:
-    """True for the errors of a client whose key is replaced before or during its request."""
+    """True if the error may come from a rotation of the client's signing key."""
     if isinstance(error, errors.Refused):
         return error.code == Code.PERMISSION_DENIED
     return isinstance(error, errors.BadCluster | errors.Indeterminate)

@@ -1,16 +1,21 @@
-"""One site's part in founding and changing a cluster of several sites (docs/design/sites.md).
+"""Lets one site create, join and change a cluster that it shares with other sites.
 
-A *site* has its own operator, its own key and some of the members. Sites sign these things:
+A *site* has its own operator and its own signing key, and runs some of the members. The *policy*
+defines the sites and their rights (docs/design/sites.md). A site signs three kinds of message:
 
-- An *approval* accepts a new *policy*, which names the sites and their rights.
-- A *list* names one site's members and clients.
-- A *notice* shows the site's wanted policy, approval and list to the other sites.
+- An *approval* accepts a new policy.
+- A *list* contains the site's members and clients.
+- A *notice* tells the other sites which policy this site wants. It includes the approval and the
+  list.
 
-An *order* bundles lists and approvals. The members carry it out by writing a new epoch record.
+An *order* is a bundle of lists and approvals that is sent to the members. The members execute it by
+writing a new *record* of the cluster's configuration. The first record is the *genesis*. Before a
+cluster has a policy, a single *admin key* authorizes all changes.
 
-In each round, the reconciler first calls `observe`, which reads the other sites' notices and signs
-what this site wants. Then it calls `act`, which publishes the notice and sends the orders. Every
-round starts from the manifest and the newest record, so the operator may be killed at any time.
+In each round, the reconciler first calls `observe`, which reads the other sites' notices and
+prepares this site's messages. Then it calls `act`, which publishes the notice and sends the orders.
+Every round starts from the manifest and the newest record, so the operator may be killed at any
+time.
 """
 
 from __future__ import annotations
@@ -73,11 +78,11 @@ CHECK_EVERY_S: Final = 3.0
 CHECKS_FAILED_SHOWN: Final = 5
 _UNSIGNED: Final = bytes(SIGNATURE_BYTES)
 STALE_REPORT_S: Final = 20.0
-"""For this long, other sites may still report an obstacle that is gone."""
+"""How long the other sites may keep reporting a problem after it has been fixed."""
 
 
 class SiteAgent:
-    """Acts for one site. It does nothing without spec.site. Call `close` at the end."""
+    """Acts for one site. It does nothing without `spec.site`. Call `close` at the end."""
 
     def __init__(
         self, platform: Platform, genesis: Genesis, observer: Observer, http: aiohttp.ClientSession
@@ -103,7 +108,7 @@ class SiteAgent:
 
     @property
     def was_listed(self) -> bool:
-        """True if any record has named this site."""
+        """True if this site is, or ever was, part of the agreed policy."""
         standing = self._genesis.standing
         chain = self._genesis.chain
         past = (sites_of(record) for record in reversed(chain.records if chain else ()))
@@ -118,11 +123,16 @@ class SiteAgent:
                 self._genesis.chain.extend(heard.records)
 
     async def _check_addresses(self, standing: Standing, observed: Observed) -> None:
-        """Try our members' public addresses. The observer's internal ones bypass the firewall."""
+        """Check that our members answer at their public addresses.
+
+        The regular polls use internal addresses, so they would not notice a closed firewall.
+        """
 
         async def failures(member: Member) -> int:
             try:
-                async with open_session() as http:  # old connections can outlast a closed port
+                # Use a new connection. An old connection may keep working after the firewall has
+                # closed the port.
+                async with open_session() as http:
                     await remote_probe(http, member).notice()
             except MemberError:
                 return self._failed_checks.get(member, 0) + 1
@@ -136,7 +146,7 @@ class SiteAgent:
         self._failed_checks = {member: count for member, (count, _age_s) in answers.items()}
 
     def concerns(self) -> Iterator[Concern]:
-        """This site's members that run, and cannot be reached at their addresses."""
+        """Warn of each of our members that is running but unreachable at its public address."""
         for member, count in self._failed_checks.items():
             if count >= CHECKS_FAILED_SHOWN:
                 advice = "check the site's DNS name, load balancer and firewall"
@@ -146,7 +156,7 @@ class SiteAgent:
     # --- deciding --------------------------------------------------------------------------------
 
     async def observe(self, desired: Desired, observed: Observed) -> tuple[WaitFor, ...]:
-        """Prepare this site's notice and orders. Returns what it waits for. Raises StoreError."""
+        """Prepare this site's notice and orders, and return its waits. Raises StoreError."""
         standing = self._genesis.standing
         self._orders = []
         if standing is None:
@@ -168,7 +178,8 @@ class SiteAgent:
             self._unreported_s = time.monotonic()
         waits: list[WaitFor] = []
         if standing.listed and standing.is_founded:
-            if standing.must_sign or not members:  # its clients can change meanwhile
+            # Keep the members as they are for now. The site's clients can still change.
+            if standing.must_sign or not members:
                 members = standing.listed.members
                 is_learning = False
             wanted = ListContent(members, tuple(self._clients(standing)), is_learning)
@@ -201,7 +212,9 @@ class SiteAgent:
         target = rollout(self._platform.state.cluster, self._platform.state.status)
         if standing.genesis is None:
             up = (m.identity and m.revision == target.template.revision for m in observed.members)
-            if policy.settings.machine and not all(up):  # a typo must not reach the genesis
+            # Wait until our members have started with the user's state machine. Otherwise a
+            # mistyped machine name could end up in the genesis.
+            if policy.settings.machine and not all(up):
                 return replace(notice, obstacle=LACKS_CODE)
             proposal = notices.proposal()
             origin = self._genesis.origin
@@ -233,11 +246,15 @@ class SiteAgent:
         return replace(notice, approval=approval.signed(standing.genesis, key))
 
     async def _members(self, standing: Standing, names: tuple[str, ...]) -> tuple[SiteMember, ...]:
-        """The list entries of these replicas. Empty until each has proven that it has its key."""
+        """Return the entries for these replicas in our list.
+
+        The result is empty until every replica has proven that it holds its private key.
+        """
         listed = standing.listed.members if standing.listed else ()
         known = {entry.member.name: entry for entry in listed}
         if standing.is_admin and standing.pending and standing.record:
-            for member in standing.record.members:  # a record without sites has no proofs
+            # Records from before the first policy contain no proofs, so ask the members.
+            for member in standing.record.members:
                 if member.name in names and (probe := self._observer.probe(member.name)):
                     with suppress(MemberError):
                         shown = await probe.identity(None, member.identity)
@@ -248,7 +265,11 @@ class SiteAgent:
         return tuple(known[name] for name in names) if known.keys() >= {*names} else ()
 
     def _clients(self, standing: Standing) -> Iterator[SiteClient]:
-        """The list entries of the wanted clients. If a key is lost, its old proof is reused."""
+        """Yield the entries for our clients in our list.
+
+        Each entry needs a proof that is signed with the client's key. If we have lost that key, we
+        reuse the proof from the previous list.
+        """
         listed = standing.listed.clients if standing.listed else ()
         proofs = {(client.name, client.key): client.proof for client in listed}
         for name, signer in self._keyring.clients().items():
@@ -262,7 +283,7 @@ class SiteAgent:
         expires_ms = 0
         if standing.record is not None:
             if not standing.is_founded:
-                return standing.listed  # the stored genesis contains it, so it must not change
+                return standing.listed  # this list is part of the genesis, so it must not change
             if notices.clock_ms is None:
                 return None
             last_ms = standing.listed.expires_ms if standing.listed else 0
@@ -299,18 +320,20 @@ class SiteAgent:
             if not approvals_missing(standing.agreed, [approval.site for approval in approvals]):
                 problem = self._prepare(notices, SitesOrder(policy, approvals, lists))
         elif lists is not None and own.approval and standing.record and standing.genesis:
-            # This is the first policy. The admin key hands over to a key that nobody has.
+            # This is the first policy, so the admin key must lose its power. Replace it with
+            # `NO_ADMIN`, for which nobody has the private key.
             change = AdminChange(standing.record.epoch + 1, NO_ADMIN, _UNSIGNED, _UNSIGNED)
             sig = self._genesis.admin_key().sign(change.signing_bytes(standing.genesis))
             order = SitesOrder(policy, (own.approval,), lists, replace(change, sig=sig))
             problem = self._prepare(notices, order)
         text = "; ".join(filter(None, (pending_text(notices), problem)))
-        # Only the others can see that this site's own firewall is closed.
+        # We are also stuck if other sites keep reporting a problem. For example, only they can see
+        # that our firewall blocks them.
         is_stuck = notices.needs_people() or time.monotonic() - self._unreported_s > STALE_REPORT_S
         yield WaitFor(WaitReason.SITES if is_stuck else WaitReason.SETTINGS, (text,))
 
     def _prepare(self, notices: Notices, order: SitesOrder) -> str | None:
-        """Keep an order for `act`, or return why the members would refuse it."""
+        """Queue an order for `act`. If the members would refuse it, return the reason instead."""
         genesis = notices.standing.genesis
         record = notices.standing.record
         if genesis is None or record is None or notices.clock_ms is None:
@@ -333,7 +356,7 @@ class SiteAgent:
         signed = sign_notice(notice, key)
 
         async def leave(name: str) -> None:
-            with suppress(MemberError):  # the status shows a replica that does not answer
+            with suppress(MemberError):  # the status already reports silent replicas
                 if probe := self._observer.probe(name):
                     await probe.leave_notice(signed, key)
 
@@ -353,7 +376,7 @@ class SiteAgent:
                     self._genesis.collect(shown)
 
     async def _begin(self, notices: Notices) -> None:
-        """Join the cluster that enough sites vouch for, or found the one that all are ready for."""
+        """Join an existing cluster if enough sites vouch for it. Otherwise try to create one."""
         if (anchor := notices.anchor()) is not None:
             genesis_hash, configuration, urls = anchor
             signed, chain = await self._others.fetch(genesis_hash, configuration, urls)
@@ -361,7 +384,8 @@ class SiteAgent:
             note = f"the other sites vouch for the genesis {genesis_hash.hex()}"
             await self._platform.report(EventReason.GENESIS_ADOPTED, note)
             return
-        # A member signs only one genesis. Until all sites name the same, a list may still change.
+        # A member signs only one genesis in its life. So wait until all sites propose the same
+        # genesis. Until then, a site may still change its list.
         record = notices.proposal()
         all_notices = map(notices.of, notices.standing.everybody)
         if record is None or not all(
@@ -379,7 +403,7 @@ def _with_own(notices: Notices, own: Notice) -> Notices:
 
 
 async def _send(probe: Probe, orders: list[SitesOrder]) -> None:
-    """Send the orders and ignore the answers. Each round repeats them until they take effect."""
+    """Send the orders, and ignore the answers. Orders are resent until they take effect."""
     with suppress(MemberError):
         for order in orders:
             body = msgspec.msgpack.encode(order)
