@@ -1,8 +1,9 @@
-"""The entry point of the supervisor that `dwcp up --detach` leaves in the background.
+"""The entry point of the supervisor process, which `dwcp up --detach` starts in the background.
 
 The supervisor starts a local cluster's members and keeps them running. The parent process has
-already locked the cluster's directory, and passes the open lock file on. That leaves no moment in
-which a second supervisor could take the directory. Standard output goes to supervisor.log.
+already locked the cluster's directory, and this process inherits the open lock file. The directory
+is never unlocked in between, so a second supervisor cannot take it. Standard output goes to
+supervisor.log.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from pathlib import Path
 from dwcp_runtime.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
-    # This comes before the other imports, or garbage collection takes a tenth of the start-up time.
+    # Do this before the other imports. Otherwise garbage collection would take a tenth of the
+    # start-up time.
     collect_rarely()
 
 from dwcp_operator.cluster.observer import utc_now
@@ -32,7 +34,7 @@ def _log(line: str) -> None:
 
 
 def main() -> int:
-    """Supervise the directory whose lock the parent process took."""
+    """Run the supervisor with the lock that it has inherited, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m dwcp_operator.local")
     parser.add_argument("--data", type=Path, required=True)
     parser.add_argument("--lock-fd", type=int, required=True)

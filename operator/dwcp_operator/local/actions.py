@@ -1,8 +1,9 @@
 """Carries out the actions that an administrator starts in a local cluster's web console.
 
-The console lists the offered actions, shows a preview of the chosen one, and applies it when the
-user confirms. An action edits the stored manifest, as `dwcp up -f` does, and the supervisor process
-then changes the cluster. A backup is the exception: it is taken directly.
+The console lists the available actions, such as scaling. It shows a preview of the chosen action,
+and applies the action when the user confirms. Most actions just edit the stored manifest. The
+supervisor, the process that manages the cluster, then makes the change. Backups are the exception:
+this module takes them itself.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from dwcp_operator.resource.manifest import ManifestError
 
 
 class LocalActions:
-    """Serves one request. The constructor blocks while it searches for the members' processes."""
+    """Handles one console request. The constructor blocks while it finds the members' processes."""
 
     def __init__(self, data_dir: Path) -> None:
         try:
@@ -70,7 +71,7 @@ class LocalActions:
             return await view_of(self._platform, http)
 
     def _back_up(self) -> str:
-        """Take a backup in a child process, because verifying it needs a lot of memory."""
+        """Take a backup in a child process, because verification needs a lot of memory."""
         self._backups.mkdir(exist_ok=True, mode=0o700)
         module = (sys.executable, "-P", "-m", "dwcp_operator.backups")
         command = [*module, str(self._layout.root), str(self._backups)]

@@ -1,12 +1,16 @@
 """Saves a change in the manifest of a running local cluster, and waits for the supervisor.
 
 The supervisor is the process that makes the cluster match its manifest. A change has three methods:
-`check` refuses it if it is not possible now, `patch` returns the edit of the manifest, and
-`is_done` tells whether it has taken effect. A key is "in force" once the cluster's newest signed
-configuration, the epoch record, lists it.
 
-cluster/changes.py has the changes that also work on Kubernetes. The changes of clients and of the
-admin key are here, because they read the directory's key files. Functions raise LocalError.
+- `check` raises an error if the change is not possible now.
+- `patch` returns the edit to the manifest.
+- `is_done` tells whether the change has taken effect.
+
+cluster/changes.py defines the changes that also work on Kubernetes. This module adds the changes to
+clients and to the admin key, which need the key files in the cluster's directory. A signing key is
+"in force" if it is listed in the newest *epoch record*, the cluster's signed configuration.
+
+The functions here raise LocalError.
 """
 
 from __future__ import annotations
@@ -52,8 +56,9 @@ from dwcp_operator.resource.rules import FIRST_CLIENT
 
 def read(layout: Layout) -> Resource:
     """The stored manifest, with the supervisor's last status."""
-    # Read the manifest first, so that the status is at least as new. An older status could still
-    # show a member that has left, and that the manifest no longer lists as leaving.
+    # Read the manifest first, so that the status is at least as new. Otherwise the status could
+    # still show a member that has left, while the manifest no longer asks for its removal. That
+    # would look as if somebody had cancelled the removal.
     manifest = open_layout(layout.root).manifest
     cluster = manifest.model_copy(update={"status": read_status(layout)})
     return Resource(cluster.manifest())
@@ -96,7 +101,10 @@ def make(layout: Layout, change: ClusterChange, timeout_s: float, emit: Emit) ->
 
 
 def follow(layout: Layout, is_done: IsDone, timeout_s: float, emit: Emit) -> Resource:
-    """Wait until the supervisor has read the manifest and `is_done` holds. `emit` gets progress."""
+    """Wait until the supervisor has read the manifest and `is_done` returns true.
+
+    `emit` is called with progress messages.
+    """
     if find_outdated(read_supervisor(layout)) is not None:
         raise StartFailedError(
             "the change is saved, but the cluster runs another version of dwcp: upgrade it with "
@@ -125,7 +133,7 @@ class RotateAdminKey(ClusterChange):
     layout: Layout
 
     def check(self, now: Resource) -> None:
-        """Refuse unless we have the current admin key, which must sign for its successor."""
+        """Check that we have the current admin key, because it must sign the change."""
         super().check(now)
         if control.newest_record(self.layout).has_sites:
             raise ChangeError("this cluster has sites and no admin key: change spec.policy")
@@ -183,7 +191,8 @@ class AddClient(ClusterChange):
         super().check(now)
         if self.name in _client_names(now):
             raise ChangeError(f"{self.name} is a client already: see `dwcp admin client list`")
-        # If the name came back before the revocation took effect, its old key would stay valid.
+        # If a client were added again before its revocation took effect, its old key would stay
+        # valid.
         if self.name in control.own_clients(self.layout):
             raise ChangeError(f"{self.name} is still being revoked: try again in a moment")
 
@@ -214,7 +223,7 @@ class RevokeClient(ClusterChange):
         if self.name == now.spec.get("gateway", {}).get("client"):
             raise ChangeError(
                 f"{self.name} is not revoked, because the gateway uses it: change "
-                "spec.gateway.client first. If its key has leaked, rotate that instead"
+                "spec.gateway.client first. If its key has leaked, rotate the key instead"
             )
 
     def patch(self, now: Resource) -> Tree:
@@ -223,12 +232,12 @@ class RevokeClient(ClusterChange):
         return {"spec": {"clients": others}}
 
     def is_done(self, _before: Resource, _now: Resource) -> bool:
-        """True once the newest epoch record omits the client, even if other changes are pending."""
+        """True when the client is gone from the epoch record, even if other changes are pending."""
         return self.name not in control.own_clients(self.layout)
 
 
 def _lacks_key(layout: Layout, now: Resource, request: str) -> bool:
-    """True until the supervisor has written a key for the newest value of this annotation."""
+    """True if the key that the annotation `request` asks for has not been written yet."""
     return open_layout(layout.root).file.key_requests.get(request) != now.annotations[request]
 
 

@@ -4,8 +4,9 @@ These functions run in the user's command. The cluster itself is run by a superv
 the members and the gateway (the server for etcd's API), and writes status.json. A command finds
 those processes through the cluster's directory, and waits for them by polling.
 
-An epoch record is a signed configuration that lists the members and clients. The first one is the
-genesis. If several organizations share a cluster, each runs one part of it, called a site.
+An *epoch record* is a signed configuration that lists the members and clients. The first record is
+the *genesis*. If several organizations share a cluster, each runs one part of it, called a *site*.
+The `HistoryWentBack` alarm means that the members have lost log entries.
 """
 
 from __future__ import annotations
@@ -70,9 +71,9 @@ DOWN_S_MAX: Final = 10.0
 GATEWAY_S_MAX: Final = 20.0
 POLL_S: Final = 0.05
 STRAGGLERS_S: Final = 10.0
-"""How long a start waits for the last members, once the others serve."""
+"""How long to wait for the remaining members after the cluster has begun to serve requests."""
 DISPROVE_S: Final = 5.0
-"""How long a start waits for an old HistoryWentBack alarm to clear, once most members answer."""
+"""How long to wait for an old `HistoryWentBack` alarm to clear after most members are up."""
 
 
 # --- status ----------------------------------------------------------------------------------
@@ -88,7 +89,10 @@ async def observe(layout: Layout) -> ClusterStatus:
 
 
 def read_only_platform(layout: Layout) -> LocalPlatform:
-    """A platform for observing the processes that run now. Raises LocalError, ManifestError."""
+    """Return a `LocalPlatform` that observes the running processes.
+
+    Raises LocalError, ManifestError.
+    """
     processes = MemberProcesses(layout, lambda _: None)
     processes.adopt(member.name for member in open_layout(layout.root).file.members)
     return LocalPlatform(layout, processes, lambda _: None)
@@ -119,7 +123,7 @@ def printable(layout: Layout, status: ClusterStatus) -> dict[str, Any]:
 
 
 def _without_supervisor(status: ClusterStatus, layout: Layout) -> ClusterStatus:
-    """Report that no supervisor is running, instead of the steps that it would take."""
+    """Change the status to say that no supervisor is running, and hide the planned steps."""
     is_new_site = layout.site_key.exists() and not layout.genesis.exists()
     waiting = no_cluster(layout.root) if is_new_site else None
     idle = {
@@ -214,7 +218,8 @@ def export_client(layout: Layout, name: str, directory: Path) -> None:
     for path in (layout.genesis, layout.epochs):
         if path.exists():
             replace_file(directory / path.name, path.read_bytes(), mode=PUBLIC)
-    # Write the key last. A program that starts now would refuse a key that its records do not list.
+    # Write the key last. Otherwise a client that starts at this moment could read the new key
+    # together with the old records, and would refuse the key.
     replace_file(directory / CLIENT_KEY_FILE, key)
 
 
@@ -247,15 +252,17 @@ def check_machine(path: Path, wanted: DWCPCluster) -> None:
     template = rollout(wanted, status).template
     if template.machine is None:
         return
-    # Try it in a child process: with --help, a replica loads the machine and exits. Members inherit
-    # the PYTHONPATH of a running supervisor, so the trial uses that supervisor's environment.
+    # Try to load the state machine in a child process. With `--help`, a replica loads the machine
+    # and exits. Real members inherit PYTHONPATH from the supervisor, so use the supervisor's
+    # environment if a supervisor is running.
     parent = find_supervisor(read_supervisor(layout)) if status else None
     command = [sys.executable, "-P", "-m", REPLICA_MODULE, *template.arguments(), "--help"]
     # A site does not rely on the versions in the status, because other sites could lie about them.
     if status and status.machine and wanted.spec.site is None:
         for version in filter(None, (status.machine.version, status.oldest_machine_version)):
             command += ["--require", status.machine.name, str(version)]
-    with suppress(psutil.Error, OSError):  # without a trial, the first member reports any problem
+    # If the check cannot run, skip it. The first member to start will report any problem.
+    with suppress(psutil.Error, OSError):
         env = parent.environ() if parent else None
         cwd = parent.cwd() if parent else None
         done = subprocess.run(command, env=env, cwd=cwd, capture_output=True, check=False)  # noqa: S603
@@ -291,7 +298,8 @@ class _Start:
         now = time.monotonic()
         if self._stragglers_until is None:
             self._stragglers_until = min(now + STRAGGLERS_S, self.deadline - 1.0)
-        # The manifest may have changed while the cluster was stopped.
+        # Wait for changes to the clients. The manifest may have been edited while the cluster was
+        # stopped.
         if status.pending_clients and now < self.deadline - 1.0:
             return False
         is_changing = any(
@@ -301,9 +309,10 @@ class _Start:
         return is_settled or now >= self._stragglers_until
 
     def _has_heard_the_members(self, status: ClusterStatus) -> bool:
-        """True once the members have had time to clear a HistoryWentBack alarm.
+        """True if the members have had enough time to clear a `HistoryWentBack` alarm.
 
-        The alarm may be left from the last run. It ends soon if the members have the right data.
+        The alarm may date from the previous run. It clears quickly if the members have the right
+        data.
         """
         now = time.monotonic()
         answering = sum(member.role in ("leader", "follower") for member in status.members)
@@ -313,7 +322,7 @@ class _Start:
         return now >= self._inconsistent_until
 
     def progress(self) -> str:
-        """Describe which members the start is waiting for, and how much time is left."""
+        """Say which members are not ready yet, and how much time remains."""
         status = self._status
         left_s = max(0, self.deadline - time.monotonic())
         line = f"waiting for {'all members' if has_quorum(status) else 'a quorum'}"
@@ -349,10 +358,10 @@ def _not_ready(status: ClusterStatus) -> list[str]:
 
 
 def _is_new(layout: Layout) -> bool:
-    """True for a cluster that has never run. Only such a cluster is stopped after a slow start.
+    """True if the cluster has never run.
 
-    An older cluster may be serving reads or catching up. A site never counts as new, because the
-    other sites may be waiting for it.
+    If a start times out, only a new cluster is stopped. An older cluster may be serving reads or
+    catching up. A site never counts as new, because the other sites may be waiting for it.
     """
     return not layout.genesis.exists() and not layout.site_key.exists()
 
@@ -379,7 +388,8 @@ async def run_here(
         with suppress(OSError):  # nobody reads our output any more
             emit(line)
 
-    # Open the log only once. Opening it for each line would recreate it after the user deleted it.
+    # Open the log only once. If we opened it for each line, we would recreate a file that the user
+    # has deleted.
     log_file = layout.supervisor_log.open("ab", buffering=0)
     supervisor = Supervisor(layout, emit=log, on_status=on_status)
     run = asyncio.create_task(supervisor.run())
@@ -408,10 +418,10 @@ async def run_here(
 
 
 def start_detached(layout: Layout, lock: SupervisorLock) -> subprocess.Popen[bytes]:
-    """Start a supervisor in the background, in a session of its own; it inherits the lock."""
+    """Start a supervisor in its own background session, and let it inherit the lock."""
     forget_health(
         layout, open_layout(layout.root).file
-    )  # an earlier supervisor may have been killed
+    )  # a killed supervisor leaves a status that still looks healthy
     command = [
         *(sys.executable, "-P", "-m", SUPERVISOR_MODULE),
         *("--data", str(layout.root)),
@@ -436,7 +446,7 @@ def wait_available(
     *,
     is_temporary: bool = False,
 ) -> ClusterStatus:
-    """Wait until the cluster serves. Raises StartFailedError.
+    """Wait until the cluster serves requests. Raises StartFailedError.
 
     After a timeout, a new or temporary cluster is stopped. Any other cluster keeps running.
     """
@@ -466,18 +476,19 @@ def wait_available(
 
 
 def wait_gateway(layout: Layout, port: int) -> bool:
-    """Wait until the cluster's gateway answers on this port; False when it doesn't run there."""
+    """Wait until this port answers, and return whether it belongs to the cluster's gateway."""
     deadline = time.monotonic() + GATEWAY_S_MAX
     while time.monotonic() < deadline:
         if answers(port):
-            # Another program may have the port. If it is our gateway, gateway.json names it by now.
+            # Another program may be listening on the port. If the listener is our gateway, its
+            # process id is in gateway.json by now.
             return running_port(layout) == port
         time.sleep(POLL_S)
     return False
 
 
 def wait_stale_gateway_gone(layout: Layout, timeout_s: float) -> None:
-    """Wait until no gateway runs with an older manifest's settings. Raises StartFailedError."""
+    """Wait until any gateway with outdated settings has stopped. Raises StartFailedError."""
     stale = find_stale_gateway(layout)
     if stale is not None and not wait_gone([stale], time.monotonic() + timeout_s):
         raise StartFailedError(
@@ -487,7 +498,7 @@ def wait_stale_gateway_gone(layout: Layout, timeout_s: float) -> None:
 
 
 def wait_next_gateway(layout: Layout, old: psutil.Process, port: int, timeout_s: float) -> None:
-    """Wait until a gateway has ended, and its successor answers. Raises StartFailedError."""
+    """Wait until a new gateway has replaced `old` and answers. Raises StartFailedError."""
     if not (wait_gone([old], time.monotonic() + timeout_s) and wait_gateway(layout, port)):
         raise StartFailedError(f"the gateway did not restart: see {layout.supervisor_log}")
 
@@ -506,11 +517,12 @@ def _with_logs(layout: Layout, what: str, *, supervisor: bool) -> str:
 
 
 def down(layout: Layout) -> list[str]:
-    """Stop the supervisor and the members, by process id; keeps all data.
+    """Stop the supervisor and the members, and keep all data.
 
     Takes at most 10 s. Returns one sentence for each process that was stopped. Raises LocalError.
     """
-    # The format is not checked: the version that started the cluster may no longer be installed.
+    # Don't check the directory's format. Users must be able to stop a cluster even after installing
+    # an incompatible version of DWCP.
     cluster = read_cluster(layout.root)
     deadline = time.monotonic() + DOWN_S_MAX
     names = [member.name for member in cluster.members]
@@ -520,7 +532,8 @@ def down(layout: Layout) -> list[str]:
     supervisor = find_supervisor(read_supervisor(layout))
     if supervisor is not None:
         terminate(supervisor)
-        # The supervisor stops its members in STOP_S_MAX and then kills them, so wait that long.
+        # The supervisor gives its members `STOP_S_MAX` seconds to stop, so wait a little longer
+        # than that.
         ended = wait_gone([supervisor], min(deadline, time.monotonic() + STOP_S_MAX + 1.0))
         if not ended:
             kill(supervisor)
@@ -529,7 +542,8 @@ def down(layout: Layout) -> list[str]:
     if (orphan := find_gateway(layout)) is not None:
         gateway = orphan
         terminate(gateway)
-    # Members still run if they had no supervisor, or if it was just starting them.
+    # Members may still be running if there was no supervisor, or if the supervisor was just
+    # starting them.
     left = find_members(layout, names)
     for process in left.values():
         terminate(process)
@@ -544,7 +558,7 @@ def down(layout: Layout) -> list[str]:
 
 
 def wait_gone(processes: list[psutil.Process], deadline: float) -> bool:
-    """Return whether the processes ended before this time of the monotonic clock."""
+    """Wait for the processes to exit, and return False if the monotonic `deadline` comes first."""
     while any(is_alive(process) for process in processes):
         if time.monotonic() >= deadline:
             return False

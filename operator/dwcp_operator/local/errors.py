@@ -7,7 +7,7 @@ from __future__ import annotations
 
 
 class LocalError(Exception):
-    """The base of errors of local clusters."""
+    """The base class of all errors in this module."""
 
 
 class NotADataDirectoryError(LocalError):
@@ -23,4 +23,4 @@ class RefusedChangeError(LocalError):
 
 
 class StartFailedError(LocalError):
-    """The cluster did not start, or did not finish a change, in time."""
+    """The cluster failed to start or to finish a change within the timeout."""

@@ -1,8 +1,8 @@
 """The process behind the pytest fixture in `dwcp.testing`. It gives each test an empty store.
 
 Creating a cluster for each test would be slow. So this process creates one cluster with a single
-member, and keeps a copy of the member's data directory (its volume). The optional argument is the
-path of a manifest. pytest controls the process through its standard input:
+member, and keeps a copy of the member's data directory (its volume). The process takes one optional
+argument, the path of a manifest. pytest controls the process through standard input:
 
     the line "reset"    restart the member from the copy, and print the cluster's directory
     end of input        stop the member and delete all files; this also happens if pytest is killed
@@ -44,7 +44,7 @@ START_S_MAX: Final = 60.0
 
 
 def _wanted(given: ClusterSpec) -> DWCPCluster:
-    """Reduce the user's spec to a cluster of one member, without the fields that tests ignore."""
+    """Build a one-member cluster from the user's spec. Drop fields that don't apply to tests."""
     used = applicability.without(given, applicability.NOT_IN_TESTS, applicability.KUBERNETES_ONLY)
     spec = used.manifest() | {"trust": "Crash", "replicas": 1}
     resource = {"apiVersion": API_VERSION, "kind": KIND, "metadata": {"name": "test"}, "spec": spec}
@@ -73,7 +73,8 @@ async def _create(layout: Layout) -> None:
 
 def main() -> None:
     """Create the cluster, and reset it whenever pytest asks."""
-    # The user's state machine may print. Send that to stderr, and keep stdout for our own answers.
+    # The user's custom state machine may call `print`. Redirect that output to stderr, and keep the
+    # real stdout for our answers to pytest.
     to_pytest = os.dup(1)
     os.dup2(2, 1)
     logging.disable(logging.INFO)  # the member's log appears in pytest's output

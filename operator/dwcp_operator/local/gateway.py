@@ -1,15 +1,16 @@
 """Keeps a local cluster's gateway running. The gateway serves etcd's API and the web console.
 
 The supervisor, which manages the cluster's processes, calls `LocalGateway.ensure_running` after
-each round of its loop. Each call takes one step:
+each round of its loop. Each call does one thing, depending on the gateway's state:
 
-    no process                     adopt a gateway that still runs, or start one
-    the process has exited         note that; a later call starts it again, after a backoff
+    no process                     take over an earlier supervisor's gateway, or start a new one
+    the process has exited         record the exit; a later call restarts it after a backoff
     its port or settings are old   ask it to stop
     it answers for the first time  print its address
 
-Commands choose the port by writing a file, with `request_port`. The gateway signs requests with the
-key of one of the cluster's clients, so everyone who uses it gets that client's rights.
+Commands set the port by calling `request_port`, which writes the port to a file. The gateway signs
+requests with the key of one of the cluster's clients. Everyone who uses the gateway gets that
+client's rights.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ EXPOSE: Final = "DWCP_GATEWAY_EXPOSE"
 
 @dataclass(frozen=True, slots=True)
 class GatewaySettings:
-    """What the manifest asks of the gateway. `key_file` is relative to the data directory."""
+    """The gateway's settings from the manifest. `key_file` is relative to the data directory."""
 
     key_file: str
     rights: ClientRights
@@ -63,19 +64,19 @@ class GatewaySettings:
 
     @property
     def revision(self) -> str:
-        """A text that changes with the settings."""
+        """A string that identifies these settings, so that changes can be detected."""
         return " ".join([*self.options, *self.variables.values()])
 
 
 def gateway_client(spec: ClusterSpec) -> str:
-    """The name of the client that the gateway acts as."""
+    """Return the name of the client whose key the gateway uses."""
     if spec.gateway is not None and spec.gateway.client is not None:
         return spec.gateway.client
     return spec.client_names[0]
 
 
 def gateway_settings(layout: Layout, cluster: DWCPCluster) -> GatewaySettings:
-    """The settings that follow from a manifest."""
+    """Derive the gateway's settings from a manifest."""
     spec = cluster.spec
     client = gateway_client(spec)
     number = spec.client_names.index(client)
@@ -88,7 +89,10 @@ def gateway_settings(layout: Layout, cluster: DWCPCluster) -> GatewaySettings:
 
 
 def gateway_key_file(directory: Path) -> str:
-    """The key file that a gateway uses in a cluster's or client's directory. Raises LocalError."""
+    """Return the gateway's key file, relative to `directory`.
+
+    The directory holds either a whole cluster or just one client's files. Raises LocalError.
+    """
     if not Layout(directory).cluster_file.exists():
         return CLIENT_KEY_FILE
     layout, _, cluster = open_layout(directory)
@@ -96,7 +100,7 @@ def gateway_key_file(directory: Path) -> str:
 
 
 class LocalGateway:
-    """Keeps a gateway running on the port of `request_port`. `emit` gets a line per event."""
+    """Keeps a gateway running on the requested port. `emit` is called with a line per event."""
 
     def __init__(self, layout: Layout, emit: Callable[[str], None]) -> None:
         self._layout = layout
@@ -109,13 +113,14 @@ class LocalGateway:
         self._is_waiting = False
         self._requested_ns = 0
         self.problem = ""
-        """Why the gateway is down although one is wanted, and what to do."""
+        """If the gateway is down unexpectedly, a message that says why and what to do."""
 
     def ensure_running(self, settings: GatewaySettings | None) -> None:
         """Start the gateway if needed, and report when it answers. Call this repeatedly.
 
-        A gateway that runs with other settings is restarted. It reads a rotated key by itself.
-        `settings` is None until the manifest has been read, and no gateway starts before that.
+        If the settings have changed, the gateway is restarted. A key rotation needs no restart,
+        because the gateway reloads its key. `settings` is None until the manifest has been read,
+        and no gateway starts before then.
         """
         self._follow_request()
         if settings is None or self._port is None or not self._layout.genesis.exists():
@@ -135,7 +140,7 @@ class LocalGateway:
             self._emit(f"Console: http://{ports.LOOPBACK}:{self._port}/console/")
 
     def _may_start(self, settings: GatewaySettings) -> bool:
-        """True if the cluster accepts the gateway's key, with at most the manifest's rights."""
+        """True if the gateway's key is valid and has no more rights than the manifest grants."""
         try:
             files = read_directory(self._layout.root, settings.key_file)
         except BadCluster:  # the status reports missing files
@@ -145,7 +150,7 @@ class LocalGateway:
         return rights is not None and not exceeds(rights, settings.rights)
 
     def _follow_request(self) -> None:
-        """Read the port from `request_port`. Requesting the same port again makes us retry it."""
+        """Read the requested port. A repeated request retries a port that was in use before."""
         try:
             written_ns = self._layout.gateway_port.stat().st_mtime_ns
             if written_ns == self._requested_ns:
@@ -217,12 +222,12 @@ class LocalGateway:
 
 
 def find_gateway(layout: Layout) -> psutil.Process | None:
-    """The gateway of this cluster, whoever started it."""
+    """Find this cluster's gateway process, even if another supervisor started it."""
     return find_supervisor(read_process(layout.gateway_file))
 
 
 def find_stale_gateway(layout: Layout) -> psutil.Process | None:
-    """The gateway, if it runs with other settings than those of the stored manifest."""
+    """Return the gateway's process if its settings differ from the stored manifest."""
     gateway = find_gateway(layout)
     if gateway is None:
         return None
@@ -232,14 +237,14 @@ def find_stale_gateway(layout: Layout) -> psutil.Process | None:
 
 
 def port_of(gateway: psutil.Process) -> int:
-    """The port that a gateway was started with. Raises psutil.Error, KeyError once it has ended."""
+    """Return a gateway's port. Raises psutil.Error or KeyError if the process has exited."""
     options = dict(pairwise(gateway.cmdline()))
     _, _, port = options["--listen"].rpartition(":")
     return int(port)
 
 
 def running_port(layout: Layout) -> int | None:
-    """The port of this cluster's gateway, or None if it has none."""
+    """Return the port of this cluster's gateway, or None if no gateway is running."""
     gateway = find_gateway(layout)
     with suppress(psutil.Error, KeyError):
         return None if gateway is None else port_of(gateway)
@@ -247,12 +252,12 @@ def running_port(layout: Layout) -> int | None:
 
 
 def request_port(layout: Layout, port: int | None) -> None:
-    """Set the gateway's port, also for a supervisor that is running. None stops the gateway."""
+    """Tell the current or next supervisor which port to use. None turns the gateway off."""
     replace_file(layout.gateway_port, str(port or "off").encode())
 
 
 def requested_port(layout: Layout) -> int | None:
-    """The port of the last `request_port`. Raises OSError or ValueError if there was none."""
+    """Return the port last set by `request_port`. Raises OSError or ValueError if none was set."""
     text = layout.gateway_port.read_text()
     return None if text == "off" else int(text)
 

@@ -1,10 +1,11 @@
 """Runs a gateway, which serves etcd's API, together with the web console on the same port.
 
-`dwcp gateway` calls `run`. The supervisor, which manages a local cluster's processes, starts this
-module as a program.
+There are two entry points. The command `dwcp gateway` calls `run`. The supervisor, which manages a
+local cluster's processes, starts this module as a program.
 
-The console shows the status that the supervisor writes, and its actions change the manifest. The
-gateway's own package knows neither file, so the two servers are put together here.
+The console reads the cluster's status.json and edits its manifest.yaml. The gateway package knows
+nothing about these files, so the gateway and the console are combined here, in the operator
+package.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
     from dwcp_operator.local.actions import LocalActions
 
 STATUS_AGE_S_MAX: Final = 30
-"""A supervisor touches status.json after every round. An older file means that it has stopped."""
+"""If status.json is older than this, the supervisor has stopped. It touches the file regularly."""
 UNSUPERVISED: Final = {
     "type": "Ready",
     "status": "False",
@@ -51,7 +52,7 @@ UNSUPERVISED: Final = {
 def run(options: process.Options, *, actions: bool) -> int:
     """Serve until SIGTERM or SIGINT, and return the exit code.
 
-    With `actions`, administrators can change and back up the local cluster in the console.
+    If `actions` is true, administrators can use the console to change and back up the cluster.
     """
     data_dir = options.source
     assert isinstance(data_dir, Path), "the console reads the status from the directory"
@@ -105,7 +106,7 @@ async def _read_status(data_dir: Path) -> Mapping[str, Any]:
 
 
 def _expiry(name: str, path: Path, *, is_authority: bool) -> Iterator[CertificateExpiry]:
-    """Yield when a certificate expires, unless its file cannot be read."""
+    """Yield a certificate's expiry date. Yield nothing if the file cannot be read."""
     with suppress(OSError):
         validity = validity_of(path.read_bytes(), time.time(), is_authority=is_authority)
         if validity:
@@ -113,14 +114,14 @@ def _expiry(name: str, path: Path, *, is_authority: bool) -> Iterator[Certificat
 
 
 def _read_maintenance(data_dir: Path, tls: TlsFiles | None) -> Maintenance:
-    """The certificates that this gateway uses and, for a local cluster, the last backup."""
+    """Collect the certificates' expiry dates, and the last backup if the cluster is local."""
     certificates = list(_expiry("The members' authority", data_dir / "ca.crt", is_authority=True))
     if tls is not None:
         certificates += _expiry("This gateway", tls.certificate, is_authority=False)
     if tls is not None and tls.authority is not None:
         name = "The authority of this gateway's users"
         certificates += _expiry(name, tls.authority, is_authority=True)
-    if not (data_dir / "status.json").exists():  # a client's directory
+    if not (data_dir / "status.json").exists():  # the directory has only a client's files
         return Maintenance(certificates=tuple(certificates))
     backup = None
     with suppress(OSError, msgspec.DecodeError):

@@ -4,11 +4,12 @@ The directory takes the place of the Kubernetes API. Commands store the wanted s
 manifest.yaml. A process called the supervisor reads that file, and runs the members accordingly.
 `Layout` names every file, `prepare` creates the directory, and `apply` stores an edited manifest.
 
-An epoch record is a signed configuration that lists the members and clients. The first one is the
-genesis. A cluster is "founded" once it has a genesis, and some fields are fixed from then on.
+An *epoch record* is a signed configuration that lists the members and clients. The first record is
+the *genesis*. A cluster that has a genesis is *founded*. From then on, some fields of the manifest
+are *fixed*: they can no longer be changed.
 
-If several organizations share a cluster, each runs one part, called a site, in its own directory.
-All of them sign a policy that lists the sites.
+If several organizations share a cluster, each runs one part, called a *site*, in its own directory.
+All sites sign a *policy*, which has one line for each site.
 """
 
 from __future__ import annotations
@@ -78,12 +79,12 @@ class MemberPorts(Struct, frozen=True, rename="camel"):
 
     @property
     def peer_address(self) -> str:
-        """host:port where peers reach it."""
+        """host:port for connections from other members."""
         return join_address(self.host, self.peer_port)
 
     @property
     def own_ports(self) -> tuple[int, int]:
-        """The ports on which its process listens, for clients and for peers."""
+        """The member's client port and peer port."""
         return self.client_port, self.peer_port
 
 
@@ -97,9 +98,9 @@ class ClusterFile(Struct, frozen=True, rename="camel"):
     members: tuple[MemberPorts, ...]
     """All replicas that should run. The epoch record says which of them vote."""
     key_requests: dict[str, str] = msgspec.field(default_factory=dict)
-    """For each annotation that requests a key rotation, the last value that was carried out."""
+    """The key rotations that are done: the last handled value of each rotation annotation."""
     stopped: tuple[MemberPorts, ...] = ()
-    """Replicas that are no longer wanted, but still have their key."""
+    """Replicas that are no longer wanted, but whose signing key has not been erased yet."""
 
     @property
     def taken_ports(self) -> set[int]:
@@ -118,7 +119,7 @@ class Layout:
     def __init__(self, root: Path) -> None:
         self.root = root
         self.flag = data_flag(root)
-        """The option that names this directory in a suggested command."""
+        """The command-line option that selects this directory, for use in messages."""
         self.cluster_file = root / "cluster.json"
         """Name, cluster id and ports."""
         self.manifest = root / "manifest.yaml"
@@ -128,19 +129,19 @@ class Layout:
         self.next_admin_key = root / "admin.next.key"
         """The next admin key, during a rotation."""
         self.site_key = root / "site.key"
-        """The private key of spec.site."""
+        """The site's private key."""
         self.record = root / "genesis-record.msgpack"
         """The genesis record with the admin's signature, before members have signed."""
         self.origin = root / "origin.msgpack"
         """Where the cluster's first state came from, if it was restored from a backup."""
         self.used_origin = root / "origin.used"
-        """The new name of `origin` once every member has restored the backup."""
+        """The `origin` file is renamed to this path after all members have loaded the backup."""
         self.backup = root / "restored.dwcpbackup"
-        """The verified backup that members take their first state from."""
+        """The verified backup from which the members load their initial data."""
         self.genesis = root / "genesis.msgpack"
         """The genesis that every member has signed."""
         self.epochs = root / "epochs.msgpack"
-        """The epoch records after genesis, as far as they were seen and verified."""
+        """The verified epoch records after the genesis."""
         self.supervisor_log = root / "supervisor.log"
         """The supervisor's events."""
         self.supervisor_file = root / "supervisor.json"
@@ -150,7 +151,7 @@ class Layout:
         self.gateway_port = root / "gateway-port"
         """The port that the user wants for the gateway (the server for etcd's API), or `off`."""
         self.lock = root / "supervisor.lock"
-        """Held by the supervisor while it runs."""
+        """The file that the supervisor keeps locked while it runs."""
         self.status = root / "status.json"
         """The status that the supervisor wrote last."""
 
@@ -194,7 +195,7 @@ def check_format(path: Path) -> None:
 
 
 def read_cluster(path: Path) -> ClusterFile:
-    """Read cluster.json, whatever format it names. Raises NotADataDirectoryError."""
+    """Read cluster.json without checking its format version. Raises NotADataDirectoryError."""
     layout = Layout(path.absolute())
     try:
         data = layout.cluster_file.read_bytes()
@@ -211,7 +212,7 @@ def read_cluster(path: Path) -> ClusterFile:
 
 
 class SupervisorLock:
-    """The supervisor's lock on a data directory, held until it is closed or the process ends."""
+    """The supervisor's lock on a data directory. It lasts until `release` or the process exits."""
 
     def __init__(self, file: IO[bytes]) -> None:
         self._file = file
@@ -247,17 +248,19 @@ class SupervisorLock:
 
 @dataclass(frozen=True, slots=True)
 class Update:
-    """What applying a manifest does.
+    """The effect of applying the user's manifest file.
 
-    `cluster` is the manifest to store, and `changes` says what changes, one line each. `kept` are
-    the fields that differ from the file because a command has changed them.
+    - `cluster`: the merged manifest that will be stored.
+    - `changes`: one line of text for each change.
+    - `kept`: the fields that will differ from the user's file, because a command such as `dwcp
+      scale` has changed them.
     """
 
     cluster: DWCPCluster
     changes: list[str]
     kept: list[str]
     kept_clients: list[str]
-    """A sentence for each client that differs from the file."""
+    """One sentence for each client that will differ from the user's file."""
 
 
 Announce = Callable[[Update], None]
@@ -289,14 +292,14 @@ def prepare(
 
 
 def _is_founded(layout: Layout) -> bool:
-    """True once there is a genesis, even if only a member still has it."""
+    """True if a genesis exists, even if the only copy is in a member's directory."""
     return layout.record.exists() or any(layout.root.rglob(layout.genesis.name))
 
 
 def _starts_over(layout: Layout, wanted: DWCPCluster) -> bool:
-    """True if the cluster must be created again, to correct a fixed field.
+    """True if the cluster must be created again because the user has changed a fixed field.
 
-    That is possible only before it is founded. Raises RefusedChangeError.
+    Only a cluster that is not founded yet can be created again. Raises RefusedChangeError.
     """
     before = open_layout(layout.root).manifest
     return not _is_founded(layout) and bool(_fixed_changes(layout, before, wanted))
@@ -312,7 +315,7 @@ def check_new(path: Path, wanted: DWCPCluster) -> None:
 
 
 def _check_prepared_restore(layout: Layout, spec: ClusterSpec) -> None:
-    """Refuse a manifest that would ignore the data that a restore or recovery has prepared."""
+    """If the directory holds restored data, refuse a manifest that would ignore that data."""
 
     def starts_from_it(candidate: ClusterSpec) -> bool:
         file = candidate.restore.file if candidate.restore else None
@@ -330,7 +333,7 @@ def _check_prepared_restore(layout: Layout, spec: ClusterSpec) -> None:
 
 def _take_backup(layout: Layout, spec: ClusterSpec) -> None:
     """Verify the backup to restore, copy it into the directory, and record where it came from."""
-    from dwcp_operator.local.restore import check_backup  # loads half of the replica
+    from dwcp_operator.local.restore import check_backup  # slow to import
 
     origin = check_backup(spec, layout.backup)
     replace_file(layout.origin, msgspec.msgpack.encode(origin))
@@ -342,7 +345,10 @@ def _check_fields(wanted: DWCPCluster) -> None:
 
 
 def _check_unused(path: Path) -> None:
-    """Refuse a directory with other files than a restore or an interrupted start leaves."""
+    """Refuse a directory that contains unrelated files.
+
+    Files from a restore or from an interrupted start are allowed.
+    """
     known = {
         GITIGNORE,
         "gateway-port",
@@ -395,7 +401,7 @@ def changing(layout: Layout) -> Iterator[None]:
 
 
 def apply(layout: Layout, wanted: DWCPCluster, announce: Announce = lambda _: None) -> int:
-    """Merge the user's manifest into the stored one, and return its generation.
+    """Merge the user's manifest into the stored manifest, and return the new generation.
 
     `announce` is called before anything changes. Raises RefusedChangeError.
     """
@@ -415,7 +421,8 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     asked = wanted.spec.manifest()
     old = before.metadata.annotations
     if "bootstrap" in current and _is_founded(layout):
-        # A restore has added this field to the user's manifest, and it has no effect any more.
+        # The `bootstrap` field came from a restore, so the user's file may lack it. The field no
+        # longer has any effect. Keep it, so that its absence doesn't count as a change.
         asked.setdefault("bootstrap", current["bootstrap"])
     applied: merge.Tree = json.loads(old.get(APPLIED_ANNOTATION, "null")) or current
     try:
@@ -429,8 +436,8 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
     new = _merged_annotations(applied.get("annotations", {}), old, named)
     cluster = _with(wanted, spec, {**new, APPLIED_ANNOTATION: _as_applied(wanted)})
     _check_change(layout, before, cluster)
-    # A local cluster has a gateway even without spec.gateway. So do not report it as a change if
-    # that field appears with its default values.
+    # A local cluster has a gateway even without `spec.gateway`. So adding that field with its
+    # default values is not a change.
     gateway = {"gateway": ClusterSpec.model_validate({"gateway": {}}).manifest()["gateway"]}
     changes = merge.describe_changes(gateway | current, gateway | spec.manifest())
     changes += [
@@ -444,17 +451,18 @@ def preview(layout: Layout, wanted: DWCPCluster) -> Update:
 
 
 def _as_applied(wanted: DWCPCluster) -> str:
-    """Encode the user's manifest for an annotation. It is the base of the next merge."""
+    """Encode the user's manifest as JSON. It is stored as the base for the next three-way merge."""
     return json.dumps({**wanted.spec.manifest(), "annotations": _without_applied(wanted)})
 
 
 def _merged_annotations(
     applied: dict[str, str], current: dict[str, str], named: dict[str, str]
 ) -> dict[str, str]:
-    """Apply the user's edits of annotations. `named` are the annotations in the user's file.
+    """Apply the user's edits to the annotations. `named` holds those in the user's file.
 
-    Only the annotation that pauses the cluster is ever removed. Any change of another annotation,
-    even its removal, would request an action such as a restart.
+    If the user deletes an annotation from the file, we keep it. Removing it would count as a
+    change, and could trigger an action such as a restart. The exception is the annotation that
+    pauses the cluster.
     """
     merged = current | {key: value for key, value in named.items() if applied.get(key) != value}
     if PAUSED_ANNOTATION in applied and PAUSED_ANNOTATION not in named:
@@ -481,7 +489,7 @@ def _check_change(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> N
 
 
 def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> tuple[str, ...]:
-    """The changes that a founded cluster refuses. Raises RefusedChangeError for other mistakes."""
+    """Describe each change to a fixed field. Raises RefusedChangeError for other mistakes."""
     cluster = open_layout(layout.root).file
     _check_fields(wanted)
     for field, held, asked in (
@@ -494,7 +502,8 @@ def _fixed_changes(layout: Layout, before: DWCPCluster, wanted: DWCPCluster) -> 
                 f"{asked}: name another directory with --data"
             )
     _check_site(layout, before.spec, wanted.spec)
-    # A directory has no size. Here, storage.size only sets the quota, which may be lowered.
+    # Unlike a Kubernetes volume, local storage may shrink, because `storage.size` only sets the
+    # quota. So leave `storage` out of the comparison.
     new = wanted.spec.manifest()
     return rules.forbidden_changes(before.spec.manifest() | {"storage": new["storage"]}, new)
 
@@ -536,8 +545,9 @@ def _store_manifest(layout: Layout, wanted: DWCPCluster, generation: int) -> Non
 class SupervisorFile(Struct, frozen=True):
     """supervisor.json or gateway.json: a process id, its Unix start time, and its DWCP version.
 
-    Process ids are reused, so the start time is needed to recognize a process. `started` changes
-    when somebody sets the wall clock. `boot_start` does not, so it is preferred unless it is empty.
+    Process ids are reused, so the start time is needed to recognize a process. `started` is
+    wall-clock time, and becomes wrong when somebody sets the clock. `boot_start` is not affected by
+    the clock, so it is used whenever it is available.
     """
 
     pid: int
@@ -547,7 +557,7 @@ class SupervisorFile(Struct, frozen=True):
     directory: str = ""
     """The `directory_id` of the process's cluster. Empty if version 0.1.0 wrote the file."""
     problem: str = ""
-    """Why the supervisor's last round failed. Such a round may not get to write a status."""
+    """Why the supervisor's last reconcile failed. After a failure, status.json may be outdated."""
 
 
 def read_supervisor(layout: Layout) -> SupervisorFile | None:
@@ -556,7 +566,10 @@ def read_supervisor(layout: Layout) -> SupervisorFile | None:
 
 
 def read_process(file: Path) -> SupervisorFile | None:
-    """Read supervisor.json or gateway.json. Returns None if it is missing, damaged or copied."""
+    """Read supervisor.json or gateway.json.
+
+    Return None if the file is missing or damaged, or if it was copied from another directory.
+    """
     try:
         named = msgspec.json.decode(file.read_bytes(), type=SupervisorFile)
         # If the directory was copied, the file names a process of the original cluster.
@@ -573,7 +586,8 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
     site = spec.site
     has_begun = layout.record.exists() or layout.genesis.exists()
     old = before.site if before else None
-    # The user may correct the name or the address. If both differ, this is another site's manifest.
+    # The user may correct either the site's name or its address. If both have changed, the manifest
+    # probably belongs to another site.
     if old and (site is None or (site.name != old.name and site.address != old.address)):
         raise RefusedChangeError(
             f"{layout.root} belongs to the site {old.name}: keep spec.site.name, or name "
@@ -588,7 +602,9 @@ def _check_site(layout: Layout, before: ClusterSpec | None, spec: ClusterSpec) -
         )
     newest = _newest_record(layout) if has_begun else None
     if newest and newest.has_sites:
-        return  # a later policy may omit our key: a site can approve its own eviction or a new key
+        # Check only the first policy. A later policy may lack our key, because a site can agree to
+        # leave or to change its key.
+        return
     key = _public_key(layout.site_key)
     is_creator = has_begun and layout.admin_key.exists()
     if problem := first_policy_problem(spec, key, newest, is_creator=is_creator):
@@ -605,7 +621,7 @@ def _newest_record(layout: Layout) -> EpochRecord:
 
 
 def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
-    """Create the site's key, and compute the policy's origin. Raises RefusedChangeError."""
+    """Create the site's key, and verify any backup in the policy. Raises RefusedChangeError."""
     if spec.site is None:
         return
     write_once(layout.site_key, new_key())
@@ -614,7 +630,10 @@ def _prepare_site(layout: Layout, spec: ClusterSpec) -> None:
 
 
 def policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """The lines that this site adds to the first policy. After a recovery, one names the backup."""
+    """Return the lines that the user must add to the first policy for this site.
+
+    If the cluster starts from a backup, an extra line identifies that backup.
+    """
     assert spec.site is not None, "asked for a site"
     lines = {"line": policy_line(spec.site, _public_key(layout.site_key))}
     if spec.restore is not None and not layout.genesis.exists():

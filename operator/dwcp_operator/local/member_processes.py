@@ -1,8 +1,8 @@
 """Tracks the processes of a local cluster's members, as a kubelet tracks containers.
 
-The reconcile loop decides when a member starts or stops. This module carries that out, and records
-the facts that the loop needs: whether the process runs, why it exited, and how often it has failed
-in a row. plan/backoff.py computes the delay before the next start from that count.
+The reconcile loop decides when a member starts or stops. This module starts and stops the process.
+It also tells the loop whether the process is running, why it exited, and how often it has failed in
+a row. plan/backoff.py uses the number of failures to compute the delay before the next start.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from dwcp_operator.plan.observation import Cause
 STEADY_S: Final = 30.0
 """A member's restart backoff is reset after it has been ready for this long."""
 STOP_S_MAX: Final = 7.0
-"""A member that was asked to stop and still runs after this long is killed."""
+"""How long a member may take to stop before it is killed."""
 
 
 @dataclass(slots=True)
@@ -40,7 +40,7 @@ class Run:
 
 
 class MemberProcesses:
-    """Starts, watches and stops members; `emit` gets a line for each event."""
+    """Starts, watches and stops members. `emit` is called with a line of text for each event."""
 
     def __init__(self, layout: Layout, emit: Callable[[str], None]) -> None:
         self._layout = layout
@@ -48,7 +48,7 @@ class MemberProcesses:
         self._runs: dict[str, Run] = {}
 
     def adopt(self, names: Iterable[str]) -> None:
-        """Take over members that run already, such as those of an earlier supervisor."""
+        """Take over members that are still running from an earlier `dwcp up`."""
         for name, process in find_members(self._layout, names).items():
             self._runs[name] = Run(MemberProcess(process, None))
             self._emit(f"{name} runs already (pid {process.pid})")
@@ -58,7 +58,7 @@ class MemberProcesses:
         return {name: run.process.pid for name, run in self._runs.items() if run.process}
 
     def has_stopped(self) -> bool:
-        """True if any member's process does not run."""
+        """True if at least one member is not running."""
         return not all(run.process and run.process.running() for run in self._runs.values())
 
     def poll(self, name: str) -> Run:
@@ -86,7 +86,7 @@ class MemberProcesses:
         return run
 
     def note_ready(self, name: str, *, ready: bool) -> None:
-        """Remember since when a member is ready."""
+        """Record whether a member is ready, and reset its backoff after `STEADY_S`."""
         run = self.poll(name)
         now = time.monotonic()
         if not ready:
@@ -105,7 +105,7 @@ class MemberProcesses:
         revision: str,
         variables: Mapping[str, str] | None = None,
     ) -> None:
-        """Start a member, unless its ports are taken, which counts as a failed attempt."""
+        """Start a member. If one of its ports is in use, record a failed attempt instead."""
         run = self.poll(member.name)
         if run.process is not None:
             return
@@ -120,7 +120,10 @@ class MemberProcesses:
         self._emit(f"{member.name} started (pid {run.process.pid})")
 
     def stop(self, name: str) -> bool:
-        """Ask a member to stop, or kill it if it takes too long. True for the first request."""
+        """Ask a member to stop, and return True if this is the first such request.
+
+        A later call kills the member if it has not stopped within `STOP_S_MAX`.
+        """
         run = self.poll(name)
         now = time.monotonic()
         if run.process is None:
@@ -138,7 +141,7 @@ class MemberProcesses:
         self._runs.pop(name, None)
 
     def stop_all(self) -> list[str]:
-        """Ask all members to stop, and kill slow ones. Returns those that still run."""
+        """Call `stop` for all members, and return the names of those that are still running."""
         for name in list(self._runs):
             self.stop(name)
         return sorted(self.pids())

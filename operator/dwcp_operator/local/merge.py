@@ -1,7 +1,7 @@
 """Merges a manifest into a cluster's spec, and describes what that changes.
 
 Commands such as `dwcp scale` and `dwcp admin client add` change the spec, but not the user's file.
-Applying that file again must not undo their changes. So this is a three-way merge, as in Git:
+Applying that file again must not undo the commands. So this is a three-way merge, as in Git:
 
     applied    the user's file when it was last applied    replicas: 4    mode: Auto
     current    the cluster's spec now                      replicas: 7    mode: Auto
@@ -27,11 +27,12 @@ def merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
     """Return `current` with the edits that the user has made between `applied` and `wanted`."""
     spec = _merged(_keyed(applied), _keyed(current), _keyed(wanted))
     clients = spec["clients"]
-    # A client that a command has revoked stays revoked, even if the user has edited its rights.
+    # If a command has revoked a client, don't bring the client back, even if the user has edited
+    # its rights in the file.
     revoked = _keyed(applied)["clients"].keys() - _keyed(current)["clients"].keys()
     for name in revoked:
         clients.pop(name, None)
-    # Keep the file's order, because the first client is the default one.
+    # Keep the file's order, because the first client is the default client.
     names = dict.fromkeys([*_keyed(wanted)["clients"], *clients])
     spec["clients"] = [clients[name].manifest() for name in names if name in clients]
     return spec
@@ -53,9 +54,10 @@ def _merged(applied: Tree, current: Tree, wanted: Tree) -> Tree:
 
 
 def _keyed(spec: Tree) -> Tree:
-    """Turn the spec's list of clients into a dict by name, so that each is merged separately.
+    """Index the spec's clients by name, so that each client is merged separately.
 
-    Each client becomes an object and not a dict, so that a merge never mixes two sets of rights.
+    Each client becomes a `ClientSpec` object. `_merged` descends only into dicts, so it takes a
+    client as a whole, and never mixes two sets of rights.
     """
     clients = {entry["name"]: ClientSpec.model_validate(entry) for entry in spec["clients"]}
     return spec | {"clients": clients}
@@ -86,7 +88,7 @@ def _changed_clients(before: dict[str, ClientSpec], after: dict[str, ClientSpec]
 
 
 def kept_clients(asked: Tree, spec: Tree) -> list[str]:
-    """How the clients differ from those in the user's file, one line each."""
+    """Return one line for each client that differs between `spec` and the user's file `asked`."""
     in_file = _keyed(asked)["clients"]
     in_spec = _keyed(spec)["clients"]
     lines = []

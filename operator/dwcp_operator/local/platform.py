@@ -1,15 +1,15 @@
 """Lets the operator's reconcile loop manage a cluster on this machine.
 
-The loop knows only the interface in dwcp_operator/platform.py, which Kubernetes implements too.
-Here, members are processes, volumes are directories, secrets are files, and the resource is
-manifest.yaml. Commands change that manifest. Only the supervisor, the process that runs the loop,
-updates cluster.json and status.json.
+The loop uses only the interface in dwcp_operator/platform.py, which also has an implementation for
+Kubernetes. Here, members are processes, volumes are directories, secrets are files, and the
+resource is manifest.yaml. Commands change that manifest. The process that runs the loop is called
+the supervisor. Only the supervisor updates cluster.json and status.json.
 
-The cluster's signed configuration is the epoch record, and the first record is the genesis. An
-order is a signed request for a new record. A replica that is no longer wanted leaves in steps:
+An *epoch record* is the cluster's signed configuration, and the first record is the *genesis*. An
+*order* is a signed request for a new record. An unwanted replica goes through three stages:
 
     orphan     it is neither a member nor joining, but its process may still run
-    stopped    it keeps its key and ports, because a pending order could still make it a member
+    stopped    it keeps its signing key and ports, because a pending order could make it a member
     former     its key is erased, and its directory stays for a while, for debugging
 
 If several organizations share a cluster, each runs one part, called a site. A site has a fixed
@@ -73,16 +73,16 @@ from dwcp_runtime.files import PUBLIC, make_directory, replace_file, sync_direct
 
 IDENTITY_FILE: Final = "identity.key"
 WRITTEN_LAST: Final = "member.json"
-"""A volume with this file holds a member's identity."""
+"""The last file that a member writes when it sets up its volume."""
 FORMER_FILE: Final = "former"
 FORMER_KEPT: Final = 4
-"""The directories of this many former members are kept, to find out why they failed."""
+"""How many former members' directories are kept for debugging."""
 
 _decode_origin: Callable[[bytes], Origin] = canonical_decoder_of(Origin)
 
 
 class LocalPlatform:
-    """One data directory and its processes; `emit` gets a line for each event."""
+    """Manages one data directory and its processes. `emit` is called with a line per event."""
 
     def __init__(
         self, layout: Layout, processes: MemberProcesses, emit: Callable[[str], None]
@@ -100,7 +100,7 @@ class LocalPlatform:
         self.status = read_status(layout)
         self._is_file_current = False
         self.problem = ""
-        """Why the cluster is unusable, until a round gets as far as writing a status."""
+        """Why the cluster is unusable. This is cleared when the next status is written."""
         self.gateway_settings: GatewaySettings | None = None
         self.gateway_problem = ""
 
@@ -140,10 +140,11 @@ class LocalPlatform:
             _, self._file, manifest = open_layout(self._layout.root)
         except (LocalError, ManifestError, OSError) as error:
             raise UnreadableError(str(error)) from None
-        # Commands store no refused field, but somebody may have edited the file.
+        # Commands reject unsupported fields, but somebody may have edited the file by hand.
         self._refusals = tuple(applicability.refusals(manifest.spec, Environment.LOCAL))
         spec = applicability.without(manifest.spec, applicability.KUBERNETES_ONLY)
-        # Without DNS, restarts need no settle time.
+        # The pause between restarts lets DNS caches expire. Local members keep their addresses, so
+        # they need no pause.
         spec = spec.model_copy(update={"upgrade": Upgrade(settle_time="0s")})
         self._cluster = manifest.model_copy(update={"spec": spec})
         self.gateway_settings = gateway_settings(self._layout, manifest)
@@ -155,7 +156,7 @@ class LocalPlatform:
         return False
 
     def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
-        """Return the status as it would be stored. A file keeps all of its fields."""
+        """Return the status as it would be stored. Unlike Kubernetes, a file drops no fields."""
         return status.manifest()
 
     async def write_status(self, status: ClusterStatus) -> bool:
@@ -169,7 +170,7 @@ class LocalPlatform:
         return True
 
     def confirm_status(self) -> None:
-        """Touch status.json if it is up to date, because `dwcp status` ignores an old file."""
+        """Touch status.json if its content is still valid. `dwcp status` ignores an old file."""
         if self._is_file_current:
             with suppress(OSError):
                 os.utime(self._layout.status)
@@ -191,7 +192,7 @@ class LocalPlatform:
         self._emit(note)
 
     async def report_unusable(self, reason: EventReason, problem: str) -> None:
-        """Log the problem once."""
+        """Log the problem if it is new."""
         del reason
         self._is_file_current = False  # the members are not observed meanwhile
         if problem != self.problem:
@@ -208,13 +209,13 @@ class LocalPlatform:
                     yield f"key of {name}", self._retire(name)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """Report the gateway, the server for etcd's API, if it is down."""
+        """Yield a warning if the gateway (the server for etcd's API) is down."""
         del seen
         if self.gateway_problem:
             yield Concern(EventReason.GATEWAYS_NOT_READY, "Gateway down", self.gateway_problem)
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
-        """Yield nothing. Only on Kubernetes does a cluster wait for other objects."""
+        """Yield nothing, because a local cluster has no Kubernetes objects to wait for."""
         del seen
         return iter(())
 
@@ -227,7 +228,7 @@ class LocalPlatform:
         urls: Mapping[str, str] | None = None,
         used: frozenset[str] | None = None,
     ) -> None:
-        """Set the members from the newest epoch record; None before there is one."""
+        """Set the current members. `members` is None if there is no epoch record yet."""
         del urls, used  # cluster.json has the addresses
         self._members = members
         self._joining = joining
@@ -267,9 +268,10 @@ class LocalPlatform:
         return place.client_url not in slot_urls(site.address)
 
     def _take_slot(self, name: str, address: str) -> None:
-        """Give a member the first slot that no other member has. Raises ActionError.
+        """Give a member the first free slot. Raises ActionError.
 
-        If another program uses one of its ports, that is reported when the member starts.
+        Only our own members are considered. If another program uses the slot's ports, the conflict
+        is reported when the member starts.
         """
         others = _without(self._file.members, name)
         taken = {port for member in others for port in member.own_ports}
@@ -292,7 +294,7 @@ class LocalPlatform:
         return required.exists() and self._ports(name) is not None
 
     def contact(self, name: str) -> MemberContact:
-        """The member's ports on localhost. It has none until its volume is created."""
+        """Return the member's addresses. They are empty until its volume is created."""
         if (place := self._ports(name)) is None:
             return MemberContact("", "", None)
         url = place.client_url
@@ -304,8 +306,9 @@ class LocalPlatform:
 
     async def ensure_volume(self, name: str) -> None:
         """Choose ports, and create the directory. Local volumes have no size."""
-        # A replica that never joined may have left a directory with this name. Delete it only for
-        # a joining replica: if the genesis is lost, we may be asked for a former member's name.
+        # An earlier replica that never joined may have had the same name. Delete its old directory,
+        # but only if the new replica is joining. If the genesis is lost, the planner may ask for
+        # the original members again, and their old directories must be kept.
         if name in self._joining and (self._layout.volume(name) / FORMER_FILE).exists():
             shutil.rmtree(self._layout.volume(name))
         if (site := self._cluster.spec.site) and self._ports(name) is None:
@@ -318,7 +321,7 @@ class LocalPlatform:
         make_directory(self._layout.volume(name), 0o700)
 
     async def keep_volume(self, name: str) -> None:
-        """Do nothing. No edit of the manifest deletes a directory, so it needs no protection."""
+        """Do nothing. Local volumes need no protection, because no manifest edit deletes them."""
 
     def _store(self, **changes: object) -> None:
         self._file = msgspec.structs.replace(self._file, **changes)
@@ -332,12 +335,12 @@ class LocalPlatform:
         published: bool,
         **_placement: object,
     ) -> None:
-        """Start the member's process. There is only one machine to place it on."""
+        """Start the member's process. Placement is ignored, because there is only one machine."""
         if (site := self._cluster.spec.site) and self._must_move(name):
             self._take_slot(name, site.address)
         place = self._ports(name)
         if place is None:
-            raise ActionError(f"{name} has no ports: its volume comes first")
+            raise ActionError(f"{name} has no ports: its volume must be created first")
         if place in self._file.stopped:  # a pending order has made it a member after all
             stopped = _without(self._file.stopped, name)
             self._store(members=(*self._file.members, place), stopped=stopped)
@@ -355,7 +358,10 @@ class LocalPlatform:
         self._processes.start(place, command, revision=template.revision, variables=tracing)
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
-        """Ask the member to stop. A leader hands over first. A later round starts it again."""
+        """Ask the member to stop. The reconcile loop will start it again.
+
+        A leader hands over to another member before it exits.
+        """
         del template
         return self._processes.stop(name)
 
@@ -363,11 +369,11 @@ class LocalPlatform:
         """Do nothing, because there is no other machine to move a member to."""
 
     def resting_zones(self) -> frozenset[str | None]:
-        """One machine has no zones."""
+        """Return an empty set, because a single machine has no zones."""
         return frozenset()
 
     async def stop_member(self, name: str) -> bool:
-        """Stop a process. An unwanted replica keeps its key and ports until `upkeep`."""
+        """Stop a process. An unwanted replica keeps its key and ports until `upkeep` retires it."""
         if self._processes.poll(name).process is not None:
             return self._processes.stop(name)
         if name in self.state.orphans:
@@ -383,7 +389,10 @@ class LocalPlatform:
         return False
 
     async def _retire(self, name: str) -> None:
-        """Erase a replica's key and mark it as former. Delete the oldest former directories."""
+        """Erase a replica's key, and mark the replica as former.
+
+        Also delete the directories of the oldest former replicas.
+        """
         volume = self._layout.volume(name)
         # A thief with the keys of enough former members could sign a false epoch record.
         (volume / IDENTITY_FILE).unlink(missing_ok=True)
@@ -407,8 +416,9 @@ class LocalPlatform:
         is_first = name.owner == self._cluster.spec.client_names[0]
         match name.kind:
             case "admin":
-                # A rotation moves the next key into admin.key. A reader that looks at the next key
-                # first cannot miss it during that move.
+                # The order matters. A rotation moves the next key into admin.key. If we read
+                # admin.key first, the move could happen between the two reads, and we would miss
+                # the new key.
                 return {NEXT_ADMIN_FILE: layout.next_admin_key, name.file: layout.admin_key}
             case "site":
                 return {name.file: layout.site_key}
@@ -419,7 +429,7 @@ class LocalPlatform:
         return {}  # clients read the data directory itself, so nothing is published
 
     def secret(self, name: SecretId) -> Secret:
-        """Read the secret's files, and the last rotation request that was carried out for it."""
+        """Read the secret's files, together with its last completed rotation request."""
         paths = self._paths(name)
         request = self._file.key_requests.get(name.annotation)
         files = {file: data for file, path in paths.items() if (data := _read(path)) is not None}
@@ -428,7 +438,7 @@ class LocalPlatform:
     async def put_secret(
         self, name: SecretId, files: Mapping[str, bytes], request: str | None = None
     ) -> None:
-        """Write the files that differ, then remove the others, then store the request."""
+        """Write the changed files, delete any not in `files`, and then record `request` as done."""
         paths = self._paths(name)
         before = self.secret(name)
         for file, data in files.items() - before.files.items():
@@ -446,12 +456,12 @@ class LocalPlatform:
         await self.put_secret(name, {})
 
     def authority(self) -> bytes | None:
-        """Return None. No certificate authority is needed: the epoch records pin certificates."""
+        """Return None. No CA is needed, because the epoch record pins each certificate."""
 
     # --- genesis ---------------------------------------------------------------------------------
 
     def _genesis(self) -> StoredGenesis | None:
-        """Read the genesis. Until all members have signed it, read its draft instead."""
+        """Read the fully signed genesis. If it does not exist yet, read the draft."""
         for path in (self._layout.genesis, self._layout.record):
             if (content := _read(path)) is not None:
                 published = content if path == self._layout.genesis else None
@@ -461,7 +471,7 @@ class LocalPlatform:
         return None
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
-        """Store the record. Raises ActionError if there already is one."""
+        """Store the genesis. Raises ActionError if a genesis is already stored."""
         if not write_once(self._layout.record, record):
             raise ActionError(f"{self._layout.record} exists: a genesis is created only once")
         if epochs is not None:
@@ -472,7 +482,7 @@ class LocalPlatform:
         replace_file(self._layout.root / HISTORY_FILE, history, mode=PUBLIC)
 
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
-        """Write what clients read into the data directory; their keys are there already."""
+        """Write the genesis and the epoch records for clients. Their keys are already on disk."""
         del clients
         write_once(self._layout.genesis, files[GENESIS_FILE], mode=PUBLIC)
         epochs = files.get(EPOCHS_FILE)
@@ -491,7 +501,7 @@ class LocalPlatform:
         return ServedBackup(Source.SERVING, _decode_origin(origin))
 
     async def serve_backup(self) -> None:
-        """Let members that start from now on read the backup."""
+        """Make the backup available to members that start after this call."""
         self._layout.used_origin.replace(self._layout.origin)
 
     async def drop_backup(self) -> None:

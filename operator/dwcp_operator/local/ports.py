@@ -1,7 +1,8 @@
 """Finds free ports for the members of a local cluster.
 
-A member keeps its ports across restarts. So they are chosen below the ephemeral range, where the
-system could give them to an outgoing connection while the member is down.
+A member keeps its ports across restarts, so they must stay free while the member is down. The
+system can give any port in the ephemeral range to an outgoing connection. This module therefore
+chooses ports below that range.
 """
 
 from __future__ import annotations
@@ -35,16 +36,17 @@ def is_free(port: int) -> bool:
 
 
 def _reserve(port: int) -> bool:
-    """Keep other clusters from choosing a free port for about a minute. False if it is not free.
+    """Reserve a port for about a minute. Return False if the port is not free.
 
-    A member starts to listen a few seconds after its ports were chosen. To bridge that gap, this
-    leaves a closed connection in TIME_WAIT on the port. Another call of this function then fails
-    to bind the port. The member succeeds, because it sets SO_REUSEADDR before it binds.
+    A member starts to listen a few seconds after its ports were chosen. Another cluster must not
+    choose the same ports in the meantime. So this function leaves a closed connection in TIME_WAIT
+    on the port. A second call then fails to bind the port. The member can still bind it, because
+    the member sets SO_REUSEADDR first.
     """
     try:
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as listener:
             listener.bind((LOOPBACK, port))
-            # Linux lets the server bind only if the closed connection had this option too.
+            # Linux lets the member bind only if the closed connection had this option too.
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.settimeout(_CONNECT_TIMEOUT_S)
             listener.listen()
@@ -61,7 +63,7 @@ def choose(
 ) -> tuple[int, ...]:
     """Reserve `count` free ports, starting at a random one. Raises NoFreePortsError.
 
-    `taken` are ports that are assigned, although nobody may be listening on them yet.
+    The ports in `taken` are skipped. They are already assigned, even if nothing listens on them.
     """
     draw = draw or random.SystemRandom()
     low = PORT_MIN

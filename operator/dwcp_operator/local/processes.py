@@ -1,11 +1,12 @@
 """Finds, starts and stops the processes of a local cluster, and reads and rotates their logs.
 
-Members can outlive the supervisor process that started them, so commands and later supervisors must
-find them again. A stored process id is not enough for that, because the system reuses ids.
+A process called the supervisor starts the members and the gateway (the server for etcd's API).
+These processes can outlive the supervisor, so commands and later supervisors must be able to find
+them. A stored process id is not enough, because the system reuses ids.
 
-A process is a member if its command line runs the replica on that member's directory (its volume).
-The supervisor and the gateway are recognized by their id together with their start time. psutil
-also checks the start time before it sends a signal.
+A member is recognized by its command line, which contains the member's data directory (its volume).
+The supervisor and the gateway are recognized by their process id and start time. psutil also checks
+the start time before it sends a signal.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from dwcp_runtime.files import PUBLIC, replace_file
 
 VERSION: Final = version("dwcp")
 REVISION: Final = "DWCP_REVISION"
-"""An environment variable that tells a later supervisor which settings a process started with."""
+"""The environment variable that identifies a process's settings. Later supervisors read it."""
 REPLICA_MODULE: Final = "dwcp_replica"
 SUPERVISOR_MODULE: Final = "dwcp_operator.local"
 
@@ -60,7 +61,7 @@ def runs_on(command_line: list[str], volume: Path) -> bool:
 
 
 def _is_same(named: Path, volume: Path) -> bool:
-    """True if both paths name one directory. They can differ in links or, on macOS, in case."""
+    """True if both paths lead to the same directory, even via symlinks or different letter case."""
     try:
         return named == volume or (named.is_absolute() and named.samefile(volume))
     except OSError:
@@ -68,7 +69,7 @@ def _is_same(named: Path, volume: Path) -> bool:
 
 
 def find_members(layout: Layout, names: Iterable[str]) -> dict[str, psutil.Process]:
-    """Running processes of these members, whoever started them."""
+    """Find the running processes of these members, even if another supervisor started them."""
     volumes = {name: layout.volume(name) for name in names}
     processes: dict[str, psutil.Process] = {}
     for process in psutil.process_iter():
@@ -94,7 +95,7 @@ def file_of(process: psutil.Process, layout: Layout) -> SupervisorFile:
 
 
 def find_supervisor(file: SupervisorFile | None) -> psutil.Process | None:
-    """The process that the file names, if it still runs and has the same start time."""
+    """Return the process described in `file`, or None if it is no longer running."""
     if file is None:
         return None
     try:
@@ -111,7 +112,7 @@ def find_supervisor(file: SupervisorFile | None) -> psutil.Process | None:
 
 
 def find_outdated(file: SupervisorFile | None) -> psutil.Process | None:
-    """The process that the file names, if another version of DWCP started it."""
+    """Return the process described in `file` if it runs a different version of DWCP."""
     return None if file is None or file.version == VERSION else find_supervisor(file)
 
 
@@ -136,7 +137,7 @@ def kill(process: psutil.Process) -> None:
 
 
 class MemberProcess:
-    """A member's process: our own child, or one that an earlier supervisor left running."""
+    """A member's process. It is either our own child or was started by an earlier supervisor."""
 
     def __init__(
         self,
@@ -162,7 +163,7 @@ class MemberProcess:
         """Start a member in a session of its own, so that Ctrl-C reaches the supervisor only."""
         log.parent.mkdir(exist_ok=True)
         environment = dict(os.environ)
-        environment.pop("DWCP_TRACING", None)  # the manifest decides
+        environment.pop("DWCP_TRACING", None)  # only the manifest may enable tracing
         environment.update(variables or {})
         environment[REVISION] = revision
         with log.open("ab") as out:
@@ -199,7 +200,8 @@ class MemberProcess:
 
 def _age_s(process: psutil.Process) -> float:
     try:
-        # Use a new object. psutil caches the start time, which changes when the wall clock is set.
+        # Create a new `psutil.Process`. The existing object has cached its start time, which is
+        # wrong if the wall clock has been set since then.
         return max(0.0, time.time() - float(psutil.Process(process.pid).create_time()))
     except psutil.Error:
         return 0.0
@@ -214,10 +216,10 @@ def _revision(process: psutil.Process) -> str:
 
 
 def rotate(path: Path, *, size_max: int) -> None:
-    """Move the content of a log that exceeds `size_max` bytes to NAME.1, replacing that file.
+    """If a log exceeds `size_max` bytes, move its content to the file with the suffix `.1`.
 
-    The log is emptied and not renamed, because its process keeps it open. On a full disk, the
-    content is dropped.
+    The log is truncated instead of renamed, because the writing process keeps it open. If the disk
+    is full, the content is dropped.
     """
     with suppress(OSError):
         if path.stat().st_size <= size_max:
@@ -231,7 +233,7 @@ def rotate(path: Path, *, size_max: int) -> None:
 
 
 def last_lines(path: Path, count: int) -> list[str]:
-    """The last lines of a text file; none when it does not exist. Reads at most 64 KiB."""
+    """Return a file's last lines, or an empty list if the file is missing. Reads at most 64 KiB."""
     try:
         with path.open("rb") as file:
             size = file.seek(0, os.SEEK_END)

@@ -1,8 +1,10 @@
 """Verifies the backup from which a local cluster is restored, before the cluster is created.
 
-A manifest names the backup in spec.bootstrap, together with the genesis hash, which identifies the
-old cluster. The result is an `Origin`: a description of the restored data, which becomes part of
-the new cluster's first configuration. This module is slow to load, so it is imported on demand.
+The manifest's `spec.bootstrap` gives the path of the backup and a *genesis hash*. That hash
+identifies the old cluster, and the backup is verified against it. The result is an `Origin`, which
+describes the restored data and becomes part of the new cluster's first configuration.
+
+This module is slow to load, so it is imported on demand.
 """
 
 from __future__ import annotations
@@ -28,14 +30,15 @@ _log = logging.getLogger(__name__)
 def check_backup(spec: ClusterSpec, copy: Path) -> Origin:
     """Verify the spec's backup, and write it to `copy`. Raises RefusedChangeError."""
     source = spec.restore
-    # If several sites share the cluster, their policy says at which revision all of them start.
+    # If several organizations share the cluster, all must start from the same revision of the data.
+    # Their agreement, `spec.policy`, gives that revision.
     agreed = spec.policy.origin if spec.policy else None
     assert source is not None, "the cluster starts from a backup"
     assert source.file is not None, "a local cluster refuses all other sources"
     trusted = TrustedHistory(bytes.fromhex(source.genesis_hash), machines=spec.machine_names)
-    # If the file is already in place, `dwcp backup restore` or `dwcp recover` has verified it with
-    # all of the old cluster's records. We know only the genesis hash, so our warnings could
-    # contradict what that command has told the user.
+    # If the backup is already at `copy`, then `dwcp backup restore` or `dwcp recover` has put it
+    # there. That command knew the old cluster's full configuration history, while we know only the
+    # genesis hash. Our warnings could contradict its more precise result, so hide them.
     is_judged = Path(source.file).resolve() == copy.resolve()
     warn = _log.debug if is_judged else _log.warning
     sources = Sources(trusted, warn, revision=agreed.revision if agreed else None)

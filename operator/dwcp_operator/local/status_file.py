@@ -1,8 +1,8 @@
 """Reads and writes a local cluster's status.json, which has the format of `dwcp status -o json`.
 
-The supervisor, the process that manages the members, writes the file. Commands and the web console
-read it. The next supervisor reads it too, as a Kubernetes operator reads a resource's status.
-Losing the file in a power failure costs little, so it is written without fsync.
+The file is written by the supervisor, which is the process that manages the members. Commands and
+the web console read the file. A restarted supervisor reads it too, to continue where it left off.
+Losing the file in a power failure does little harm, so it is written without fsync.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ _FIELDS = frozenset(field.alias or name for name, field in ClusterStatus.model_f
 def status_tree(
     file: ClusterFile, status: ClusterStatus, pids: Mapping[str, int], *, supervised: bool = True
 ) -> dict[str, Any]:
-    """Add the cluster's name, the process ids, and any replicas that are joining or leaving."""
+    """Build the content of status.json.
+
+    It consists of `status`, the cluster's name, the process ids, and the names of any replicas that
+    are joining or leaving.
+    """
     tree = status.manifest()
     names = {member.name for member in status.members}
     return {
@@ -64,7 +68,10 @@ def read_status(layout: Layout) -> ClusterStatus | None:
 
 
 def forget_health(layout: Layout, file: ClusterFile) -> None:
-    """Clear the health from the status, so that a new start does not seem to be complete."""
+    """Mark all members as not ready in the stored status, and remove its conditions.
+
+    Otherwise the status from the previous run would make a starting cluster look healthy.
+    """
     status = read_status(layout)
     if status is not None:
         members = tuple(member.model_copy(update={"ready": False}) for member in status.members)

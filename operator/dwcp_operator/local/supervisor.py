@@ -1,4 +1,4 @@
-"""The supervisor: the process that keeps a cluster on this machine running.
+"""The supervisor: the process that keeps a local cluster running, without Kubernetes.
 
 It runs the same reconcile loop as the Kubernetes operator. Each round compares the members with the
 manifest, acts on the differences, and writes the status. Between rounds, the supervisor rotates the
@@ -40,7 +40,7 @@ BUSY_POLL_S: Final = 0.1
 IDLE_POLL_S: Final = 0.5
 CHECK_S: Final = 10.0
 WRITE_S: Final = 1.0
-"""The status is written this often if only the members' progress has changed."""
+"""How often the status is written if only the members' log positions have changed."""
 
 
 class Supervisor:
@@ -48,8 +48,9 @@ class Supervisor:
 
     `emit` is called with a line for each event. `on_status` is called after each round.
 
-    Only `stop` stops the members. If the supervisor ends in any other way, they keep running, and
-    the next one takes them over. If the directory disappears, each process exits by itself.
+    The members are shut down only by a call to `stop`. If the supervisor crashes or is killed, the
+    members keep running, and the next supervisor takes them over. If the cluster's directory is
+    deleted, each process exits by itself.
     """
 
     def __init__(
@@ -93,14 +94,15 @@ class Supervisor:
                     async with open_session() as http:
                         await self._reconcile(http)
                 except Exception as error:  # noqa: BLE001
-                    # Do not crash: in a container, the members would end together with us.
+                    # Do not crash. In a container, the supervisor's exit would also kill the
+                    # members.
                     await self._after_failure(error)
             await self._stop_members()
         finally:
             self._layout.supervisor_file.unlink(missing_ok=True)
 
     async def _after_failure(self, error: Exception) -> None:
-        """Report and wait. The next round gets a new reconciler, as on Kubernetes."""
+        """Report a failed round, and back off. The next round starts with a new reconciler."""
         if self._failed_rounds == 0:  # one traceback is enough for a series of failures
             for line in traceback.format_exc().splitlines():
                 self._emit(line)
@@ -110,7 +112,7 @@ class Supervisor:
         self._failed_rounds += 1
 
     def _show_problem(self, problem: str) -> None:
-        """Store the problem in supervisor.json for commands to show. An empty text clears it."""
+        """Store the problem in supervisor.json, where commands can read it. "" means no problem."""
         ours = msgspec.structs.replace(self._ours, problem=problem)
         if ours != self._ours:
             with suppress(OSError):  # the next round tries again
@@ -139,8 +141,8 @@ class Supervisor:
                 self._show_problem(self._platform.problem)
                 busy = delay_s is not None and delay_s < IDLE_S
                 await self._pause(BUSY_POLL_S if busy else IDLE_POLL_S)
-                # In each round, every member must sign a status. So wait longer, unless these
-                # cheap local checks show that there is work to do.
+                # A round is costly, because every member must sign a status report. So wait longer
+                # if these cheap local checks find nothing to do.
                 if not (busy or self._platform.has_changed() or self._processes.has_stopped()):
                     await self._pause(IDLE_S - IDLE_POLL_S)
             await reconciler.store_last_position()
@@ -155,7 +157,8 @@ class Supervisor:
         """Ask all members to stop; those that take too long are killed."""
         self._gateway.stop()
         until = time.monotonic() + STOP_S_MAX + 1.0
-        # Poll, because we cannot wait for members that an earlier supervisor has started.
+        # We have to poll. Members from an earlier supervisor are not our child processes, so `wait`
+        # does not work for them.
         left = self._processes.stop_all()
         while left and time.monotonic() < until:
             await asyncio.sleep(0.05)

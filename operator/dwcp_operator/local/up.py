@@ -1,8 +1,8 @@
-"""The decisions and steps of `dwcp up`. The command itself only calls them and prints the results.
+"""The logic of `dwcp up`. The command itself only calls these functions and prints the results.
 
-A local cluster lives in a data directory. A process called the supervisor reads the manifest that
-is stored there, and runs the members and a gateway, which serves etcd's API. `dwcp up` does one of
-three things:
+A local cluster lives in a data directory, which contains its manifest. A process called the
+supervisor reads that manifest, and runs the members and the gateway (the server for etcd's API).
+`dwcp up` does one of three things:
 
     with --dry-run        `dry_run` says what would change
     no supervisor runs    layout.prepare stores the manifest, and a new supervisor starts
@@ -43,11 +43,12 @@ _PROBLEMS: Final = (("Available", "False"), ("Degraded", "True"))
 
 
 def implied_manifest(data_dir: Path, default: Path, *, create: bool) -> Path | None:
-    """Choose the manifest of a new cluster if the user named none. None means: create nothing."""
+    """Choose a manifest if the user gave none. Return None if no cluster should be created."""
     layout = Layout(data_dir)
     if layout.cluster_file.exists():
         return None
-    # A restore that was interrupted must not end as an empty cluster.
+    # A restore was interrupted. Use its manifest, because the default would create an empty
+    # cluster.
     if layout.backup.exists():
         return layout.manifest
     if create or data_dir == _DEFAULT_DIRECTORY:
@@ -64,7 +65,7 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
         return preview(layout, wanted)
     check_new(data_dir, wanted)
     if wanted.spec.restore is not None:
-        from dwcp_operator.local.restore import check_backup  # loads half of the replica
+        from dwcp_operator.local.restore import check_backup  # slow to import
 
         with TemporaryDirectory() as scratch:
             check_backup(wanted.spec, Path(scratch, "backup"))
@@ -76,7 +77,10 @@ def dry_run(data_dir: Path, wanted: DWCPCluster) -> Update:
 
 
 def missing_policy_lines(layout: Layout, spec: ClusterSpec) -> dict[str, str]:
-    """For a site without a policy, return the lines that the policy needs. Raises LocalError."""
+    """If there is no policy yet, return the YAML lines that describe this site in a policy.
+
+    Raises LocalError.
+    """
     if spec.site is None or spec.policy is not None:
         return {}
     return policy_lines(layout, spec)
@@ -93,7 +97,7 @@ def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:
             quota_mib = spec.quota_bytes / 1024**2
             yield (
                 f"{data_mib:.1f} MiB of data are too much for a quota of {quota_mib:.0f} MiB. "
-                "Puts fail until you delete keys or raise it."
+                "Puts fail until you delete keys or raise the quota."
             )
         elif status.store.overflows(spec.quota_bytes, with_history=spec.settings.has_retention):
             yield (
@@ -107,11 +111,13 @@ def update_warnings(data_dir: Path, update: Update) -> Iterator[str]:
 
 
 async def _read_only_warning(data_dir: Path, policy: Policy) -> str | None:
-    """If this is the cluster's first policy, name the data that no site could write any more."""
+    """If this is the cluster's first policy, warn of data that would become read-only."""
     from dwcp.client import Client
     from dwcp_operator.cluster.prefixes import read_only_warning
 
-    with suppress(BadCluster):  # the cluster has never run, or its status reports the missing files
+    # The cluster's files may be missing. Either the cluster has never run, or its status already
+    # reports the problem.
+    with suppress(BadCluster):
         client = Client.from_directory(data_dir, short_lived=True)
         if not client.record.has_sites:
             return await read_only_warning(client, policy)
@@ -159,12 +165,13 @@ def status_warnings(status: ClusterStatus) -> Iterator[str]:
             yield condition.message
 
 
-# --- the gateway. The port None means that it is off. --------------------------------------------
+# --- the gateway (a port of None turns it off) ---------------------------------------------------
 
 
 def choose_gateway_port(layout: Layout, port: int | None, *, is_default: bool) -> int | None:
-    """Store and return the gateway's port. The port of the last start wins over a default."""
-    # Otherwise a restored copy could take the original's port, and with it the original's clients.
+    """Store and return the gateway's port. If the user gave no port, reuse the previous port."""
+    # Don't fall back to the default port. A restored copy of a cluster could take that port from
+    # the original, and the original's clients would then talk to the copy.
     if is_default:
         with suppress(OSError, ValueError):  # no port was stored yet
             return gateway.requested_port(layout)
@@ -195,7 +202,7 @@ def check_gateway_port(layout: Layout, port: int | None) -> None:
 
 
 def move_gateway(layout: Layout, port: int) -> None:
-    """Ask the running supervisor to use another port. Raises RefusedChangeError."""
+    """Ask the running supervisor to change the gateway's port. Raises RefusedChangeError."""
     check_gateway_port(layout, port)
     gateway.request_port(layout, port)
 
@@ -217,7 +224,7 @@ def why_no_gateway(layout: Layout, port: int) -> str:
 
 
 def describe_gateway_client(layout: Layout, spec: ClusterSpec) -> str | None:
-    """If the cluster has several clients, say whose rights the gateway's callers get."""
+    """If the cluster has several clients, say which client's rights the gateway uses."""
     status = read_status(layout)
     if status is None:
         return None

@@ -42,11 +42,11 @@ from dwcp_replica.durable.datadir import check_version
 from dwcp_replica.durable.faults import ForeignDirectory
 
 SERVICE: Final = "DWCP_SERVICE"
-"""This variable is 1 if a service manager, such as systemd, restarts a killed supervisor."""
+"""This environment variable is 1 if the supervisor runs under a service manager like systemd."""
 
 
 def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
-    """Move all processes of a running cluster to this version. Raises LocalError."""
+    """Restart a running cluster with the installed version of DWCP. Raises LocalError."""
     try:
         for member in open_layout(layout.root).file.members:
             check_version(layout.volume(member.name))
@@ -58,8 +58,8 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
         raise RefusedChangeError(
             "another version of `dwcp up` runs in the foreground: stop it, and start it again"
         )
-    # Save the request first. Otherwise the new supervisor could restart each member twice: once
-    # for the new version, and once for the request.
+    # Save the restart request before replacing the supervisor. Otherwise the new supervisor could
+    # restart each member twice: once for the new version, and once for the request.
     before = changes.save(layout, Restart())
     is_done = partial(Restart().is_done, before)
     if supervisor is not None:
@@ -67,7 +67,7 @@ def restart(layout: Layout, timeout_s: float, emit: Emit) -> Resource:
         replace = _replace_service if is_foreground else _replace_supervisor
         replace(layout, supervisor, time.monotonic() + timeout_s)
     now = changes.follow(layout, is_done, timeout_s, emit)
-    # The gateway comes last: a new one may send requests that old members don't know.
+    # Upgrade the gateway last, because old members may not understand a new gateway's requests.
     gateway = find_outdated(read_process(layout.gateway_file))
     if gateway is not None:
         emit("upgrading the gateway")
@@ -84,7 +84,8 @@ def _is_service(supervisor: psutil.Process) -> bool:
 
 
 def _replace_service(layout: Layout, old: psutil.Process, deadline: float) -> None:
-    # Let the service manager start the new supervisor. If we did, it would run outside the service.
+    # Let the service manager start the new supervisor. A supervisor that we started ourselves would
+    # run outside the service.
     kill(old)
     while find_supervisor(read_supervisor(layout)) in (None, old):
         if time.monotonic() > deadline:
@@ -106,7 +107,8 @@ def _take_lock(layout: Layout, deadline: float) -> SupervisorLock:
 def _replace_supervisor(layout: Layout, old: psutil.Process, deadline: float) -> None:
     kill(old)  # on SIGTERM, it would stop all members
     control.wait_gone([old], deadline)
-    lock = _take_lock(layout, deadline)  # the old process holds it until its last thread has ended
+    # The old process holds the lock until its last thread has ended, so we may have to wait.
+    lock = _take_lock(layout, deadline)
     new = control.start_detached(layout, lock)
     lock.release()
     while find_supervisor(read_supervisor(layout)) is None:
