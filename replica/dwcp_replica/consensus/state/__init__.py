@@ -1,5 +1,8 @@
-"""The parts of the engine's state that both protocols share. `Core` (core.py) holds one of each.
+"""The parts of a replica's consensus state that PBFT and Raft share, such as timers and votes.
 
-Anybody may read a part's public fields. Only the part's own methods change them, and its docstring
-says what they keep true. A part knows no other part: `Core` makes the changes that span several.
+Any code may read a part's public fields, but only the part's own methods change them. Each part can
+therefore guarantee the invariants that its docstring lists.
+
+`Core` (core.py) holds the parts together. If a change involves several parts, it is a method of
+`Core`.
 """

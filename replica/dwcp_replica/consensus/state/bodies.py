@@ -1,4 +1,13 @@
-"""Bodies of entries that are not in the log, but that the next view or epoch may start with."""
+"""A cache for the bodies of entries that are not in this replica's log, but may be needed soon.
+
+A log entry has a signed *header* and a *body*. The body contains the requests, and the header
+contains the body's digest.
+
+When the leader or the protocol changes, members describe their logs by headers only. One of those
+logs is chosen as the new starting point, and each replica must then get the bodies that it lacks.
+This cache holds the fetched bodies. It also holds the bodies of entries that were removed from the
+local log, because a later leader may bring those entries back.
+"""
 
 from __future__ import annotations
 
@@ -12,19 +21,19 @@ WANTED_MAX: Final = 1024
 
 
 class BodyCache:
-    """Fetched bodies, and those of entries that were replaced in the log, by digest.
+    """Entry bodies by digest. In the methods, `batch` is the digest of a body.
 
     Invariants:
 
     - A body matches the digest under which it is kept.
-    - A body counts towards the share of its sender, so a liar can only push out its own.
+    - Each sender has its own memory limit, so a liar can evict only the bodies that it has sent.
     """
 
     def __init__(self, budget: Budget) -> None:
         self._bodies: BudgetedDict[bytes, bytes] = BudgetedDict(budget)
         self._wanted: set[bytes] = set()
         self.since_ms = 0
-        """Since when bodies have been missing."""
+        """The time at which this replica began to wait for missing bodies."""
 
     def __len__(self) -> int:
         return len(self._bodies)
@@ -34,14 +43,15 @@ class BodyCache:
         return self._bodies.get(batch)
 
     def keep(self, sender: int, batch: bytes, body: bytes) -> None:
-        """Keep a body. If necessary, it replaces older ones from the same sender."""
+        """Keep a body. If the sender has reached its memory limit, evict its oldest bodies."""
         self._bodies.replace_oldest(batch, body, sender, len(body) + OBJECT_BYTES)
 
     def want(self, batches: tuple[bytes, ...], now_ms: int) -> None:
         """Note that these bodies are being fetched.
 
-        Answers to earlier requests still count. Several possible starts may wait for bodies, and
-        those of a lying member's start may never come.
+        Bodies that were requested earlier are still accepted. This replica may be fetching bodies
+        for several candidate logs at once. One of those logs may come from a liar that never sends
+        its bodies, and that must not block the other logs.
         """
         if not self._wanted:
             self.since_ms = now_ms

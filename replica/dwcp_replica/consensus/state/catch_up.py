@@ -1,27 +1,33 @@
-"""Whom this replica has asked for the entries that it lacks. transfer/catchup.py asks them."""
+"""Tracks which members this replica has asked for the log entries that it has missed.
+
+A replica that is behind asks the other members in turn, because any of them may be down or may lie.
+Each attempt is called a *round*, and ends with an answer or a timeout. This module holds only the
+bookkeeping. transfer/catchup.py sends the requests.
+"""
 
 from __future__ import annotations
 
 
 class CatchUp:
-    """The open requests for final entries or a checkpoint.
+    """The unanswered requests for entries or for a checkpoint.
 
     Invariants:
 
-    - A member stays in `asked` until a valid answer has arrived from somebody. Otherwise a liar's
-      quick, invalid answer would make this replica refuse the honest one.
-    - `source` is the member that was asked last. The next turn goes to the one after it, so a liar
-      that claims to be ahead cannot keep the turn.
+    - A member stays in `asked` until a valid answer has arrived from any member. If an invalid
+      answer cleared `asked`, a quick liar could make this replica refuse the honest answer that
+      comes later.
+    - `source` is the member that was asked last. The next round asks the member after `source`. A
+      liar therefore cannot attract all requests by claiming to have the longest log.
     """
 
     def __init__(self, me: int) -> None:
         self.source = me
         self.since_ms: int | None = None
-        """When the current round of requests began, or None."""
+        """The time at which the current round began, or None between rounds."""
         self.asked: set[int] = set()
         """The members whose answers are accepted."""
         self.failed: set[int] = set()
-        """The members that have not answered since a request to them timed out."""
+        """The members that let a request time out, and have not answered since."""
         self.proposed = 0
         """The index of the last proposal that arrived. If the log is shorter, there is a gap."""
         self.checkpoint_request: tuple[int, int] | None = None
@@ -32,31 +38,35 @@ class CatchUp:
         self.proposed = index
 
     def ask_checkpoint(self, member: int, now_ms: int) -> None:
-        """Give the turn to a member that is asked for its checkpoint."""
+        """Note that `member` is being asked for its checkpoint."""
         self.checkpoint_request = member, now_ms
         self.ask(member)
 
     def begin_round(self, now_ms: int) -> None:
-        """Begin a round of requests. If the last one is still open, its source has failed."""
+        """Begin a round. If the previous round is still open, mark its `source` as failed."""
         if self.since_ms is not None:
             self.failed.add(self.source)
         self.since_ms = now_ms
 
     def ask(self, member: int) -> None:
-        """Give the turn to a member."""
+        """Note that `member` is being asked, and make it the `source`."""
         self.source = member
         self.asked.add(member)
 
     def expect(self, member: int) -> None:
-        """Accept a checkpoint from a member that was asked for something else, out of turn."""
+        """Accept an answer from `member`, without making it the `source`.
+
+        Other code has asked this member for old entries. If the member has deleted those entries,
+        it answers with a checkpoint.
+        """
         self.asked.add(member)
 
     def note_answer(self, member: int) -> None:
-        """Note that a member answers again, whether or not the answer is valid."""
+        """Note that a member has answered, whether or not the answer is valid."""
         self.failed.discard(member)
 
     def end_round(self) -> None:
-        """Stop the timer, so that the next request can leave at once."""
+        """End the round, so that the next request can be sent at once."""
         self.since_ms = None
 
     def resume_round(self, since_ms: int | None) -> None:

@@ -1,4 +1,14 @@
-"""How far the log is prepared and final, and the votes and certificates that prove it."""
+"""Tracks how far the members have agreed on the log, and keeps the votes that prove it.
+
+Both PBFT and this project's Raft vote on an entry in two rounds:
+
+- A quorum of PREPAREs forms the first certificate. The entry is then *prepared*.
+- A quorum of COMMITs forms the second certificate. The entry is then *final*: it may be executed,
+  and can never be undone.
+
+Entries form a hash chain, so a certificate also covers all earlier entries. These entries are the
+certificate's *chain*. *View* and *term* mean the same here.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +18,14 @@ from dwcp_replica.consensus.log.chain import LogEntry
 
 
 class Certificates:
-    """The certificates of the log, and the votes of the current view for further ones.
+    """The latest certificates, and the votes from which the next certificates will be formed.
 
     Invariants:
 
     - `final` <= `prepared`, and `final` never goes down: an executed entry cannot be undone.
-    - `highest_prepared` only grows, by term and then by index. It survives view changes, because
-      this replica's COMMIT promised to show it to every later view (epochs.md, Recover).
+    - `highest_prepared` only grows, by term and then by index. It survives view changes. By sending
+      a COMMIT, this replica has promised to show the certificate in later view changes
+      (epochs.md, Recover).
     - The entries of `highest_prepared` are in the log or in `branch`, unless a stable checkpoint
       has replaced them.
     - `prepares` and `commits` are votes of the current view. They are dropped once their entry is
@@ -35,17 +46,19 @@ class Certificates:
 
     @property
     def read_index(self) -> int:
-        """What a linearizable read must see: each entry that our COMMIT may have made final.
+        """The index up to which entries must be executed before a linearizable read is answered.
 
-        `prepared` would not do, because a new view resets it. A certificate of a later term
-        extends every final entry of earlier ones.
+        If this replica has sent a COMMIT for an entry, that entry may already be final at other
+        members. So the read must wait for `highest_prepared`. The field `prepared` is not enough,
+        because a new view resets it. Certificates of earlier terms can be ignored, because the
+        chain of a later certificate contains all their final entries.
         """
         return max(self.final, self.highest_prepared.header.index if self.highest_prepared else 0)
 
     # --- the first certificate -------------------------------------------------------------------
 
     def prepared_in(self, view: int) -> Certificate | None:
-        """The highest prepared certificate if it is of this view, or else None."""
+        """Return the highest prepared certificate if it belongs to `view`, and None otherwise."""
         highest = self.highest_prepared
         return highest if highest is not None and highest.header.term == view else None
 
@@ -53,8 +66,8 @@ class Certificates:
         """True if a certificate is above the highest prepared one, by term and then by index."""
         if self.highest_prepared is None:
             return True
-        # The term comes first, as in `recover`. A longer chain of an older term may have been
-        # replaced.
+        # The term matters more than the index, because a later term may have replaced a longer
+        # chain. log/recover_rule.py ranks logs in the same way.
         old = self.highest_prepared.header
         new = certificate.header
         return (new.term, new.index) > (old.term, old.index)
@@ -71,7 +84,7 @@ class Certificates:
         self.prepared = index
 
     def keep_branch(self, entries: tuple[LogEntry, ...]) -> None:
-        """Keep the chain of the highest prepared certificate beside the log."""
+        """Keep the chain of the highest prepared certificate separately from the log."""
         self.branch = entries
 
     # --- the second certificate ------------------------------------------------------------------
@@ -79,12 +92,13 @@ class Certificates:
     def set_latest_final(self, certificate: Certificate) -> bool:
         """Keep the certificate that makes more entries final. Call this before `mark_final`.
 
-        Returns True if it must be written to disk now. It may wait for the next write only if it
-        adds a single entry to those that the disk proves (see `Core.save_final`).
+        Returns True if the certificate must be written to disk now. To save a disk sync, the
+        certificate on disk may lag behind, but by one entry at most (see `Core.save_final`).
         """
         is_due = self._unsaved_final is not None or certificate.header.index > self.final + 1
         self.latest_final = certificate
-        # Under Crash trust the prepared certificate decides, and it is already on disk.
+        # If members are assumed never to lie (Crash trust), a prepared certificate already makes
+        # its entry final. That certificate is on disk by now.
         self._unsaved_final = certificate if certificate.kind != "prepare" else None
         return is_due
 
@@ -109,7 +123,7 @@ class Certificates:
         self.commits.clear()
 
     def enter_view(self) -> None:
-        """Begin a view. Entries that an earlier view only prepared need the votes of this one."""
+        """Begin a view. Entries that are not final must be prepared again in the new view."""
         self.prepared = self.final
 
     def restart_at(self, index: int) -> None:
@@ -122,7 +136,10 @@ class Certificates:
     # --- after a restart -------------------------------------------------------------------------
 
     def restore_highest_prepared(self, certificate: Certificate) -> None:
-        """Restore a prepared certificate. A new log file repeats it, and then its branch stays."""
+        """Restore a prepared certificate from disk.
+
+        Each new log file repeats the certificate. Such a repetition must not clear `branch`.
+        """
         if certificate != self.highest_prepared:
             self.highest_prepared = certificate
             self.branch = ()
@@ -133,11 +150,11 @@ class Certificates:
         self.latest_final = certificate
 
     def restore_final(self, index: int) -> None:
-        """Note that the saved state or the log's base shows the entries up to `index` as final."""
+        """Mark the entries up to `index` as final, because a saved state or checkpoint has them."""
         self.final = max(self.final, index)
         self.prepared = max(self.prepared, index)
 
     def end_replay(self, prepared: int) -> None:
-        """Note that all certificates came from disk, and how far they prepare the current view."""
+        """Finish restoring from disk. `prepared` is the last index prepared in the current view."""
         self._unsaved_final = None
         self.prepared = max(self.final, prepared)

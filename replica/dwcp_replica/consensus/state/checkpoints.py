@@ -1,4 +1,9 @@
-"""The stable checkpoint, and the votes for later ones (Castro and Liskov 1999, section 4.3)."""
+"""Tracks the stable checkpoint, and the votes for later checkpoints.
+
+At intervals, each member signs the digest of its state. When a quorum has signed the same digest at
+the same log index, that checkpoint is *stable*. The log before it can then be deleted (Castro and
+Liskov 1999, section 4.3).
+"""
 
 from __future__ import annotations
 
@@ -12,27 +17,28 @@ from dwcp_runtime.wire.volume import checkpoint_bytes
 
 
 class Checkpoints:
-    """The checkpoints of one epoch.
+    """The checkpoints of one *epoch*, which is a period with fixed members and one protocol.
 
     Invariants:
 
-    - `stable` never moves back. The log below it may be deleted, so a lower checkpoint would
-      reopen indexes at which this replica has forgotten its votes.
-    - `low`, the low water mark, is the index of `stable`, or the epoch's start if there is none.
+    - `stable` never moves back. The log below it may be deleted, so this replica no longer knows
+      how it voted there. With a lower checkpoint, it could vote at those indexes again.
+    - `low`, the low water mark, is the index of `stable`. Before the first stable checkpoint, it is
+      the index at which the epoch starts.
     - `votes` and `headers` are for indexes above `low`.
     """
 
     def __init__(self, record: EpochRecord) -> None:
         self.interval = record.settings.checkpoint_interval
-        """The number of entries between two checkpoints, at most."""
+        """The maximum number of entries between two checkpoints."""
         self.interval_bytes = checkpoint_bytes(record.settings.quota_bytes)
-        """Entries of this total size contain a checkpoint (store/checkpoint_store.py)."""
+        """A checkpoint is also due after this many bytes of entries (store/checkpoint_store.py)."""
         self.window = window(record)
         """The number of entries between the water marks."""
         self.low = record.start_index
         self.stable: Certificate | None = None
         self.by_index: dict[int, Certificate] = {}
-        """The stable checkpoints that the log still reaches. They prove entries in catch-up."""
+        """The stable checkpoints within the log. They serve as proofs for members that catch up."""
         self.postponed: Certificate | None = None
         """A stable checkpoint whose entry is not in the log yet."""
         self.votes = VoteSet("checkpoint")
@@ -64,7 +70,7 @@ class Checkpoints:
         self.my_states[index] = state
 
     def add_my_vote(self, message: CheckpointVote) -> None:
-        """Count this replica's vote, and keep it for repetitions."""
+        """Count this replica's vote, and keep it so that it can be sent again."""
         header = message.header
         self.votes.add(
             message.member, VerifiedVote(header, header.hash(), message.state, message.sig)
@@ -81,7 +87,10 @@ class Checkpoints:
     # --- stable checkpoints ----------------------------------------------------------------------
 
     def set_stable(self, certificate: Certificate) -> bool:
-        """Move to a verified checkpoint, and drop the votes up to it. Returns True if it is new."""
+        """Adopt a verified checkpoint, and drop the votes up to its index.
+
+        Returns True if the checkpoint is newer than the previous stable checkpoint.
+        """
         index = certificate.header.index
         is_new = self.stable is None or index > self.low
         if is_new:
@@ -91,7 +100,7 @@ class Checkpoints:
         return is_new
 
     def restore(self, certificate: Certificate) -> None:
-        """Restore a checkpoint from disk. They can come in any order."""
+        """Restore a checkpoint from disk. Checkpoints may be restored in any order."""
         index = certificate.header.index
         self.by_index[index] = certificate
         if self.stable is None or index > self.low:
@@ -99,7 +108,7 @@ class Checkpoints:
             self.low = index
 
     def postpone(self, certificate: Certificate) -> None:
-        """Keep a stable checkpoint until catch-up has fetched its entry."""
+        """Keep a stable checkpoint until its entry has been fetched from another member."""
         self.postponed = certificate
 
     def take_postponed(self) -> Certificate | None:
@@ -114,15 +123,18 @@ class Checkpoints:
         self.my_states = {i: state for i, state in self.my_states.items() if i > self.low}
 
     def begin_collection(self, base: int, floor: int) -> bool:
-        """Note an attempt to cut the log between these indexes. Returns False if it is a repeat."""
+        """Note an attempt to delete the log entries between the indexes `base` and `floor`.
+
+        Returns False if the previous attempt had the same indexes, so that there is nothing to do.
+        """
         is_new = self._collected != (base, floor)
         self._collected = (base, floor)
         return is_new
 
     def forget_below(self, index: int) -> None:
-        """Drop the checkpoints below the log's new base."""
+        """Drop the checkpoints below `index`, because the log now begins there."""
         self.by_index = {i: checkpoint for i, checkpoint in self.by_index.items() if i >= index}
 
     def forget_old_log(self) -> None:
-        """Drop what referred to the entries of a log that has been replaced."""
+        """Drop this replica's vote and the postponed checkpoint, because the log was replaced."""
         self._my_vote = self.postponed = None

@@ -1,17 +1,27 @@
-"""The cluster's clock: the time since genesis, as this replica counts it. No wall clock moves it.
+"""The cluster's clock: how long the cluster has run. It does not depend on any wall clock.
 
-The leader writes its reading into each entry (Castro and Liskov 1999, §4.6), and backups compare
-it with their own (rules/proposals.py). Readings stay close together by four rules:
+Each member has its own *reading* of this clock, and sends it with each heartbeat. The leader also
+writes its reading into each log entry as a timestamp (Castro and Liskov 1999, §4.6). The other
+members refuse a timestamp that is far from their own reading (rules/proposals.py).
 
-1. The clock runs with the engine's monotonic time, but at most `AHEAD_MS` beyond the last final
-   entry. After a restart it continues from the log, so it cannot be further behind than that. An
-   idle cluster writes an entry in time (store/lease_voter.py). A longer outage does not count.
-2. It moves forward to a reading that f+1 other members have reached. One of them is honest, and a
-   delayed reading is only too low. So the clock never passes that of the fastest honest member.
-3. It moves back if d+1 other members stay behind for a while, which corrects a clock that runs
-   fast. The wait lets rule 2 act first, or a liar could make two members swap readings forever.
-4. It is at most `INHERITED_MS` behind the last final entry. It does not follow entries more
-   closely, because a lying leader could then use the tolerance again with every entry or view.
+An entry is *final* when it can never be undone and may be executed. Up to f members may lie, and up
+to d may be down. Four rules keep the readings close together:
+
+1. The clock advances with monotonic time, but stops `AHEAD_MS` after the timestamp of the last
+   final entry. A restarted member continues from its log, so a restart sets its clock back by at
+   most `AHEAD_MS`. An idle cluster writes entries often enough to keep the clock running
+   (store/lease_voter.py). During a long outage, the clock stands still.
+2. The clock jumps forward to a reading that f+1 other members have reached. At least one of them is
+   honest, and network delay can only make a reading look lower. So the jump never overtakes the
+   fastest honest clock.
+3. The clock jumps back if d+1 other members stay behind for a while. This corrects a clock that
+   runs fast. The wait gives those members time to catch up by rule 2. Without the wait, a liar
+   could make two members swap readings forever.
+4. The clock jumps forward if it is more than `INHERITED_MS` behind the last final entry. It does
+   not simply adopt each timestamp, because timestamps may be somewhat ahead. If it did, a lying
+   leader could push the clock further ahead with every entry.
+
+This module also compares the members' wall clocks, but only to report those that are wrong.
 """
 
 from __future__ import annotations
@@ -25,16 +35,21 @@ from dwcp.wire.status import CLOCK_SKEW_S
 from dwcp_runtime.wire.log import WALL_MS_MAX
 
 CLOSE_MS: Final = 5000
-"""A reading that is behind by less may only have been delayed."""
+"""Rule 3 ignores differences up to this size, because network delay can explain them."""
 TICK_MS: Final = 100
-"""A reading can be newer than the engine's last tick. Without this margin, the time between them
-would count twice, and members would push each other forward."""
+"""In rule 2, the clock stays this far below the reading that it jumps to.
+
+The local clock advances in ticks, and a peer's reading can be newer than the last tick. Without the
+margin, the next tick would add time that the reading already includes. Members would then keep
+pushing each other forward.
+"""
 
 
 class ClusterClock:
-    """This replica's reading, and those of the other members of the epoch, by their numbers.
+    """This replica's reading of the cluster's clock, and the readings of the other members.
 
-    A reading counts for `timeout_ms`, which spans several heartbeats.
+    Another member's reading expires after `timeout_ms`, which spans several heartbeats.
+    `faulty_max` is the number d in rule 3.
     """
 
     def __init__(self, f: int, faulty_max: int, timeout_ms: int) -> None:
@@ -42,23 +57,23 @@ class ClusterClock:
         self._faulty_max = faulty_max
         self._timeout_ms = timeout_ms
         self.ms = 0
-        """The reading. It can go back, unlike the agreed time in the log."""
+        """This replica's reading. It can go back, unlike the timestamps in the log."""
         self.wall_ms = 0
         """This machine's Unix time. It is only passed on, for people to read."""
         self._readings: dict[int, tuple[int, int]] = {}
-        """Each member's last reading, and the engine's time when it arrived."""
+        """Each member's last reading, and the local monotonic time at which it arrived."""
         self._ahead_since_ms: int | None = None
         self._appended_ms = deque([0], maxlen=IN_FLIGHT_MAX)
         """The readings at which the last entries were appended."""
         self.wall_offsets_ms: dict[int, int] = {}
-        """How far this machine's wall clock was ahead of each member's, at its last status."""
+        """How far the local wall clock was ahead of each member's clock, at the last heartbeat."""
 
     def start(self, stamp_ms: int) -> None:
-        """Continue from this time, in a new process or a new epoch."""
+        """Continue from `stamp_ms`, after a restart or a reconfiguration of the cluster."""
         self.ms = stamp_ms
 
     def run(self, passed_ms: int, final_ms: int, wall_ms: int) -> None:
-        """Let time pass (rules 1 and 4). `final_ms` is the agreed time of the last final entry."""
+        """Let time pass (rules 1 and 4). `final_ms` is the timestamp of the last final entry."""
         self.ms = max(
             self.ms, min(self.ms + passed_ms, final_ms + AHEAD_MS), final_ms - INHERITED_MS
         )
@@ -69,17 +84,19 @@ class ClusterClock:
         self._appended_ms.append(self.ms)
 
     def earliest_ms(self, transfer_ms: int) -> int:
-        """The oldest time that a proposal may have, if links have been busy for `transfer_ms`.
+        """Return the oldest timestamp that is acceptable in a proposal.
 
-        The proposal may have been on its way for that long. But a leader creates it only once the
-        entry IN_FLIGHT_MAX before it is final. Without that limit, a liar could stop the agreed
-        time by keeping a link busy.
+        The links have been busy for `transfer_ms`, so the proposal may have been on its way for
+        that long. But this allowance needs a limit, or a liar could keep a link busy and reuse an
+        old timestamp. A leader creates entry i only after entry `i - IN_FLIGHT_MAX` is final. So
+        the allowance reaches back only to the time at which this replica appended that earlier
+        entry.
         """
         sent_ms = max(self.ms - transfer_ms, self._appended_ms[0])
         return min(sent_ms, self.ms) - BEHIND_MS
 
     def hear(self, member: int, reading_ms: int, wall_ms: int, now_ms: int) -> None:
-        """Take another member's clocks from its status (rules 2 and 3)."""
+        """Process the two clock values in another member's heartbeat (rules 2 and 3)."""
         self._readings[member] = (reading_ms, now_ms)
         self.wall_offsets_ms[member] = self.wall_ms - wall_ms
         recent = [
@@ -91,10 +108,11 @@ class ClusterClock:
             self._ahead_since_ms = None
             return
         self.ms = max(self.ms, sorted(ms for ms, _ in recent)[-1 - self._f] - TICK_MS)
-        # The clocks of a zone that hears nothing stop. They must not hold the others back.
+        # Members that receive no messages stop their clocks (rule 1). Up to d such members must not
+        # hold the rest back, so the d lowest readings are skipped.
         readings = sorted(ms + now_ms - at_ms for ms, at_ms in recent)
         lowest_ms = min(readings[self._faulty_max :], default=self.ms)
-        # Without liars, all members follow the highest reading, so none stays ahead.
+        # With f = 0, rule 2 moves all members to the highest reading, so rule 3 is not needed.
         if not self._f or self.ms - lowest_ms <= CLOSE_MS:
             self._ahead_since_ms = None
         elif self._ahead_since_ms is None:
@@ -106,8 +124,9 @@ class ClusterClock:
     def skew_ms(self, n: int, now_ms: int) -> int | None:
         """How far this machine's wall clock is ahead of the largest group of clocks that agree.
 
-        Negative if it is behind. None if another group of the `n` members could be as large. Right
-        clocks agree with each other, so they look wrong only if wrong ones outnumber them.
+        The result is negative if this clock is behind. It is None if another group among the `n`
+        members could be just as large. Correct clocks agree with each other, so a correct clock is
+        blamed only if a larger group shares the same wrong time.
         """
         offsets_ms = self._recent_offsets_ms(now_ms)
         group = _largest_group(offsets_ms)
@@ -132,7 +151,7 @@ class ClusterClock:
 
 
 def _largest_group(offsets_ms: list[int]) -> list[int]:
-    """The most clocks that are all close to one of them."""
+    """Return the largest group of offsets that lie within `CLOCK_SKEW_S` of one central offset."""
     largest: list[int] = []
     for center_ms in offsets_ms:
         group = [offset for offset in offsets_ms if abs(offset - center_ms) < CLOCK_SKEW_S * 1000]

@@ -1,4 +1,11 @@
-"""The members that are proven to have lied. rules/evidence.py finds and checks the proofs."""
+"""Remembers which members are proven to have lied.
+
+A proof consists of two contradicting messages that one member has signed. rules/evidence.py finds
+and checks the proofs. They are kept here so that they can be reported and passed on to other
+members.
+
+An *epoch* is a period with fixed members and one protocol. A proof against a leader ends the epoch.
+"""
 
 from __future__ import annotations
 
@@ -9,28 +16,32 @@ from dwcp_replica.consensus.effects import EvidenceFound
 
 
 class Convictions:
-    """Verified proofs by member, and signed headers that may become part of a proof.
+    """The verified proof against each liar, and signed headers that may become part of a proof.
 
     Invariants:
 
-    - There is one proof for each member, so a liar cannot fill the disk with proofs of its own
-      lies. A proof is never dropped while its member stays in the cluster.
-    - The proofs in `convicted` are signed in this epoch. Those in `earlier` are only reported: they
-      must not end this epoch, too.
+    - At most one proof is stored for each member, so a liar cannot fill the disk by lying often. A
+      proof is never dropped while the liar stays in the cluster.
+    - `convicted` holds the proofs from this epoch, and `earlier` holds those from earlier epochs.
+      An earlier proof is only reported. It must not end the current epoch as well.
     """
 
     def __init__(self) -> None:
         self.convicted: dict[int, EvidenceFound] = {}
         self.earlier: dict[int, EvidenceFound] = {}
         self.headers: dict[int, EntryHeader] = {}
-        """Headers that came with a vote and are not in the log, by index."""
+        """Entry headers that arrived in a vote but are not in the log, by index."""
 
     def convict(self, proof: EvidenceFound) -> None:
         """Keep a verified proof."""
         self.convicted[proof.member] = proof
 
     def inherit(self, old: Convictions, renumber: Callable[[int], int | None]) -> None:
-        """Take over the proofs of the epoch before. `renumber` gives None for a former member."""
+        """Take over the proofs of the previous epoch.
+
+        `renumber` converts a member's old number into its new number. It returns None if the member
+        has been removed.
+        """
         for proofs in (old.convicted, old.earlier):
             for member, proof in sorted(proofs.items()):
                 number = renumber(member)
@@ -38,7 +49,7 @@ class Convictions:
                     self.earlier[number] = EvidenceFound(number, proof.kind, proof.evidence)
 
     def note_header(self, header: EntryHeader) -> None:
-        """Keep a verified header, to compare it with the proposal that may still come."""
+        """Keep a verified header, to compare it later with the leader's proposal for that index."""
         self.headers[header.index] = header
 
     def forget_headers(self, upto: int | None = None) -> None:

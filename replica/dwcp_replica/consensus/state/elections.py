@@ -1,4 +1,12 @@
-"""The election certificates that this replica has verified, and those that it is fetching."""
+"""A cache of verified election certificates, and the open requests for missing ones.
+
+An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
+entry. To verify another member's log, this replica needs the certificate of each term in that log.
+Messages name certificates only by digest, so a missing certificate must be fetched from the sender
+(rules/election_store.py). A fetched certificate can in turn refer to certificates of earlier terms.
+
+The certificates for this replica's own log are *saved* on disk. All others stay in memory only.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +17,9 @@ from dwcp_replica.consensus.log.elections import size_bytes
 from dwcp_runtime.wire.peer import AnyElection, FetchElections
 
 UNSAVED_BYTES_MAX: Final = 16 * 1024 * 1024
-"""The limit for certificates that this replica's own log doesn't need.
+"""The maximum total size of the certificates that are not saved.
 
-The oldest are dropped, and fetched again if needed.
+Above this limit, the oldest certificates are dropped. They can be fetched again if needed.
 """
 
 
@@ -21,24 +29,28 @@ class KnownElections:
     Invariants:
 
     - Every digest in `saved` is in `verified`, and its certificate is on disk.
-    - A saved certificate stays until the log no longer contains its term. Without it, no other
-      member could verify this replica's VIEW-CHANGE, SEAL or request for votes.
+    - A saved certificate stays as long as the log contains entries of its term. Other members need
+      the certificate to verify this replica's log, for example in a VIEW-CHANGE.
     - The other certificates are limited in number and size.
     """
 
     def __init__(self) -> None:
         self.verified: dict[bytes, tuple[AnyElection, Point]] = {}
-        """Each certificate with the entry after which its term starts, oldest first."""
+        """Each certificate and the position after which its term starts, in order of arrival."""
         self.saved: set[bytes] = set()
         self.wanted: dict[int, frozenset[bytes]] = {}
-        """The digests and start hashes for which each member was asked."""
+        """The certificates that were requested from each member.
+
+        A certificate is named by its digest, or by the hash of the entry just before its term.
+        """
         self.needed: dict[int, FetchElections] = {}
-        """What the lowest certificate in each member's last answer still needs."""
+        """For each member, the earlier certificates that are needed to verify its last answer."""
 
     def add(self, election: AnyElection, start: Point, unsaved_max: int) -> None:
-        """Keep a verified certificate in memory, and drop the oldest that exceed the limits."""
+        """Keep a verified certificate. If the cache is full, drop the oldest unsaved ones."""
         self.verified.setdefault(election.digest(), (election, start))
-        # A liar can create any number of valid certificates by varying its own statement.
+        # The limits are needed because a liar can create any number of valid certificates. A PBFT
+        # certificate is a quorum of VIEW-CHANGEs, and the liar can sign many versions of its own.
         unsaved = [digest for digest in self.verified if digest not in self.saved]
         room = UNSAVED_BYTES_MAX
         for number, digest in enumerate(reversed(unsaved)):
@@ -57,7 +69,10 @@ class KnownElections:
         self.saved.add(election.digest())
 
     def forget_before(self, base: Point, entered: AnyElection | None) -> None:
-        """Drop the certificates of terms that ended before the log's base, except `entered`."""
+        """Drop the certificates of terms that ended before `base`, where the log now begins.
+
+        `entered` is the certificate of the last view that this replica entered. It is always kept.
+        """
         entered_digest = None if entered is None else entered.digest()
         for digest, (election, start) in list(self.verified.items()):
             if election.view < base.term and start.index < base.index and digest != entered_digest:
@@ -67,19 +82,23 @@ class KnownElections:
     # --- fetching --------------------------------------------------------------------------------
 
     def ask(self, member: int, question: FetchElections) -> None:
-        """Note a question to a member. It replaces the one before."""
+        """Note a request to `member`. It replaces the previous request to that member."""
         hashes = (start.hash for start in question.starts)
         self.wanted[member] = frozenset((*question.digests, *hashes))
 
     def begin_answer(self, member: int) -> None:
-        """Forget what a member's last answer needed, because a new answer is being checked."""
+        """Reset `needed` for a member, because a new answer from that member is being checked."""
         self.needed.pop(member, None)
 
     def need(self, member: int, missing: FetchElections) -> None:
-        """Note what a certificate of this member refers to. The first of an answer counts."""
+        """Note that a certificate from `member` cannot be verified without those in `missing`.
+
+        Only the first call for each answer has an effect. An answer is checked in ascending order
+        of terms, so that call is for the oldest certificate that could not be verified.
+        """
         self.needed.setdefault(member, missing)
 
     def stop_fetching(self) -> None:
-        """Forget all questions, because the view that needed the answers has begun."""
+        """Forget all open requests. The new view has begun, so the answers are no longer needed."""
         self.wanted.clear()
         self.needed.clear()

@@ -1,4 +1,23 @@
-"""The state of a replica while its epoch ends: triggers, SEALs and the slot."""
+"""The state that a replica keeps while one epoch ends and the members agree on the next.
+
+An *epoch* is a period with fixed members and one protocol. The *epoch record* names both. The
+record also says after which log entry the epoch starts. An epoch ends in three steps
+(epochs.md, Switching):
+
+1. The members learn of a reason to end it. One reason is a *SWITCH*, a log entry that changes the
+   protocol, members or settings. A SWITCH needs signed requests from members, or an *order*, which
+   is a signed instruction from the admin. Another reason is that enough members send a *PANIC*, a
+   request to fall back to PBFT.
+
+2. Each member stops voting on entries. It sends a *SEAL*, a signed description of its log.
+
+3. The members run a single instance of PBFT, called the *slot*, to agree on a *value*. A value
+   consists of a quorum of SEALs and the next epoch record, which is computed from those SEALs.
+
+A SEAL lists only the headers of entries. Their contents (*bodies*) are fetched separately.
+
+This module holds only the data. The code in epochs/ checks and sends the messages.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +38,13 @@ from dwcp_runtime.wire.epochs import (
 from dwcp_runtime.wire.switch import AdminOrder, Switch, SwitchRequest, VersionOffer
 
 ORDERS_MAX: Final = 4
-"""The latest orders of the admin that are kept for one epoch."""
+"""The maximum number of admin orders that are kept in one epoch. The oldest is dropped first."""
 VIEWS_KEPT: Final = 8
-"""For each member, votes in this many views of the slot are kept: the highest ones."""
+"""The number of slot votes that are kept per member. The vote of the lowest view goes first."""
 
 
 class SlotVotes:
-    """Verified votes of one phase. Only the latest few of each member are kept."""
+    """The verified PREPAREs or COMMITs of the slot. Only each member's latest votes are kept."""
 
     def __init__(self) -> None:
         self._votes: dict[int, dict[int, SlotVote]] = {}
@@ -33,8 +52,8 @@ class SlotVotes:
     def add(self, vote: SlotVote) -> bool:
         """Add a vote. Returns False if the member has already voted in this view."""
         own = self._votes.setdefault(vote.member, {})
-        # A member counts once in each view, and only a few of its views are kept: a liar can sign
-        # votes for any number of them.
+        # A member has one vote in each view. Only a few views are kept, because a liar can sign
+        # votes for any number of views.
         if vote.view in own:
             return False
         own[vote.view] = vote
@@ -59,8 +78,9 @@ class SlotState:
 
     - `view` never goes down, and the member accepts one value in each view. Two quorums share an
       honest member, so two values cannot be prepared in the same view.
-    - `prepared` is of the highest view in which this member has sent COMMIT. Its VIEW-CHANGEs show
-      it, so that later views propose a value that may already be decided.
+    - `prepared` is the certificate of the highest view in which this member has sent a COMMIT. Its
+      value may already be decided. The member includes the certificate in its VIEW-CHANGEs, so that
+      later views propose the same value.
     - `outcome` never changes once it is set.
     """
 
@@ -74,7 +94,7 @@ class SlotState:
         self.proposal: SlotProposal | None = None
         """This member's latest proposal."""
         self.waiting: dict[int, tuple[SlotProposal, int]] = {}
-        """For each primary, a proposal whose value cannot be checked yet, and its sender."""
+        """The proposals that cannot be checked yet, by primary. Each is paired with its sender."""
         self.voted: tuple[int, bytes] | None = None
         """The view and digest of the value that this member accepted last."""
         self.votes: dict[SlotPhase, SlotVotes] = {
@@ -88,20 +108,20 @@ class SlotState:
         self.wanted: set[bytes] = set()
         """The digests of the values that are being fetched."""
         self.starts: dict[bytes, list[LogEntry]] = {}
-        """For each value, the entries up to the next epoch's start that this member's log lacks."""
+        """For each value, the entries that this member must add to its log if that value wins."""
         self.timer_ms: int | None = None
         """When the timer of `view` began, or None."""
         self.gathering_ms: int | None = None
-        """Since when this member, as the primary, waits for the bodies that its value needs."""
+        """The time at which this member, as primary, began to wait for missing bodies."""
 
     # --- proposals and votes ---------------------------------------------------------------------
 
     def propose(self, proposal: SlotProposal) -> None:
-        """Keep this member's proposal for repetitions."""
+        """Keep this member's proposal, so that it can be sent again."""
         self.proposal = proposal
 
     def postpone(self, proposal: SlotProposal, sender: int) -> None:
-        """Keep a proposal until its value can be checked. It replaces its primary's last one."""
+        """Keep a proposal until it can be checked. Only the latest of each primary is kept."""
         self.waiting[proposal.member] = (proposal, sender)
 
     def drop_proposal(self, member: int) -> None:
@@ -109,7 +129,7 @@ class SlotState:
         del self.waiting[member]
 
     def accept(self, view: int, value: SlotValue, now_ms: int) -> None:
-        """Enter a view with this value. Of the other values, only the prepared one is kept."""
+        """Enter `view` and accept `value`. Drop all other values except the prepared one."""
         assert self.voted is None or self.voted[0] < view, "one value in a view"
         assert view >= self.view, f"a slot vote below the view asked for: {view} < {self.view}"
         # Votes are for the whole record. Two records can have the same start and different
@@ -169,25 +189,29 @@ class SlotState:
         self.values[digest] = value
 
     def keep_start(self, digest: bytes, entries: list[LogEntry]) -> None:
-        """Keep the checked entries that this member's log needs if the value is decided."""
+        """Keep the checked entries that must be added to the log if this value is decided."""
         self.starts[digest] = entries
 
     def wait_for_bodies(self, now_ms: int) -> int:
-        """Note that this member's own value lacks bodies. Returns for how many ms it has waited."""
+        """Note that this member needs more bodies before it can propose a value.
+
+        Returns how long it has been waiting, in milliseconds.
+        """
         if self.gathering_ms is None:
             self.gathering_ms = now_ms
         return now_ms - self.gathering_ms
 
     def stop_waiting_for_bodies(self) -> None:
-        """Note that the bodies have arrived, or are given up."""
+        """Note that the bodies have arrived, or that this member no longer waits for them."""
         self.gathering_ms = None
 
     # --- after a restart -------------------------------------------------------------------------
 
     def restore_vote(self, view: int, value: SlotValue, proposal: SlotProposal | None) -> None:
-        """Restore an accepted value, and this member's proposal of it, if it made one."""
-        # A new log file repeats earlier votes, and a crash may cut off the records after them. They
-        # must not take back a later vote or VIEW-CHANGE that the old file shows.
+        """Restore an accepted value. `proposal` is set if this member proposed the value itself."""
+        # A new log file begins with copies of earlier votes, and a crash may interrupt the copying.
+        # An old vote can therefore be the last thing that is read from disk. It must not undo a
+        # later vote or VIEW-CHANGE from the previous file.
         if view >= self.view:
             self.view = view
             self.change = None
@@ -208,11 +232,11 @@ class EpochEnd:
 
     Invariants:
 
-    - All PANICs, requests, orders and `seals` are verified. Each member has one of each kind, so a
-      liar cannot make up f+1 requests or a quorum of SEALs alone.
+    - Everything in `panics`, `requests`, `orders` and `seals` is verified. At most one PANIC, one
+      request and one SEAL are kept per member, so a liar cannot be counted twice.
     - `statements` has the content of each SEAL in `seals`.
-    - `seal` is on disk before it is sent, and is only repeated afterwards. The next epoch starts
-      from what a quorum of SEALs shows (epochs.md, Switching, step 2).
+    - `seal` is on disk before it is sent, and never changes afterwards, because the start of the
+      next epoch is computed from the SEALs (epochs.md, Switching, step 2).
     """
 
     def __init__(self) -> None:
@@ -223,17 +247,17 @@ class EpochEnd:
         self.switch_wanted: Switch | None = None
         """The SWITCH that this replica should propose now, as the leader."""
         self.switch_since_ms: int | None = None
-        """Since when the leader could have proposed a SWITCH."""
+        """The time since which the leader has been expected to propose a SWITCH, or None."""
         self.is_checkpoint_overdue = False
-        """True if the epochs so far have ended before their checkpoints became stable."""
+        """True if recent epochs were too short for a checkpoint to become stable."""
         self.seal: Seal | None = None
         """This member's own SEAL."""
         self.seals: dict[int, Seal] = {}
         self.statements: dict[int, Statement] = {}
         self.postponed: dict[int, Seal] = {}
-        """The SEALs whose election certificates are still being fetched."""
+        """The SEALs that cannot be verified until proofs of earlier elections have been fetched."""
         self.excluded: set[int] = set()
-        """The members whose SEAL shows an entry that is invalid, or whose body nobody sends."""
+        """The members whose SEALs are unusable, because an entry is invalid or has no body."""
         self.slot = SlotState()
 
     # --- reasons ---------------------------------------------------------------------------------
@@ -243,26 +267,27 @@ class EpochEnd:
         self.panics[panic.member] = panic
 
     def add_request(self, request: SwitchRequest) -> None:
-        """Count a member's request for a protocol. It replaces the member's last one."""
+        """Keep a member's request to switch protocols. It replaces any earlier request."""
         self.requests[request.member] = request
 
     def add_offer(self, offer: VersionOffer) -> None:
-        """Count a member's offer of a cluster version. It replaces the member's last one."""
+        """Keep a member's offer to upgrade the cluster version. It replaces any earlier offer."""
         self.offers[offer.member] = offer
 
     def has_order(self, order: AdminOrder) -> bool:
-        """True if this order is kept, or an equal one that expires later."""
+        """True if this order is already kept, with the same or a later expiry time."""
         return any(
             kept.renews(order) and kept.expires_ms >= order.expires_ms for kept in self.orders
         )
 
     def valid_orders(self, stamp_ms: int) -> list[AdminOrder]:
-        """The orders that have not expired at this agreed time, oldest first."""
+        """The orders that are still valid at the cluster time `stamp_ms`, oldest first."""
         return [order for order in self.orders if order.expires_ms >= stamp_ms]
 
     def add_order(self, order: AdminOrder) -> bool:
-        """Keep an order of the admin. Returns False if it took the place of another."""
-        # The operator signs an order again in each round. These copies must not push out others.
+        """Keep an admin order. Returns False if it replaced or evicted another order."""
+        # The operator keeps signing the same order with a new expiry time. Each copy replaces the
+        # previous copy, so that the copies do not evict different orders.
         for place, kept in enumerate(self.orders):
             if order.renews(kept):
                 self.orders[place] = order
@@ -272,7 +297,10 @@ class EpochEnd:
         return fits
 
     def note_switch(self, switch: Switch | None, now_ms: int, *, leads: bool, is_due: bool) -> None:
-        """Note the SWITCH that is possible now, if any, and whether the leader must propose one."""
+        """Note which SWITCH could be proposed now, if any.
+
+        `is_due` is True if the leader is expected to propose a SWITCH.
+        """
         self.switch_wanted = switch if leads else None
         if not is_due:
             self.switch_since_ms = None
@@ -286,7 +314,7 @@ class EpochEnd:
     # --- SEALs -----------------------------------------------------------------------------------
 
     def set_my_seal(self, seal: Seal) -> None:
-        """Keep this member's SEAL for repetitions."""
+        """Keep this member's SEAL, so that it can be sent again."""
         self.seal = seal
 
     def add_seal(self, seal: Seal, statement: Statement) -> None:
@@ -296,9 +324,9 @@ class EpochEnd:
         self.statements[seal.member] = statement
 
     def postpone(self, seal: Seal) -> None:
-        """Keep a SEAL until the election certificates that it names have arrived."""
+        """Keep a SEAL until the proofs of the elections in its log have been fetched."""
         self.postponed[seal.member] = seal
 
     def exclude(self, member: int) -> None:
-        """Leave a member's SEAL out of this member's proposals."""
+        """Do not use the SEAL of `member` in the values that this replica proposes."""
         self.excluded.add(member)

@@ -1,4 +1,12 @@
-"""How far the state machine has executed, and whether it has a usable state."""
+"""Tracks which log entries have been executed, and whether the replica's state is usable.
+
+The consensus engine does not execute entries itself. It passes agreed entries to the *shell*, the
+code that does the I/O and runs the state machine. The shell later reports how far it has executed
+and saved.
+
+If the state is lost or too old, the replica fetches a copy from other members. This is called a
+*transfer*.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +20,9 @@ class Execution:
 
     Invariants:
 
-    - Each final entry is passed on once, in order: `emitted` only grows, and `applied` follows it.
-      Only a restart or a completed transfer sets them to another index.
-    - Nothing is passed on without `has_state`. The entries would run on the wrong state.
+    - Each agreed entry is passed to the shell exactly once, in order. `emitted` and `applied` grow
+      entry by entry. They jump only after a restart or a completed transfer.
+    - No entry is passed on while `has_state` is False, because it would run on the wrong state.
     """
 
     def __init__(self, start_index: int, tree: StateTree | None) -> None:
@@ -27,9 +35,9 @@ class Execution:
         self.saved = start_index
         """A restart would continue from the state at this index."""
         self.has_garbage = False
-        """True if the state machine needs more entries to complete a compaction."""
+        """True while a compaction is incomplete. Each executed entry does a part of that work."""
         self.stateless = False
-        """True if the state is lost, or the log does not continue from it."""
+        """True if the state is lost, or if there is a gap between the state and the log."""
         self.transfer: StateTransfer | None = None
 
     @property
@@ -44,7 +52,7 @@ class Execution:
 
     @property
     def state(self) -> StateTree:
-        """The replicated state. Only available if `shows_state`."""
+        """The replicated state. It is available only if `shows_state` is True."""
         assert self.tree is not None, "this engine was given no state"
         return self.tree
 
@@ -75,13 +83,13 @@ class Execution:
     # --- losing and fetching the state -----------------------------------------------------------
 
     def lose_state(self) -> None:
-        """Note that there is no state from which the log continues."""
+        """Note that the state is lost, or does not connect to the log."""
         self.stateless = True
 
     def begin_transfer(self, checkpoint: Certificate) -> None:
         """Fetch the state at a checkpoint.
 
-        Members that lied in a running transfer stay excluded.
+        If this replaces a running transfer, the members that lied in that transfer stay excluded.
         """
         liars = () if self.transfer is None else self.transfer.liars
         self.transfer = StateTransfer(checkpoint, liars)
@@ -92,6 +100,10 @@ class Execution:
         self.stateless = False
 
     def inherit(self, old: Execution) -> None:
-        """Continue from the epoch before: a missing state is still missing."""
+        """Copy `transfer` and `stateless` from the `Execution` that this object replaces.
+
+        The engine creates a new `Execution` for each change of members, settings or protocol. A
+        state that was missing before the change is still missing afterwards.
+        """
         self.transfer = old.transfer
         self.stateless = old.stateless

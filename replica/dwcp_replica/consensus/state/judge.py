@@ -1,20 +1,28 @@
-"""Judges the leader by how long requests wait, against what an honest leader would need.
+"""Detects a slow leader, by comparing how long requests take with how long they should take.
 
-A timeout only finds a leader that has stopped. One that delays each request by a little less would
-stay forever (Clement et al. 2009; Amir et al. 2011). So clients send some requests to all members
-(dwcp/_session/request_sampler.py), and each backup times them until it has executed them.
+A timeout only finds a leader that has stopped. A leader that delays each request to just below the
+timeout would stay forever (Clement et al. 2009; Amir et al. 2011). So clients send some requests to
+all members (dwcp/_session/request_sampler.py). Each *backup* (a member other than the leader)
+measures the time from the arrival of such a request to its execution.
 
-An honest leader leaves no request waiting unless its batch is full. A request therefore needs only:
+An honest leader puts every waiting request into its next batch, if there is room. So the estimate
+for a request is the sum of:
 
-- the protocol's round trips, twice if it has to wait for a place in the pipeline
-- this member's own time for a few entries: working, and waiting for a processor or for its disk
-- the time in which the slowest supported link carries those entries
+- the protocol's round trips, counted twice if the request had to wait for an earlier log entry
+- the time that this member itself spent on the last few entries, including waits for CPU and disk
+- the time to send those entries over the slowest supported link
 
-Only each owner's oldest request is judged, so that quick ones cannot make up for it. The excess
-adds up to a debt. Above a limit, the member suspects the leader (rules/suspicion.py).
+Requests are grouped by *owner*. The owner is the client, or the client's site if it has one. A
+*site* is an independently operated host with its own members and clients. Only each owner's oldest
+request is judged, so a leader cannot hide one delayed request behind many quick ones.
 
-Doubt counts for the leader. A request that the store refuses excuses as much as any other, because
-an honest leader cannot know its result in advance, and a hostile client can send any number.
+If a request takes longer than allowed, the excess is added to the leader's *debt*. When the debt
+reaches a limit, this member suspects the leader. A leader that a quorum suspects is replaced
+(rules/suspicion.py).
+
+When in doubt, assume that the leader is honest. For example, the estimate includes the work for
+requests that the store ends up refusing. An honest leader cannot know that result in advance, and a
+hostile client can send any number of such requests.
 """
 
 from __future__ import annotations
@@ -34,29 +42,36 @@ from dwcp_replica.consensus.effects import Executed, Timing
 from dwcp_replica.consensus.log.shares import shares_of
 
 FACTOR: Final = 2
-"""A request may take this multiple of the estimate."""
+"""A request may take this many times as long as its estimate."""
 SLACK_MS: Final = 3.0
 PROBED_BYTES: Final = 512
-"""The round trips already allow for this much of an entry: probes also take time to send."""
+"""The bytes of an entry that need no extra sending time.
+
+Round trips are measured with pings, so they already include the time to send a small message.
+"""
 ROUND_TRIPS: Final = {"pbft": 2, "raft": 3}
-"""From a backup's forwarding until it executes the request (consensus/modes/predict.py)."""
+"""The round trips between forwarding a request and executing it (consensus/modes/predict.py)."""
 CONGESTED_MS: Final = 150
-"""Added to a round trip while a replica downloads: votes wait behind the window of a `Channel`."""
+"""Added to each round trip during a replica's download, because votes queue behind that data."""
 ENTRIES_AHEAD_MAX: Final = 3 * IN_FLIGHT_MAX
-"""The work for this many new entries excuses a wait."""
+"""The estimate for a request includes the work for at most this many new, small entries."""
 FULL_REQUESTS: Final = BATCH_ENVELOPES_MAX // 4
-"""A batch with this many requests of other owners than the leader's counts as full."""
+"""A batch counts as full with this many requests. The leader's own requests are not counted."""
 DEBT_MS_MIN: Final = 4000
 SLOW_REQUESTS_MIN: Final = 2.5
-"""It takes more slow requests than this to reach the limit: any member can stall once."""
+"""One request adds at most the debt limit divided by this number. Any leader can stall once."""
 TOLERANCE_STEP: Final = 4
 FORGET_MS: Final = 600_000
-"""After this long, a suspected leader no longer counts, and the tolerance has halved."""
+"""A suspicion is forgotten after this time. This is also the half-life of `Judge._tolerance`."""
 
 
 @dataclass(slots=True)
 class _Wait:
-    """A timed request. `work_ms` is the estimate for the entries that were executed since."""
+    """A request that is being timed.
+
+    `work_ms` is the estimated time for the entries that have been executed since the request
+    arrived.
+    """
 
     owner: Owner
     since_ms: float
@@ -66,46 +81,55 @@ class _Wait:
     rounds: int = 0
 
     def add_entry(self, timing: Timing, load: float, size_bytes: int, *, is_own: bool) -> None:
-        """Add an entry's time. `load` is the leader's work as a multiple of a backup's."""
+        """Add the time for one executed entry to the estimate.
+
+        `load` is the leader's work divided by a backup's work. `is_own` is True if the entry
+        contains this request.
+        """
         if self.entries_left > 0 or is_own:
-            # The slowest link needs no margin.
+            # The estimate is later multiplied by FACTOR. The sending time needs no such margin,
+            # because it already assumes the slowest link.
             sending_ms = transfer_ms(max(0, size_bytes - PROBED_BYTES)) / FACTOR
             work_ms = self.work_ms + load * (timing.own_ms - self.own_ms) + sending_ms
-            # What a fast link has saved excuses no later delay.
+            # Cap the estimate at the time that has really passed. On a fast link, the leader could
+            # otherwise save up unused time and spend it on a later delay.
             self.work_ms = min(work_ms, timing.now_ms - self.since_ms)
-        # A large entry may have had no room for the request.
+        # Only small entries use up `entries_left`. A large entry may have had no room for the
+        # request.
         self.entries_left -= size_bytes <= SMALL_BYTES
         self.own_ms = timing.own_ms
         self.rounds = min(2, self.rounds + 1)
 
 
 class Judge:
-    """Decides for one backup whether its leader is too slow. It outlives epochs.
+    """Decides for one backup whether its leader is too slow.
 
-    `is_waiting(digest)` says whether a request must still be ordered.
+    The same `Judge` is used across *epochs*, which are periods with fixed members and one protocol.
+    `is_waiting(digest)` returns True if a request still needs to be executed.
 
     Invariants:
 
     - All timed requests were forwarded to the current leader, in the current epoch.
-    - A debt belongs to the leader's owner, so neither a new term nor a site's new member sheds it.
+    - A debt belongs to the leading member, or to its site if it has one. So a leader cannot clear
+      its debt by starting a new term, and a site cannot clear it by replacing the member.
     """
 
     def __init__(self, record: EpochRecord, is_waiting: Callable[[bytes], bool]) -> None:
         self.waits: dict[bytes, _Wait] = {}
-        """By digest, the oldest first."""
+        """The requests that are being timed, by digest, oldest first."""
         self._record = record
         self._is_waiting = is_waiting
         self._leader: Owner | None = None
         self._judged_ms: dict[Owner, float] = {}
         self._debt_ms: dict[tuple[Owner, Owner], float] = {}
-        """By leader and owner."""
+        """The debt of each leader to each owner of requests."""
         self._suspected_ms: dict[Owner, float] = {}
         """When each leader was last suspected. The latest comes last."""
         self._tolerance = (1.0, 0.0)
-        """The factor on all estimates, and when it was set."""
+        """An extra factor by which all estimates are multiplied, and the time when it was set."""
 
     def follow(self, record: EpochRecord, member: int | None) -> None:
-        """Judge this member from now on, or nobody."""
+        """Judge `member` as the leader from now on. With None, stop judging."""
         leader = None if member is None else _owner_of(record, record.members[member].identity)
         if (record.epoch, leader) != (self._record.epoch, self._leader):
             self.waits.clear()
@@ -113,10 +137,14 @@ class Judge:
         self._leader = leader
 
     def start(self, envelope: Envelope, timing: Timing, backlog: int) -> bool:
-        """Time a request, behind `backlog` entries. Returns True if its timing begins now."""
+        """Start timing a request. Returns False if it is unsuitable or is already being timed.
+
+        `backlog` is the number of entries in the log that have not been executed yet.
+        """
         owner = shares_of(self._record).owner(envelope.client)
         digest = envelope.digest()
-        # A large request is only offered to the leader, and perhaps not at once.
+        # Large requests are not timed, because they are not forwarded at once. The leader gets only
+        # their digests, and has to fetch them.
         fits = len(envelope.body) <= SMALL_BYTES and len(self.waits) < BATCH_ENVELOPES_MAX
         if not fits or self._leader in (None, owner) or digest in self.waits:
             return False
@@ -124,7 +152,7 @@ class Judge:
         return True
 
     def is_too_slow(self, entry: Executed, *, is_congested: bool = False) -> bool:
-        """Take an executed entry. Returns True if the leader's debt has reached its limit."""
+        """Process an executed entry. Returns True if the leader's debt has reached the limit."""
         record = self._record
         now_ms = entry.timing.now_ms
         others = sum(
@@ -144,7 +172,8 @@ class Judge:
             is_oldest = oldest.setdefault(wait.owner, wait) is wait
             if digest in done or now_ms - wait.since_ms > self._limit_ms:
                 del self.waits[digest]
-                # A leader rightly ignores a settled request.
+                # Skip a request that was already answered or can never run. An honest leader
+                # ignores it.
                 if is_oldest and (digest in done or self._is_waiting(digest)):
                     is_slow |= self._add_debt(wait, wait.work_ms + wait.rounds * round_ms, now_ms)
         return is_slow
@@ -154,8 +183,9 @@ class Judge:
         return max(2 * self._record.settings.request_timeout_ms, DEBT_MS_MIN)
 
     def _round_ms(self, rtts_ms: Mapping[bytes, float]) -> float | None:
-        """The network's time for an entry, or None if no link was measured."""
-        # The link that completes a quorum without the leader, which could answer probes late.
+        """The network time that agreeing on one entry takes, or None if no link was measured."""
+        # Use the slowest link within the nearest quorum. The link to the leader is excluded,
+        # because the leader could answer pings late to raise the estimate.
         record = self._record
         links_ms = [ms for key, ms in rtts_ms.items() if _owner_of(record, key) != self._leader]
         nearest_ms = sorted(links_ms)[: quorum(len(record.members), record.trust) - 1]
@@ -164,7 +194,8 @@ class Judge:
     def _add_work(self, entry: Executed, done: set[bytes]) -> None:
         record = self._record
         timing = entry.timing
-        # A leader can sign any number of requests as a member.
+        # Requests from members add no sending time, because a leader could pad its entries with
+        # requests that it signs itself.
         members = {member.identity for member in record.members}
         size_bytes = sum(
             len(envelope.body) for envelope in entry.envelopes if envelope.client not in members
@@ -180,7 +211,9 @@ class Judge:
         waited_ms = max(now_ms - wait.since_ms, 1e-3)
         limit_ms = self._limit_ms
         allowed_ms = self._tolerance_at(now_ms) * (FACTOR * estimate_ms + SLACK_MS)
-        # A request also stands for those before it that its client sent only to the leader.
+        # A timed request is only a sample. Its client sent other requests to the leader alone, and
+        # those were probably just as slow. So the sample is weighted by the time span that it
+        # represents.
         span_ms = SAMPLE_EVERY_MIN * waited_ms + SAMPLE_MS
         span_ms = min(span_ms, now_ms - self._judged_ms.get(wait.owner, -inf))
         self._judged_ms[wait.owner] = now_ms
@@ -193,7 +226,11 @@ class Judge:
         return debt_ms == limit_ms
 
     def _note_suspect(self, leader: Owner, now_ms: float) -> None:
-        """Among more than f suspected leaders one was honest, so the estimates are too low."""
+        """Remember a suspected leader, and raise the tolerance if there have been too many.
+
+        At most f members lie. If this member has suspected more than f leaders, at least one of
+        them was honest, so the estimates must be too low.
+        """
         recent = {
             suspect: suspected_ms
             for suspect, suspected_ms in self._suspected_ms.items()
@@ -211,6 +248,10 @@ class Judge:
 
 
 def _owner_of(record: EpochRecord, key: bytes) -> Owner:
-    """The owner of a key. Unlike in queues, a site also answers for its members."""
+    """Return the owner of a public key.
+
+    Here a member's key belongs to the member's site, if it has one. The request queues differ: they
+    treat each member as a separate owner.
+    """
     shares = shares_of(record)
     return shares.members.get(key) or shares.owner(key)

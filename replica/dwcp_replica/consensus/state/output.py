@@ -1,4 +1,10 @@
-"""Collects what the shell must do after the current step."""
+"""Collects the output of the consensus engine while it processes one event.
+
+The engine does no I/O. It processes one event at a time, such as a message or a clock tick. This is
+called a *step*. During a step, handlers use `StepOutput` to say what must be stored, sent and
+executed. At the end of the step, these *effects* are returned to the *shell*, the code that runs
+the engine and does the I/O.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +25,17 @@ from dwcp_runtime.wire.peer import PeerMessage
 
 
 class StepOutput:
-    """The effects of the current step. It outlives epochs, because one step can end several.
+    """The effects of the current step.
+
+    The same object is used in all *epochs* (periods with fixed members and one protocol), because a
+    new epoch can begin in the middle of a step.
 
     Invariants:
 
     - Effects of one kind keep the order in which they were added.
-    - It is empty between two steps.
+    - No effects remain here between two steps.
 
-    The shell stores all records of a step before it sends the step's messages. A rule may
+    The shell stores all records of a step before it sends the step's messages. A handler may
     therefore call `persist` and `send` in either order.
     """
 
@@ -50,7 +59,7 @@ class StepOutput:
         self.records.append(record)
 
     def send(self, to: int, message: PeerMessage, *, early: bool = False) -> None:
-        """Send a message to one member. `Ready` explains `early`."""
+        """Send a message to one member. An `early` message may precede the disk write (`Ready`)."""
         assert to != self._me, "a replica does not write to itself"
         self.messages.append(Outbound(to, message, early))
 
@@ -59,7 +68,7 @@ class StepOutput:
         self.messages.append(Outbound(EVERYONE, message))
 
     def execute(self, entries: Iterable[Entry]) -> None:
-        """Pass final entries to the state machine, in order."""
+        """Pass agreed log entries to the state machine, in order."""
         self.entries += entries
 
     def emit(self, event: Event) -> None:
@@ -67,22 +76,27 @@ class StepOutput:
         self._events.append(event)
 
     def refuse(self, sender: int, message: object, reason: str) -> None:
-        """Report that an invalid message was dropped. `reason` is a fixed word."""
+        """Report that a message was dropped. `reason` is a short code, such as "signature"."""
         self._events.append(MessageRefused(sender, type(message).__name__, reason))
 
     def note_progress(self, part: float = 1.0) -> None:
-        """Say that this part of the message was useful, even if nothing is stored or executed.
+        """Mark the incoming message as useful, even if nothing is stored or executed.
 
-        Its sender is not charged for it, so a liar must be unable to repeat it at will.
+        `part` is the useful fraction of the message. The shell throttles peers that send many
+        useless messages (net/throttle.py), and useful messages are exempt. So do not call this for
+        a message that a liar could send again and again.
         """
         self._progress += part
 
     def answer_read(self, token: bytes, index: int | None) -> None:
-        """Allow a read once `index` is executed. With None, the read must go through the log."""
+        """Allow a read as soon as entry `index` has been executed.
+
+        If `index` is None, the read must go through the log instead.
+        """
         self._reads.append(ReadAnswer(token, index))
 
     def begin_transfer(self, checkpoint: Certificate) -> None:
-        """Ask the shell to stop executing, because the state at this checkpoint is fetched."""
+        """Ask the shell to stop executing, so that the state at this checkpoint can be fetched."""
         self._transfer = (checkpoint.header.index, checkpoint.state)
 
     def end_transfer(self) -> None:

@@ -1,4 +1,11 @@
-"""What this replica knows about the other replicas, and how much work each may cause."""
+"""Tracks what this replica knows about its peers, and limits the work that each peer can cause.
+
+The consensus code uses this knowledge to tell a dead peer from a busy link, and to choose whom to
+ask for missing data.
+
+A *status* is the heartbeat message that each member sends to all others. An *epoch* is a period
+with fixed members and one protocol.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +18,9 @@ from dwcp_runtime.wire.peer import Status
 
 ANSWER_BURST_BYTES: Final = 16 * 1024 * 1024
 ANSWER_BYTES_PER_MS: Final = 64 * 1024
-"""Limits for large answers to one peer, however often it asks."""
+"""The rate limit for large answers to one peer. `ANSWER_BURST_BYTES` is the allowed burst."""
 MEMBER_REQUEST_EVERY_MS: Final = 50
-"""On average, a leader takes one request of each other member in this time."""
+"""Members send requests too. The leader accepts one per member in this interval, on average."""
 
 
 class Peers:
@@ -21,27 +28,30 @@ class Peers:
 
     Invariants:
 
-    - A status is unsigned and may be a lie. It tells whom to ask and when to wait, and never
-      counts as a vote.
-    - Each peer has its own limits, so a liar can only use up its own.
-    - Learners have numbers above those of the members.
+    - A status is unsigned and may be a lie. It only helps to decide whom to ask and how long to
+      wait. It never counts as a vote.
+    - Each peer has separate rate limits, so a liar cannot use up the limits of an honest peer.
+    - Learners have higher numbers than members.
     """
 
     def __init__(self, n: int) -> None:
         self._n = n
         self.statuses: dict[int, Status] = {}
         self.outsiders: dict[int, Status] = {}
-        """The status of learners and former members, which may be the only ones with old data."""
+        """The statuses of learners and former members. They may hold old data that members lack."""
         self.heard_ms: dict[int, int] = {}
-        """When each member was last heard. A time in the future means that it may still connect."""
+        """When each member was last heard. A future time gives the member a while to connect."""
         self.connected: frozenset[int | None] = frozenset()
         """The replicas with an open connection."""
         self.closed_ms: dict[int | None, int] = {}
         """When each replica's connections were last closed."""
         self.is_leader_missing = False
-        """True if the epoch's first leader has not sealed the last epoch nor been heard since."""
+        """True if the epoch's first leader seems to be down.
+
+        That member did not take part in ending the previous epoch, and has not been heard since.
+        """
         self.leaving: set[int | None] = set()
-        """The replicas that have not confirmed all large messages to them."""
+        """The replicas that have yet to acknowledge a large message from this replica."""
         self._arriving_ms: dict[int | None, int] = {}
         self._leaving_ms: dict[int | None, int] = {}
         self._answers: Allowance[int] = Allowance(ANSWER_BYTES_PER_MS * 1000, ANSWER_BURST_BYTES)
@@ -61,16 +71,16 @@ class Peers:
     # --- silence ---------------------------------------------------------------------------------
 
     def set_connected(self, connected: frozenset[int | None], now_ms: int) -> None:
-        """Replace the replicas with an open connection."""
+        """Update the set of connected replicas, and note which connections have closed."""
         self.closed_ms |= dict.fromkeys(self.connected - connected, now_ms)
         self.connected = connected
 
     def hear(self, member: int, at_ms: int) -> None:
-        """Count a member as silent from `at_ms` on."""
+        """Note that a member was last heard at `at_ms`."""
         self.heard_ms[member] = at_ms
 
     def expect_all(self, until_ms: int) -> None:
-        """Count nobody as silent before `until_ms`, because connecting takes a while."""
+        """Treat all members as alive until `until_ms`, because connecting takes a while."""
         self.heard_ms = dict.fromkeys(range(self._n), until_ms)
 
     def miss_leader(self, leader: int, until_ms: int) -> None:
@@ -87,41 +97,45 @@ class Peers:
     def note_traffic(
         self, arriving: set[int | None], leaving: set[int | None], until_ms: int
     ) -> None:
-        """Count these links as busy until `until_ms`, since checks and answers take a moment."""
+        """Note which peers are sending us large messages, and which are receiving ours.
+
+        These links count as busy until `until_ms`, because the receiver of a message needs a moment
+        to check and answer it.
+        """
         self.leaving = leaving
         self._arriving_ms |= dict.fromkeys(arriving, until_ms)
         self._leaving_ms |= dict.fromkeys(leaving, until_ms)
 
     def note_leaving(self, peer: int, until_ms: int) -> None:
-        """Count a link as busy before the next tick reports it."""
+        """Mark the link to a peer as busy now, without waiting for the next `note_traffic`."""
         self._leaving_ms[peer] = until_ms
 
     def is_arriving(self, peer: int, now_ms: int) -> bool:
-        """True if a large message from this peer is under way, or just was."""
+        """True if a large message from this peer is arriving or has just arrived."""
         return now_ms < self._arriving_ms.get(peer, 0)
 
     def is_any_arriving(self, now_ms: int) -> bool:
-        """True if a large message from any peer is under way, or just was."""
+        """True if a large message from any peer is arriving or has just arrived."""
         return now_ms < max(self._arriving_ms.values(), default=0)
 
     def downloaders(self) -> set[int]:
-        """The connected replicas that say that they are receiving large messages."""
+        """The connected replicas that are receiving large messages, according to their status."""
         statuses = self.statuses | self.outsiders
         return {
             peer for peer, status in statuses.items() if status.downloads and peer in self.connected
         }
 
     def is_leaving(self, peer: int, now_ms: int) -> bool:
-        """True if a large message to this peer is under way, or just was."""
+        """True if a large message to this peer is being sent or has just been sent."""
         return now_ms < self._leaving_ms.get(peer, 0)
 
     # --- limits ----------------------------------------------------------------------------------
 
     def afford(self, peer: int, size_bytes: int, now_ms: int) -> bool:
-        """True if this peer may get a large answer now. The answer counts towards its allowance.
+        """True if the peer's rate limit allows a large answer now. If so, deduct its size.
 
-        A question of a few bytes can cost megabytes. Without the limit, one liar could fill this
-        replica's uplink and delay its votes.
+        A request of a few bytes can cause an answer of megabytes. Without the limit, one liar could
+        fill this replica's uplink and delay this replica's votes.
         """
         granted = self._answers.take(peer, size_bytes, now_ms)
         if not granted:
@@ -129,15 +143,19 @@ class Peers:
         return granted
 
     def note_ranges(self, peer: int, numbers: set[int]) -> bool:
-        """Note that a peer gets these ranges of the state. True if it had none in this epoch."""
+        """Note that these key ranges of the store are being sent to a peer in a state transfer.
+
+        Returns True if the peer gets all of them for the first time in this epoch.
+        """
         sent = self._sent_ranges.setdefault(peer, set())
         is_first = bool(numbers) and sent.isdisjoint(numbers)
         sent |= numbers
         return is_first
 
     def take_turn(self, member: int, now_ms: int) -> bool:
-        """True if the leader takes one more of this member's own requests now.
+        """True if the rate limit lets the leader accept another request signed by `member`.
 
-        A member can sign any number of valid requests, and could crowd out those of clients.
+        A member can sign any number of valid requests. Without the limit, it could crowd out the
+        clients.
         """
         return self._turns.take(member, 1, now_ms)

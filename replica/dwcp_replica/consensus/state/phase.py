@@ -1,12 +1,19 @@
-"""What a member does in its epoch, and the only ways in which this can change.
+"""The phases that a member goes through in an epoch, and the legal transitions between them.
+
+An *epoch* is a period with fixed members and one protocol. The phase decides whether the member may
+vote. All transitions are in one table, so that an illegal transition fails at once.
 
     FETCHING --BEGIN--> ACTIVE <--ENTER_VIEW / LEAVE_VIEW--> CHANGING
                           |                                     |
                           +----------------SEAL-----------------+--> SEALED
 
-The first epoch begins in ACTIVE, and each later one in FETCHING. An epoch can end while entries
-before it are still being fetched. Each epoch has its own `Core`, so no phase follows SEALED. Raft's
-terms are views here.
+The first epoch begins in ACTIVE. Each later epoch begins in FETCHING, where the member fetches any
+data that it lacks from earlier epochs. It votes while ACTIVE, and waits for a new leader while
+CHANGING. A Raft term is called a view here.
+
+When the epoch ends, the member *seals* it: the member stops voting on the epoch's entries for good.
+If it is still fetching at that point, its phase becomes SEALED_FETCHING. SEALED is the last phase,
+because the next epoch gets a new `Phase` object.
 """
 
 from __future__ import annotations
@@ -16,7 +23,7 @@ from typing import Final
 
 
 class EpochPhase(Enum):
-    """What a member does in its epoch."""
+    """The phases. In each description, "it" is the member and "here" means at that member."""
 
     FETCHING = "it lacks entries before the epoch, or the state"
     ACTIVE = "it takes part in the current view"
@@ -44,12 +51,13 @@ NEXT: Final[dict[tuple[EpochPhase, Step], EpochPhase]] = {
     (EpochPhase.ACTIVE, Step.SEAL): EpochPhase.SEALED,
     (EpochPhase.CHANGING, Step.SEAL): EpochPhase.SEALED,
     (EpochPhase.FETCHING, Step.SEAL): EpochPhase.SEALED_FETCHING,
-    # the log can pass the view of a member that takes part in none
+    # In these phases the member takes part in no view. It can still fetch entries of a later view,
+    # which causes a LEAVE_VIEW. The phase then stays the same.
     (EpochPhase.FETCHING, Step.LEAVE_VIEW): EpochPhase.FETCHING,
     (EpochPhase.SEALED, Step.LEAVE_VIEW): EpochPhase.SEALED,
     (EpochPhase.SEALED_FETCHING, Step.LEAVE_VIEW): EpochPhase.SEALED_FETCHING,
 }
-"""All legal changes. Any other one is a bug."""
+"""All legal transitions. Any other transition is a bug."""
 SEALED: Final = (EpochPhase.SEALED, EpochPhase.SEALED_FETCHING)
 FETCHING: Final = (EpochPhase.FETCHING, EpochPhase.SEALED_FETCHING)
 
@@ -69,7 +77,7 @@ class Phase:
         self._enter(first)
 
     def advance(self, step: Step) -> None:
-        """Move to the phase that follows by this step."""
+        """Move to the phase that `NEXT` lists for the current phase and `step`."""
         current = self.current
         assert (current, step) in NEXT, f"{step.name} is not possible in the phase {current.name}"
         self._enter(NEXT[current, step])
@@ -79,11 +87,12 @@ class Phase:
         self.halted = reason
 
     def _enter(self, phase: EpochPhase) -> None:
-        # These are fields, not properties, because every step reads them about 15 times.
+        # These are fields and not properties for speed: they are read about 15 times for each
+        # event.
         self.current = phase
         self.active = phase is EpochPhase.ACTIVE
         """True while this replica takes part in the current view."""
         self.sealed = phase in SEALED
-        """True once the epoch has ended here."""
+        """True if this replica has sealed the epoch."""
         self.waiting = phase in FETCHING
-        """True while entries before the epoch, or the state, are being fetched."""
+        """True while this replica fetches the entries or the state from before the epoch."""

@@ -1,4 +1,15 @@
-"""Whom this replica suspects, and whether it is in a position to (rules/suspicion.py)."""
+"""Tracks whether this replica suspects the leader of being faulty.
+
+A replica that suspects the leader tells the other members, but goes on voting. It stops following
+the leader when a quorum shares the suspicion (rules/suspicion.py). There are three kinds of
+suspicion:
+
+- A *complaint*: something that the PBFT primary should have sent is overdue.
+- A *judgement*: this replica has measured that the leader is too slow.
+- An *echo*: this replica has no reason of its own, but supports other members that have one.
+
+`Outage` keeps a replica from blaming the leader when the replica itself is cut off.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +32,15 @@ class Suspicion:
 
     Invariants:
 
-    - A complaint lasts exactly as long as its reason. So the outages of different members do not
-      add up, and a lasting fault is never forgotten.
-    - A judgement of speed and an echo expire unless they are renewed.
+    - A complaint ends as soon as its cause is gone. Short network problems of different members at
+      different times therefore never add up to a quorum.
+    - A complaint does not expire while its cause remains, so a lasting fault is never forgotten.
+    - Judgements and echoes expire unless they are renewed.
     """
 
     def __init__(self) -> None:
         self.complaint: int | None = None
-        """The PBFT primary that this replica has stopped waiting for."""
+        """The PBFT primary that this replica complains about, or None."""
         self._judgement = _Suspect()
         self._echo = _Suspect()
 
@@ -42,7 +54,7 @@ class Suspicion:
         return self._own_suspect_at(now_ms) is None and self._echo.at(now_ms) is not None
 
     def is_judged_at(self, now_ms: int) -> bool:
-        """True if this replica has found a leader too slow."""
+        """True if this replica currently judges a leader to be too slow."""
         return self._judgement.at(now_ms) is not None
 
     def _own_suspect_at(self, now_ms: int) -> int | None:
@@ -53,13 +65,15 @@ class Suspicion:
         self.complaint = member
 
     def judge(self, member: int, until_ms: int) -> None:
-        """Find a member too slow until this time."""
+        """Suspect a member of being too slow. The judgement expires at `until_ms`."""
         self._judgement = _Suspect(member, until_ms)
 
     def echo(self, member: int, until_ms: int) -> None:
-        """Support the suspicion of others until this time."""
+        """Support the suspicion of other members. The echo expires at `until_ms`."""
         if self._judgement.member != member:
-            self._judgement = _Suspect()  # that of an earlier leader would hide the echo
+            # Drop the judgement of an earlier leader, because `suspect_at` would prefer it to the
+            # echo.
+            self._judgement = _Suspect()
         self._echo = _Suspect(member, until_ms)
 
     def clear(self) -> None:
@@ -70,12 +84,15 @@ class Suspicion:
 
 
 class Outage:
-    """The time in which this replica hears no quorum, and a timeout afterwards.
+    """Detects periods in which this replica is cut off from a quorum.
 
-    Its requests are then late through no fault of the leader, so it starts no suspicion or PANIC.
+    An outage begins when no quorum has been heard for a while. It ends one timeout after a quorum
+    is heard again. During an outage, requests are late through no fault of the leader. So the
+    replica raises no new suspicion, and does not ask to fall back from Raft to PBFT.
 
-    Invariant: an outage is never extended, and a tick lies between two of them. So flapping links
-    can delay a suspicion, but cannot prevent it.
+    Invariant: when the end of an outage has been set, it is never postponed. The next outage can
+    begin one clock tick later at the earliest. So flapping links can delay a suspicion, but cannot
+    prevent it.
     """
 
     def __init__(self) -> None:
@@ -88,7 +105,7 @@ class Outage:
         return self._since_ms is not None
 
     def observe(self, now_ms: int, quorum_silent_ms: int, timers: Timers) -> None:
-        """Note for how long no quorum has been heard. Call this at each tick."""
+        """Call this at each tick. `quorum_silent_ms` is the time since a quorum was last heard."""
         if self._since_ms is None:
             if quorum_silent_ms > timers.silence_ms:
                 self._since_ms = now_ms

@@ -1,6 +1,11 @@
-"""The timers that both protocols use to decide when a leader has had enough time.
+"""The timers with which PBFT and Raft decide that a leader has taken too long.
 
-All times are the engine's (`Tick.now_ms`).
+A fixed timeout would replace good leaders whenever the machines or the network are slow. So the
+timeout adapts to the load, to the measured round trip and to large messages.
+
+A *status* is the heartbeat message that each member sends to all others. An entry is *final* when
+it can never be undone and may be executed. All times are on the consensus engine's monotonic clock
+(`Tick.now_ms`).
 """
 
 from __future__ import annotations
@@ -12,31 +17,39 @@ from dwcp.limits import Backoff
 HEARTBEATS_PER_TIMEOUT: Final = 4
 ALIGNED_MS: Final = 30
 DELAYS_PER_REQUEST: Final = 8
-"""A request can be delayed at each step: about this often, if it waits for an earlier entry."""
+"""About how many times busy processes can delay one request on its way through the protocol.
+
+The number includes the wait for an earlier entry.
+"""
 ROUND_TRIPS_PER_TIMEOUT: Final = 5
 """A request takes up to three round trips, and may wait for an earlier entry."""
 EXTRA_TIMEOUTS_MAX: Final = 3
 TIMEOUT_MS_MAX: Final = 60_000
 TRANSFER_MS_MAX: Final = 20_000
-"""The most that large messages add to any timeout, and so the most that a liar gains with them."""
+"""Large messages extend a timeout by at most this much. This limits a liar's gain from them."""
 TRANSFER_ROUND_TRIPS: Final = 400
-"""On long links, they may add this many round trips instead, up to TIMEOUT_MS_MAX. At 3% loss, TCP
-without BBR carries about 8 kB in each, so a full batch needs most of them."""
+"""On long-distance links, this many round trips replace `TRANSFER_MS_MAX` if they take longer.
+
+The result is capped at `TIMEOUT_MS_MAX`. At 3% packet loss, TCP without BBR carries about 8 kB per
+round trip, so a full batch needs most of these round trips.
+"""
 
 
 class Timers:
-    """Since when this replica waits for its leader, and when its next status is due.
+    """Tracks how long this replica has waited for its leader, and when its next status is due.
 
     Invariants:
 
     - The timeout doubles with each failed view, up to a minute, so that it outgrows the network's
       delay (Castro and Liskov 1999, section 4.5.2).
-    - Only a final entry resets it. If entering a view did, a network that is slower than the
-      timeout would change views forever.
-    - It is never shorter than the measured network needs. A liar that answers probes late only
-      takes itself out of the quorum to which the round trip is measured.
-    - A busy replica waits longer, by at most EXTRA_TIMEOUTS_MAX request timeouts. Only its own
-      delays count. If the leader's did, a liar could earn more time by being slow.
+    - The doubling is reset only when an entry becomes final. If each new view reset it, members on
+      a very slow network would change views forever.
+    - The timeout is at least a few measured round trips to the nearest quorum. A liar cannot
+      inflate that measurement by answering pings late, because it then drops out of the nearest
+      quorum.
+    - A busy replica waits longer, by at most `EXTRA_TIMEOUTS_MAX` request timeouts. It considers
+      only its own delays. If it considered the leader's delays, a liar could earn more time by
+      being slow.
     - Time in which large messages are under way is added too, up to `transfer_ms_max`.
     """
 
@@ -45,19 +58,19 @@ class Timers:
         self.heartbeat_every_ms = max(20, request_timeout_ms // HEARTBEATS_PER_TIMEOUT)
         """The time between two status messages."""
         self.silent_wait_ms = self.heartbeat_every_ms // 2
-        """How long a member that is probably down gets to start its view."""
+        """The shortened wait for a new leader that is probably down."""
         self.heartbeat_ms = self._sent_ms = 0
         """When the next status is due, and when the last one was sent."""
         self.view_since_ms = 0
         """The current leader is not blamed for anything before this time."""
         self.progress_ms = 0
-        """When an entry last became final, or the wait for one began."""
+        """The time at which this replica began to wait for the next final entry."""
         self.attempts = 0
         """The number of views that have failed since an entry last became final."""
         self.extra_ms = 0
         """How much longer the leader may take, because this replica is busy too."""
         self.transfer_ms = 0
-        """For how long large messages have been under way, since the links were last idle."""
+        """The time spent on transferring large messages since the links were last idle."""
         self.transfer_ms_max = TRANSFER_MS_MAX
         self._busy_ms = self._network_ms = 0
 
@@ -78,22 +91,25 @@ class Timers:
 
     @property
     def delay_ms(self) -> int:
-        """The part of `extra_ms` for one message and its answer."""
+        """The part of `extra_ms` that covers one message and its answer."""
         return 2 * self.extra_ms // DELAYS_PER_REQUEST
 
     def allow_for(self, delay_ms: int) -> None:
-        """Assume that the other members are delayed by this much from time to time."""
+        """Extend the timeout, assuming that other members also stall for `delay_ms` at times."""
         limit_ms = EXTRA_TIMEOUTS_MAX * self._backoff.first_ms
         self.extra_ms = min(DELAYS_PER_REQUEST * delay_ms, limit_ms)
 
     def allow_for_network(self, round_trip_ms: int) -> None:
-        """Assume that a quorum is this far away. No leader could beat a shorter timeout."""
+        """Set the minimum timeout from the measured round trip to a quorum."""
         self._network_ms = min(ROUND_TRIPS_PER_TIMEOUT * round_trip_ms, TIMEOUT_MS_MAX)
         lossy_ms = min(TRANSFER_ROUND_TRIPS * round_trip_ms, TIMEOUT_MS_MAX)
         self.transfer_ms_max = max(TRANSFER_MS_MAX, lossy_ms)
 
     def allow_for_transfer(self, busy_ms: int, now_ms: int) -> None:
-        """Add time in which the links were busy. It expires once they were idle for a timeout."""
+        """Extend the timeout by `busy_ms`, the time that the links just spent on large messages.
+
+        The extension is removed when the links have been idle for a whole timeout.
+        """
         if busy_ms:
             self.transfer_ms = min(self.transfer_ms + busy_ms, self.transfer_ms_max)
             self._busy_ms = now_ms
@@ -101,11 +117,11 @@ class Timers:
             self.end_transfer()
 
     def end_transfer(self) -> None:
-        """Take back the time that large messages have added."""
+        """Remove the extension of the timeout for large messages."""
         self.transfer_ms = 0
 
     def start(self, now_ms: int) -> None:
-        """Start all timers, in a new process or a new epoch. A status is due at once."""
+        """Start all timers after a restart or a reconfiguration. A status is due at once."""
         self.heartbeat_ms = now_ms
         self.restart(now_ms)
 
@@ -139,9 +155,11 @@ class Timers:
         return True
 
     def align_heartbeat(self, now_ms: int) -> None:
-        """Move the next status forward, to that of the leader, which has just arrived.
+        """Send the next status earlier, because the leader's status has just arrived.
 
-        An idle member then wakes up once for all statuses. A liar can only double their number.
+        All members then send their statuses at about the same time, so an idle member wakes up only
+        once to handle them. Two statuses stay at least half an interval apart, so a lying leader
+        can at most double their rate.
         """
         if now_ms - self._sent_ms > ALIGNED_MS:
             earliest_ms = self._sent_ms + self.heartbeat_every_ms // 2

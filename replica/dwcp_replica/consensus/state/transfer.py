@@ -1,4 +1,16 @@
-"""What a state transfer has asked for and still lacks. transfer/state_transfer.py runs it."""
+"""Tracks which parts of the state are still missing during a state transfer.
+
+In a state transfer, a replica that is far behind copies the state at a stable checkpoint from the
+other members. They may lie, so the state is fetched as a Merkle tree and verified from the top
+down. The tree has three kinds of *parts*:
+
+- The *root* holds the hashes of all pages.
+- A *page* describes several consecutive ranges, including their hashes.
+- A *range* holds the key-value pairs between two keys.
+
+Only the parts that differ from the local state are fetched. This module holds the bookkeeping, and
+transfer/state_transfer.py sends and checks the messages.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +29,7 @@ SAVE_BYTES: Final = 4 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class PartsRequest:
-    """The numbers of the parts that one member was asked for, and when."""
+    """An open request to one member: when it was sent, and which parts it asks for."""
 
     since_ms: int
     root: bool
@@ -26,14 +38,14 @@ class PartsRequest:
 
 
 class StateTransfer:
-    """A running transfer to the state of `certificate`.
+    """A running transfer. `certificate` is the checkpoint whose state is being fetched.
 
     Invariants:
 
     - A missing part stays in `root`, `pages` or `ranges` until some member has sent it.
       So a late answer can be checked, and a liar cannot make a part disappear.
-    - Each expected hash comes from a verified parent. The root has none, and is checked
-      against the digest in the certificate.
+    - Each part is checked against a hash from its verified parent. The root is checked against the
+      digest in the certificate.
     - A member has at most one open request.
     """
 
@@ -41,7 +53,7 @@ class StateTransfer:
         self.certificate = certificate
         self.index = certificate.header.index
         self.walking = False
-        """True while parts are fetched: the shell has stopped executing, and some are missing."""
+        """True while parts are being fetched. The replica executes no entries during that time."""
         self.root = False
         """True if the root is missing."""
         self.pages: dict[int, bytes] = {}
@@ -60,7 +72,7 @@ class StateTransfer:
         return self.root + len(self.pages) + len(self.ranges)
 
     def begin_walk(self) -> None:
-        """Begin with the root."""
+        """Begin to fetch parts, starting with the root."""
         self.walking = self.root = True
 
     def end_walk(self) -> None:
@@ -68,19 +80,20 @@ class StateTransfer:
         self.walking = False
 
     def want_page(self, number: int, hash_: bytes) -> None:
-        """Note a page that differs from this replica's."""
+        """Mark a page as missing, because its hash differs from the local page's hash."""
         self.pages[number] = hash_
 
     def want_ranges(self, page: StatePage, mine: Iterable[StateRange]) -> None:
-        """Note the ranges of a page that differ from this replica's."""
+        """Compare the ranges of `page` with the local ranges, and mark each mismatch as missing."""
         pairs = enumerate(zip(page.ranges, mine, strict=True), page_span(page.number).start)
         self.ranges.update({number: wanted for number, (wanted, own) in pairs if wanted != own})
 
     def ask(self, member: int, count: int, now_ms: int) -> PartsRequest | None:
-        """Assign up to `count` parts to a member, if there are any that nobody is asked for.
+        """Choose up to `count` unassigned parts to request from a member. None if there are none.
 
-        Ranges go first, which keeps their list short. A member gets at most one page, because
-        aligning a page can mean reading all its records.
+        Ranges are chosen before pages, because each fetched page adds more ranges to the list. A
+        request contains at most one page, because comparing a page can mean reading all local data
+        within its bounds.
         """
         assert member not in self.asked, "one request for each member"
         others = self.asked.values()
@@ -106,14 +119,14 @@ class StateTransfer:
         self.asked.pop(member, None)
 
     def missing_of(self, answer: StateChunk) -> StateChunk:
-        """An answer without the parts that are not needed, because others were quicker."""
+        """Return a copy of `answer` that contains only the parts that are still missing."""
         pages = tuple(page for page in answer.pages if page.number in self.pages)
         ranges = tuple(part for part in answer.ranges if part.number in self.ranges)
         root = answer.root if self.root else b""
         return StateChunk(answer.index, answer.state, root, pages, ranges)
 
     def complete(self, member: int, answer: StateChunk) -> None:
-        """End a member's request with a verified answer. Parts that it left out are asked again."""
+        """End a member's request with a verified answer. Omitted parts will be requested again."""
         self.cancel(member)
         if answer.root:
             self.root = False
@@ -127,7 +140,7 @@ class StateTransfer:
         self.liars.add(member)
 
     def count_received(self, size_bytes: int) -> bool:
-        """Count written bytes. Returns True if it is time to save them."""
+        """Add to the number of received bytes. Returns True if it is time to save the progress."""
         self.received_bytes += size_bytes
         self._unsaved_bytes += size_bytes
         is_due = self._unsaved_bytes >= SAVE_BYTES

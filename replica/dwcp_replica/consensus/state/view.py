@@ -1,4 +1,12 @@
-"""The current view and its leader. Raft's terms are views here."""
+"""Tracks the current view and its leader, for both PBFT and Raft. A Raft term is a view here.
+
+A replica changes views in two stages. First it *moves to* the new view, and stops voting in the old
+one. Then it *enters* the new view, when it has verified the view's *election certificate*. That
+certificate proves that a quorum let the view start.
+
+Views are numbered from 1 in each *epoch*, which is a period with fixed members and one protocol.
+The epoch's record assigns a leader to each view number.
+"""
 
 from __future__ import annotations
 
@@ -8,15 +16,15 @@ from dwcp_runtime.wire.peer import AnyElection
 
 
 class CurrentView:
-    """The view that this replica is in or asks for, and the view that it entered last.
+    """The view that this replica has moved to, and the details of the last view that it entered.
 
     Invariants:
 
-    - `number` never goes down while the replica takes part in the epoch. Its VIEW-CHANGE or its
-      Raft vote promises that it signs nothing in a lower view (epochs.md, Voting rules).
-    - `primary` is the member to which the epoch's record gives view `number`.
-    - `election`, `start` and `first` describe the view that was entered last. That is view
-      `number` if the phase is active.
+    - `number` never goes down while the replica takes part in the epoch. With a VIEW-CHANGE or a
+      Raft vote, the replica promises to sign nothing in a lower view (epochs.md, Voting rules).
+    - `primary` is the leader of the view with that number.
+    - `election`, `start` and `first` describe the last entered view. During a view change, that
+      view is lower than `number`.
     """
 
     def __init__(self, record: EpochRecord) -> None:
@@ -24,14 +32,18 @@ class CurrentView:
         self.election: AnyElection | None = None
         """The election certificate.
 
-        The first view has none, because the record names its leader.
+        It is None in the first view, which needs no election.
         """
         self.start = record.start_index + 1
         """The index of the view's first entry."""
         self.first: Entry | None = None
-        """PBFT: the view's first entry. It is repeated for members that missed the NEW-VIEW."""
+        """The first entry of a PBFT view. It is sent again to members that missed the NEW-VIEW."""
         self.is_contradicted = False
-        """True if final entries contradict this replica's votes, until it has left the view."""
+        """True if the cluster has agreed on entries that contradict this replica's votes.
+
+        The replica must leave the view before it accepts those entries. If it stayed, it could vote
+        for two different entries at one index.
+        """
         self.restore(1)
 
     def move_to(self, number: int) -> None:
@@ -46,20 +58,20 @@ class CurrentView:
         self.restore_start(election, start, first)
 
     def note_contradiction(self) -> None:
-        """Note that this replica must leave the view before it may accept the final entries."""
+        """Note that agreed entries contradict this replica's votes in the current view."""
         self.is_contradicted = True
 
     def resolve_contradiction(self) -> None:
-        """Note that the driver leaves the contradicted view in this step."""
+        """Clear `is_contradicted`, because the caller is about to leave the view."""
         self.is_contradicted = False
 
     def restore(self, number: int) -> None:
-        """Continue in the view that the records on disk show."""
+        """Set the view number without any check, for example after reading it from disk."""
         self.number = number
         self.primary = self._record.primary(number)
 
     def restore_start(self, election: AnyElection, start: int, first: Entry | None) -> None:
-        """Restore how the view that was entered last began."""
+        """Set the fields that describe the last entered view."""
         self.election = election
         self.start = start
         self.first = first
