@@ -1,9 +1,16 @@
-"""Replaces the end of the log by the start of a new view, after fetching and checking its entries.
+"""Makes this replica's log match the log with which a new view starts.
 
-`recover` works on headers. A liar can show the header of an entry that nobody has, or that contains
-requests which no client signed. Honest replicas never store such an entry. So a new view starts
-only after all its bodies have been fetched and checked. The new primary ignores a VIEW-CHANGE with
-an invalid entry, and the other members refuse a NEW-VIEW that contains one.
+A log entry has a signed *header* and a *body*. The body contains the requests, and the header
+contains the body's digest. In a view change, the new log is chosen by headers alone. The chosen
+chain of headers is called a *branch*, and continues from a position called its *base*.
+
+Headers alone cannot be trusted. A liar can show a header whose body does not exist, or whose body
+contains forged requests. So a new view starts only after all bodies have been fetched and checked.
+The new primary ignores a VIEW-CHANGE with an invalid entry, and the other members refuse a NEW-VIEW
+with such an entry.
+
+An entry is *final* when it can never be undone and may be executed. *Catch-up* means fetching
+missed entries from other members.
 """
 
 from __future__ import annotations
@@ -25,7 +32,10 @@ BODIES_BYTES_MAX = 8 * 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """The view can start: `entries` replace those after `keep`. With None, the log stays."""
+    """The view can start. `entries` replace everything after the index `keep`.
+
+    If `keep` is None, the log needs no change.
+    """
 
     keep: int | None = None
     entries: Sequence[LogEntry] = ()
@@ -38,59 +48,68 @@ class Adopted:
 
 @dataclass(frozen=True, slots=True)
 class MissingEntries:
-    """The bodies of these entries are missing, or entries before the start of the log."""
+    """The view cannot start yet, because the bodies for `headers` are missing.
+
+    `headers` is empty if the local log does not connect to the branch at all.
+    """
 
     headers: tuple[EntryHeader, ...]
 
 
 @dataclass(frozen=True, slots=True)
 class InvalidEntry:
-    """The chain contains an entry that no honest replica can have stored."""
+    """The branch contains an entry that an honest replica would have refused."""
 
     header: EntryHeader
 
 
 @dataclass(frozen=True, slots=True)
 class InvalidTimestamp:
-    """The timestamp of the view's first entry does not fit the entry before."""
+    """The timestamp of the view's first entry goes back in time, or is too far in the future."""
 
 
 Outcome = Adopted | MissingEntries | InvalidEntry | InvalidTimestamp
 
 
 def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = None) -> Outcome:
-    """Check that `branch` can replace the end of the log, or return why it cannot (yet).
+    """Check whether `branch` can replace the end of the log.
 
-    The log does not change here. The caller applies an Adopted, and enters the view in the same
-    step. `first` is the view's first entry if another member created it. If catch-up has already
-    fetched entries of this view, the log stays as it is. If the branch lacks a final entry, this
-    replica halts.
+    This function does not change the log. If the result is `Adopted`, the caller must apply it and
+    enter the view right away. `first` is the view's first entry, if another member created that
+    entry.
+
+    If catch-up has already fetched entries of this view, the log needs no change. If the branch
+    lacks a final entry of an earlier view, this replica halts.
     """
     if core.log.base.term == view and core.log.base.index > branch.tip.index:
-        return Adopted()  # the log begins at a checkpoint of this view, which a quorum has executed
+        # The log begins at a stable checkpoint within this view, so it is already past the view's
+        # start.
+        return Adopted()
     following = core.log.at(branch.tip.index + 1)
     final = core.log.point(core.certificates.final)
-    # Entries of this view are already in the log, and may be final. A NEW-VIEW may confirm them,
-    # but never replace them: in one view the log only grows (epochs.md, ACK).
+    # If entries of this view are already in the log, they may be final. A NEW-VIEW may confirm
+    # them, but must never replace them: within one view, the log only grows (epochs.md, ACK).
     if following is not None and following.header.term == view:
         same = first is not None and following.hash == first.hash
         if same and following.header.prev == branch.tip.hash:
             sometimes("catch-up brought a view's first entry before its NEW-VIEW")
             return Adopted()
         return InvalidEntry(following.header)  # the primary has started this view twice
-    # Execution cannot be undone. With at most f liars, every view starts with all entries that
-    # became final in earlier views. If this one does not, stopping is better than serving a second
-    # history (epochs.md, Execution).
+    # With at most f liars, every view starts with all entries that became final in earlier views.
+    # If such an entry is missing, too many members have lied. Execution cannot be undone, so
+    # stopping is better than serving a second history (epochs.md, Execution).
     if not branch.contains(final):
-        if final.term >= view:  # the entry became final after another start of this view
+        # If the entry became final in this view or later, the view has already started from another
+        # branch. Then only this branch is invalid.
+        if final.term >= view:
             return InvalidEntry(branch.headers[-1] if branch.headers else own_header(core))
         core.halt(
             f"the start of a new view lacks entry {core.certificates.final}, which is final here"
         )
         return MissingEntries(())
-    # Nothing is replaced until all bodies are here and valid. If the log were cut first, a liar
-    # could make this replica drop entries that it has voted for, in exchange for a view that never
-    # starts.
+    # Nothing is replaced until all bodies are here and valid. If the log were truncated first, a
+    # liar could withhold the bodies. The view would never start, and this replica would have lost
+    # entries that it has voted for.
     collected = collect(core, branch)
     if not isinstance(collected, Collected):
         return collected
@@ -101,7 +120,7 @@ def adopt(core: Core, branch: LogBranch, view: int, first: LogEntry | None = Non
 
 
 def own_header(core: Core) -> EntryHeader:
-    """The header of an entry in this log, or that of the stable checkpoint."""
+    """The header of the log's first entry. If the log is empty, the stable checkpoint's header."""
     entries = core.log.after(core.log.base.index)
     if entries or core.checkpoints.stable is None:
         return entries[0].header
@@ -110,17 +129,17 @@ def own_header(core: Core) -> EntryHeader:
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """The checked entries of a branch that this log lacks, and the timestamp at its end."""
+    """The checked entries that must be added to the log, and the branch's last timestamp."""
 
     entries: list[LogEntry]
     stamp_ms: int
 
 
 def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | InvalidEntry:
-    """Fetch the missing entries of a branch and check them. Changes nothing."""
+    """Build and check the branch's new entries from the available bodies. Changes nothing."""
     low = max(branch.base.index, core.log.base.index)
-    # The branch's headers only say what follows its base. If this log does not reach that base,
-    # appending them would leave a gap.
+    # The branch has headers only for the entries after its base. If the local log does not reach
+    # that base, appending the entries would leave a gap.
     if branch.hash_at(low) is None or core.log.hash_at(low) != branch.hash_at(low):
         return MissingEntries(())  # catch-up fetches the entries before the checkpoint
     entries: list[LogEntry] = []
@@ -146,7 +165,11 @@ def collect(core: Core, branch: LogBranch) -> Collected | MissingEntries | Inval
 
 
 def body_of(core: Core, header: EntryHeader) -> bytes | None:
-    """Find a body among fetched and replaced entries, in the log, or in the prepared branch."""
+    """Return the body for a header, or None if this replica does not have it.
+
+    The body may be in the cache, in the log, or among the entries kept with the prepared
+    certificate.
+    """
     cached = core.bodies.get(header.batch)
     if cached is not None:
         return cached
@@ -162,8 +185,9 @@ def ask_bodies(core: Core, to: int, headers: tuple[EntryHeader, ...]) -> None:
         return
     batches = tuple(header.batch for header in headers)
     core.bodies.want(batches, core.now_ms)
-    # On busy links, all members would send the same megabytes, so they take turns. A liar can cause
-    # this state, and gains no more time than with any other large message.
+    # If the links are busy, ask one member at a time, so that they don't all send the same
+    # megabytes. A liar can keep the links busy on purpose, but that slows the fetch for
+    # `transfer_ms_max` at most.
     if core.timers.transfer_ms and core.now_ms - core.bodies.since_ms < core.timers.transfer_ms_max:
         holders = [
             m for m, status in core.peers.statuses.items() if status.last >= headers[0].index
@@ -193,17 +217,17 @@ def on_fetch_bodies(core: Core, sender: int, message: FetchBodies) -> None:
         if body is not None and size + len(body) <= BODIES_BYTES_MAX:
             bodies.append(body)
             size += len(body)
-    # A question of a few bytes can cost megabytes, so each member has an allowance.
+    # A request of a few bytes can cause an answer of megabytes, so each member has a rate limit.
     if bodies and core.afford(sender, size):
         core.out.send(sender, Bodies(tuple(bodies)))
 
 
 def take_bodies(core: Core, sender: int, message: Bodies) -> bool:
-    """Store requested bodies. Returns True if there was at least one."""
+    """Store the bodies that this replica has asked for. Returns True if there was at least one."""
     has_new = False
     for body in message.bodies:
-        # A body needs no signature: its digest must be one that a verified header named. Anything
-        # else would only take up memory.
+        # A body needs no signature, because its digest must match a verified header. Bodies that
+        # were not requested would only take up memory.
         if core.bodies.receive(sender, body):
             has_new = True
         else:

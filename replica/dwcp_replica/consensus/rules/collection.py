@@ -1,13 +1,18 @@
-"""Deletes data that a stable checkpoint makes unnecessary (Castro and Liskov 1999, section 4.3).
+"""Garbage collection of the log after a stable checkpoint (Castro and Liskov 1999, section 4.3).
 
-Votes below the checkpoint are deleted at once. Entries are deleted once the state is saved as well,
-except one interval of them, for members that are slightly behind. `durable` writes the rest of the
-engine's state as a few records. A new log file can then begin with them, and older files can be
-removed.
+`collect` frees memory. It deletes entries that are covered by both a stable checkpoint and the
+state on disk. It spares one checkpoint interval of those entries, for members that are slightly
+behind.
 
-A prepared certificate may be deleted only if a checkpoint covers it, and an election certificate
-only after the last entry of its term (epochs.md, Checkpoints). Headers and certificates that are
-removed from the log move to the archive (durable/archive.py), as evidence.
+`durable` helps to free disk space. It returns the remaining consensus state as a list of records. A
+new log file begins with these records, so that the older files can be removed.
+
+Two kinds of proof must not be deleted too early (epochs.md, Checkpoints). A prepared certificate
+stays until a checkpoint covers it. An *election certificate*, which proves where a term started,
+stays as long as the log has entries of that term.
+
+Deleted entry headers and certificates move to an archive (durable/archive.py), because they may
+later prove that a member lied.
 """
 
 from __future__ import annotations
@@ -27,9 +32,12 @@ from dwcp_replica.consensus.effects import (
 )
 
 KEPT_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The maximum size of old bodies that are kept for members that are slightly behind."""
+"""The maximum total size of the old entries that are spared for slower members."""
 BEHIND_WINDOWS_MAX: Final = 4
-"""If the state is this many windows behind the log, fetching it is faster than executing."""
+"""If execution is this many windows behind the log, fetching a newer state is faster.
+
+A *window* is the number of entries between PBFT's low and high water marks.
+"""
 
 
 def is_far_behind(core: Core) -> bool:
@@ -38,16 +46,16 @@ def is_far_behind(core: Core) -> bool:
 
 
 def state_index(core: Core) -> int:
-    """The index of the state, or the one that it will have after the current transfer."""
+    """The index of the last executed entry. During a state transfer, the index being fetched."""
     transfer = core.execution.transfer
     return core.execution.applied if transfer is None else transfer.index
 
 
 def collect(core: Core) -> None:
-    """Delete entries from the start of the log that are no longer needed."""
-    # Both must cover an entry. Until the checkpoint is stable, a VIEW-CHANGE or SEAL has to show
-    # the entry (Castro and Liskov 1999, §4.3). Until the state is saved, a restart has to execute
-    # it again.
+    """Delete the oldest log entries if they are no longer needed."""
+    # An entry is needed for two purposes. Until a stable checkpoint covers the entry, this replica
+    # must show it in view changes (Castro and Liskov 1999, §4.3). Until the saved state includes
+    # the entry, a restart must execute it again.
     floor = min(
         core.checkpoints.low,
         core.execution.saved if core.execution.transfer is None else core.execution.transfer.index,
@@ -66,8 +74,12 @@ def collect(core: Core) -> None:
 
 
 def durable(core: Core, saved: int = 0) -> list[Record]:
-    """All records that a restart from the state at `saved` needs. They replace all earlier ones."""
-    # Large entries below the saved state are not worth the room for a second copy.
+    """Return the records with which a new log file begins. They replace all earlier records.
+
+    They are enough to restart from the saved state, whose log index is `saved`.
+    """
+    # A restart does not need the entries below the saved state. To save disk space, only a limited
+    # number of bytes of those entries is copied to the new file.
     floor = min(saved, core.checkpoints.low)
     base = core.log.point(core.log.reach_back(floor, core.checkpoints.interval_bytes))
     records: list[Record] = [
@@ -80,7 +92,7 @@ def durable(core: Core, saved: int = 0) -> list[Record]:
             core.log.body_at(base.index) or b"",
         )
     ]
-    # Without these, nobody could verify the terms in this replica's log (epochs.md, EC).
+    # Other members need the election certificates to verify this replica's log (epochs.md, EC).
     for digest, (certificate, start) in core.elections.verified.items():
         if digest in core.elections.saved:
             records.append(ElectionRecord(certificate, start.index, start.hash, start.term))
@@ -94,14 +106,15 @@ def durable(core: Core, saved: int = 0) -> list[Record]:
     ]
     if core.certificates.latest_final is not None:
         records.append(CertificateRecord(core.certificates.latest_final))
-    # This replica's COMMITs promised to show the certificate and its chain to every later view. If
-    # it were lost with the old file, a final entry could be lost too (epochs.md, On disk first).
+    # By sending a COMMIT, this replica promised to show the prepared certificate and its entries in
+    # later view changes. If they were deleted with the old file, a new view could lose an executed
+    # entry (epochs.md, On disk first).
     if core.certificates.highest_prepared is not None:
         records.append(CertificateRecord(core.certificates.highest_prepared))
     if core.certificates.branch:
         records.append(BranchRecord(tuple(logged.entry for logged in core.certificates.branch)))
-    # Without its VIEW-CHANGE or Raft vote, a restarted replica could vote in a view that it has
-    # left, or twice in one term.
+    # These records hold the replica's VIEW-CHANGE or Raft vote. Without them, a restarted replica
+    # could vote in an abandoned view, or vote twice in one term.
     records += core.protocol_records()
     records += [
         EvidenceRecord(core.evidence.convicted[member].evidence)

@@ -1,4 +1,12 @@
-"""Stores verified election certificates, and fetches missing ones."""
+"""Fetches, verifies and stores election certificates, and sends them to members that ask.
+
+An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
+entry. To verify another member's log, this replica needs the certificate of each term in that log.
+Messages name certificates only by digest, so missing certificates must be fetched.
+
+A PBFT certificate is a quorum of VIEW-CHANGEs, which describe logs themselves. It can therefore
+depend on the certificates of earlier views.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +28,14 @@ SHOWN_BYTES_MAX = 4 * 1024 * 1024
 
 
 def ask(core: Core, sender: int, missing: MissingElectionsError) -> None:
-    """Ask a member for the certificates that its message refers to, and those that they need.
+    """Ask `sender` for the certificates that are needed to verify its message.
 
-    The message is repeated until it can be checked. Separate questions would compete for the
-    member's allowance, and the first one could win every time.
+    If `sender` is this replica, ask all members.
+
+    The request also includes any earlier certificates that are known to be needed. Two separate
+    requests would not work, because answers are rate-limited. The sender keeps repeating its
+    message, and each time the first request could use up the limit. The second request would never
+    be answered.
     """
     parts = [FetchElections(missing.digests, missing.starts)]
     parts += [part for member, part in core.elections.needed.items() if sender in (member, core.me)]
@@ -38,13 +50,13 @@ def ask(core: Core, sender: int, missing: MissingElectionsError) -> None:
 
 
 def on_fetch_elections(core: Core, sender: int, message: FetchElections) -> None:
-    """Send requested certificates, as many as fit into one message, the lowest view first."""
+    """Send as many of the requested certificates as fit into one message."""
     named = set(message.digests[:SHOWN_MAX])
     starts = {(s.term, s.hash) for s in message.starts[:SHOWN_MAX]}
     elections: list[AnyElection] = []
     room = SHOWN_BYTES_MAX
-    # A certificate can be verified only after those of the earlier views that it names. If the
-    # answer has to be cut, the part that is sent is still of use.
+    # Send the lowest views first, because later certificates depend on earlier ones. The receiver
+    # can then verify the answer even if it is incomplete.
     for digest, (election, start) in sorted(
         core.elections.verified.items(), key=lambda item: item[1][0].view
     ):
@@ -58,8 +70,8 @@ def on_fetch_elections(core: Core, sender: int, message: FetchElections) -> None
 
 
 def on_elections(core: Core, sender: int, message: Elections) -> bool:
-    """Process requested certificates, the lowest view first. Returns True if one was new."""
-    # a question to all members is kept under this replica's own number
+    """Verify and keep the certificates in an answer. Returns True if at least one was new."""
+    # A request to all members is stored under this replica's own number.
     wanted = {*core.elections.wanted.get(sender, ()), *core.elections.wanted.get(core.me, ())}
     # Verifying a certificate can take thousands of signature checks. A liar must not be able to
     # cause that work without being asked.
@@ -74,8 +86,9 @@ def on_elections(core: Core, sender: int, message: Elections) -> bool:
         tip = verified(core, sender, election)
         if tip is None:
             continue
-        # A liar can make many valid certificates by varying its own VIEW-CHANGE. If they were all
-        # kept, they would push out the ones that this replica needs.
+        # A liar can make many valid certificates by varying its own VIEW-CHANGE. So keep only what
+        # was requested. The liar's certificates could otherwise evict the needed ones from the
+        # cache.
         if election.digest() in wanted or tip.hash in wanted:
             remember(core, election, tip)
             has_new = True
@@ -85,7 +98,10 @@ def on_elections(core: Core, sender: int, message: Elections) -> bool:
 
 
 def verified(core: Core, sender: int, election: AnyElection) -> Point | None:
-    """Check a certificate. Returns where its view starts, or None if it is not valid (yet)."""
+    """Verify a certificate, and return the position after which its view starts.
+
+    Returns None if the certificate is invalid, or if earlier certificates must be fetched first.
+    """
     try:
         return start_of(core.membership, election, core.elections.verified).tip
     except MissingElectionsError as missing:
@@ -107,12 +123,12 @@ def keep(core: Core, sender: int, election: AnyElection) -> bool:
 
 
 def remember(core: Core, election: AnyElection, tip: Point) -> None:
-    """Keep a checked certificate in memory. `save` writes those to disk that the log needs."""
+    """Keep a verified certificate in memory only. Call `save` if the local log depends on it."""
     core.elections.add(election, tip, 2 * core.checkpoints.window + SHOWN_MAX)
 
 
 def save(core: Core, digest: bytes) -> None:
-    """Write a certificate to disk, and those that it refers to: others will ask for them."""
+    """Write a certificate and its dependencies to disk, because other members will ask for them."""
     if digest in core.elections.saved or digest not in core.elections.verified:
         return
     core.elections.mark_saved(digest)

@@ -1,14 +1,17 @@
-"""Empty entries, which complete a compaction or a large delete when no client sends requests.
+"""Decides when the primary may propose an empty log entry, and when it must.
 
-Each entry deletes a limited number of compacted events, and the state machine reports whether some
-are left (`Applied.has_garbage`). If no other entry is in progress, the primary then proposes an
-empty one. Backups accept an empty entry only if their own state machine needs one, or may need one
-after the requests that it has not executed yet. Otherwise a lying primary could fill the log with
-empty entries.
+The store spreads a compaction or a large delete over many log entries. Each entry does a limited
+part of the work, and the store reports whether work remains (`Applied.has_garbage`). If no client
+sends requests, the primary proposes empty entries to finish the work.
 
-Backups replace a primary that does not propose a needed entry, as they do for a client's request.
-They wait for the maximum difference between two clocks plus a timeout. The same applies to a
-primary that does not propose a SWITCH. Otherwise a liar could ignore the admin's orders.
+A lying primary must not be able to fill the log with empty entries. So the other members (the
+*backups*) accept an empty entry only if their own store may have work to finish.
+
+If the primary fails to propose a needed entry, the backups replace the primary. Before that, they
+wait for one timeout plus the allowed difference between two clocks.
+
+The backups also replace a primary that fails to propose a *SWITCH*, the entry that changes the
+cluster's protocol, members or settings. Without this rule, a liar could ignore the admin's changes.
 """
 
 from __future__ import annotations
@@ -19,17 +22,19 @@ from dwcp.wire.constants import AHEAD_MS, BEHIND_MS
 from dwcp_replica.consensus.core import Core
 
 GAP_MS: Final = 50
-"""The timestamp of an empty entry must be at least this much later than the one before."""
+"""The minimum difference between the timestamps of an empty entry and the previous entry."""
 
 
 def is_due(core: Core, stamp_ms: int) -> bool:
     """True if an empty entry with this timestamp is allowed now."""
-    # The gap limits how fast a lying primary can add empty entries, since their time must stay near
-    # the backups' clocks.
+    # Each empty entry must advance the timestamp, and timestamps must stay near the backups'
+    # clocks. Together, these rules limit how fast a lying primary can add empty entries.
     if stamp_ms < core.log.stamp_ms + GAP_MS:
         return False
-    # The primary can be the first to complete a large delete. If the backups refused its entry, all
-    # later requests would wait until it is sent again.
+    # The primary may execute a large delete before this backup does, and so learn first that work
+    # remains. An empty entry is therefore also allowed while the log contains requests that this
+    # backup has not executed. Refusing the entry would block all later requests until the primary
+    # resends it.
     execution = core.execution
     return execution.has_garbage or any(
         entry.requests for entry in core.log.after(execution.applied)
@@ -38,30 +43,31 @@ def is_due(core: Core, stamp_ms: int) -> bool:
 
 def wants_entry(core: Core) -> bool:
     """True if the primary should propose an empty entry now."""
-    # `has_garbage` is current only once the whole log is executed. An entry that is still under way
-    # may finish the compaction, and backups would then refuse another one.
+    # `has_garbage` is up to date only when the whole log has been executed. An entry that is still
+    # under way may finish the compaction, and the backups would then refuse a further empty entry.
     return core.execution.applied == core.log.last and is_due(core, core.clock.ms)
 
 
 def is_late(core: Core) -> bool:
-    """True if an honest primary would already have proposed an entry that only it can propose."""
+    """True if an honest primary would have proposed a SWITCH or an empty entry by now."""
     return _switch_is_late(core) or _compaction_is_late(core)
 
 
 def _switch_is_late(core: Core) -> bool:
-    """True if a SWITCH is late.
+    """True if a SWITCH has been due for longer than a timeout.
 
-    All members know about it, because orders and requests are repeated.
+    The primary must know that it is due, because requests for a SWITCH are resent to all members.
     """
     since_ms = core.ending.switch_since_ms
     return since_ms is not None and core.now_ms - since_ms > core.timers.timeout_ms()
 
 
 def _compaction_is_late(core: Core) -> bool:
-    """True if no entry comes although the state machine needs one."""
+    """True if the store has unfinished work, and has waited too long for the next entry."""
     if not core.execution.has_garbage or core.log.last != core.execution.applied:
         return False
-    # The timestamp comes from the primary's clock and is compared with this replica's. Without the
-    # tolerance, an honest primary with a slow clock would be replaced.
+    # The timestamp comes from the primary's clock, but is compared with this replica's clock.
+    # `BEHIND_MS` allows for the difference, so that an honest primary with a slow clock is not
+    # replaced.
     patience_ms = min(BEHIND_MS + core.timers.timeout_ms(), AHEAD_MS)
     return core.clock.ms - core.log.stamp_ms >= patience_ms

@@ -1,7 +1,15 @@
-"""Proofs that a member lied: two of its signatures that no honest member makes.
+"""Finds, verifies and shares proofs that a member has lied.
 
-An honest leader signs only one entry for each epoch, term and index, and each of its entries
-follows the one before (epochs.md, Equivocation proof).
+A proof consists of two contradicting messages that the same member has signed. Anybody can verify a
+proof, so the accuser need not be trusted. There are three kinds (epochs.md, Equivocation proof):
+
+- `Equivocation`: a leader signed two conflicting entries in one term, at equal or adjacent indexes.
+- `Fork`: a leader signed entries on two different logs in one term.
+- `DoubleVote`: a member cast two different votes at one index.
+
+Proofs contain only the *headers* of entries. A header is signed by the leader, and includes the
+hash of the previous entry. Terms are numbered within an *epoch*, which is a period with fixed
+members and one protocol.
 """
 
 from __future__ import annotations
@@ -20,14 +28,15 @@ PROOF_BYTES: Final = 4096
 
 
 def contradicts(first: EntryHeader, second: EntryHeader) -> bool:
-    """True if no honest leader signs both headers."""
+    """True if the two headers conflict, so that an honest leader cannot have signed both."""
     # An honest member that leads again in a later term may well sign another entry at the same
     # index. Only two entries of one term prove a lie.
     if (first.epoch, first.term) != (second.epoch, second.term):
         return False
     if first.index == second.index:
         return first.hash() != second.hash()
-    # In its term an honest leader only extends its log, so each entry names the one before.
+    # Within its term, an honest leader only appends. So each entry must contain the hash of the
+    # leader's previous entry.
     low, high = sorted((first, second), key=lambda header: header.index)
     return high.index == low.index + 1 and high.prev != low.hash()
 
@@ -40,7 +49,7 @@ def proven_liar(membership: Membership, proof: Evidence) -> int | None:
         return _forked(membership, proof)
     if not contradicts(proof.first, proof.second):
         return None
-    # Otherwise a liar could invent two headers, and get any honest leader barred.
+    # Without the signature checks, a liar could invent two headers and frame an honest leader.
     if not (membership.is_valid_header(proof.first) and membership.is_valid_header(proof.second)):
         return None
     return membership.record.primary(proof.first.term)
@@ -48,10 +57,12 @@ def proven_liar(membership: Membership, proof: Evidence) -> int | None:
 
 def _forked(membership: Membership, proof: Fork) -> int | None:
     """The leader that signed entries of one term on two different chains, or None."""
-    # A lying primary can start its view twice, at different indexes, so that no two of its entries
-    # are at the same index or next to each other. The links show that its entry `last` follows
-    # another entry than `first` at that index. They need no signatures, because the hash in `last`
-    # covers them (epochs.md, Equivocation proof).
+    # A lying leader can start its term twice, at different indexes. Its conflicting entries may
+    # then be too far apart for `contradicts`. So the proof includes `other`, a chain of headers
+    # that ends with `last`. This chain begins at the index of `first`, but with a different entry.
+    # That shows that `first` and `last` are on different logs. Only these two signatures need
+    # checking, because the hash in `last` covers the rest of the chain
+    # (epochs.md, Equivocation proof).
     first = proof.first
     other = proof.other
     last = other[-1]
@@ -73,8 +84,8 @@ def _double_voter(membership: Membership, proof: DoubleVote) -> int | None:
     first = proof.first
     second = proof.second
     same_place = (first.epoch, first.index) == (second.epoch, second.index)
-    # An honest member may vote for another entry at the same index in a later term. A checkpoint is
-    # of a final entry, though, so it is the same in all terms.
+    # An honest member may vote for another entry at the same index in a later term. Checkpoint
+    # votes are the exception: they are for executed entries, which are the same in all terms.
     if proof.kind != "checkpoint":
         same_place = same_place and first.term == second.term
     contents = (first.hash(), proof.first_state), (second.hash(), proof.second_state)
@@ -113,17 +124,18 @@ def check_header(core: Core, header: EntryHeader) -> bool:
 
 def on_evidence(core: Core, sender: int, proof: Evidence) -> None:
     """Check a proof that another replica sent, and store it."""
-    # A conviction ends a leader's epoch and bars it from leading. It must never rest on the word of
-    # the sender (engine.md, Proofs that a member lied).
+    # Convicting a leader ends the epoch, and that member never leads again. So the sender's word is
+    # not enough (engine.md, Proofs that a member lied).
     if proven_liar(core.membership, proof) is None:
         return core.out.refuse(sender, proof, "proves-nothing")
     return convict(core, proof)
 
 
 def share(core: Core, sender: int, proven: int) -> None:
-    """Send all proofs to a member that reports fewer, because it was down when they were sent.
+    """Send all proofs to a member that has missed some, for example because it was down.
 
-    A member that always reports too few only uses up its own allowance.
+    `proven` is the number of proofs that the member claims to have. A member that always claims too
+    few only uses up its own rate limit.
     """
     convicted = core.evidence.convicted
     if proven < len(convicted) and core.afford(sender, PROOF_BYTES * len(convicted)):
@@ -132,20 +144,20 @@ def share(core: Core, sender: int, proven: int) -> None:
 
 
 def convict(core: Core, proof: Evidence) -> None:
-    """Store a proof on disk and send it to the others, once.
+    """Store the first proof against a member on disk, and send it to all other members.
 
-    The driver then replaces the primary.
+    If the liar is the current leader, the PBFT or Raft code then replaces the leader.
     """
     liar = proven_liar(core.membership, proof)
     assert liar is not None, "what I convict on must hold"
-    # One proof for each member is enough. A liar can produce any number, and each would be written
-    # to disk and sent on by everybody.
+    # One proof against each member is enough. A liar can produce any number of proofs, and every
+    # member would have to store and forward them all.
     if liar not in core.evidence.convicted:
         conviction = EvidenceFound(liar, kind_of(proof), proof)
         core.evidence.convict(conviction)
-        # The liar may have shown its two signatures to this replica alone. The proof must survive a
-        # crash, and reach the others so that all give up the same leader (epochs.md, On disk
-        # first).
+        # The liar may have shown its two signatures to this replica alone. So the proof must
+        # survive a crash (epochs.md, On disk first). It must also reach the other members, so that
+        # they stop trusting the liar too.
         core.out.persist(EvidenceRecord(proof))
         core.out.broadcast(proof)
         core.out.emit(conviction)

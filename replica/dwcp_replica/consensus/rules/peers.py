@@ -1,4 +1,15 @@
-"""Messages that members exchange in every protocol: their status, and forwarded client requests."""
+"""Builds this replica's heartbeat (its *status*), and forwards client requests to the leader.
+
+PBFT and Raft both use this module. A *backup* is any member other than the leader. When a backup
+receives a request, it keeps the request in its *pool* and starts a timer. If the timer expires, the
+backup blames the leader. So the backup must make sure that the leader really has the request.
+
+Small requests are forwarded whole. Large requests are only *offered*: the backup sends their
+digests, and the leader fetches the requests that it lacks.
+
+A request is *overdue* if its timer has run for longer than one heartbeat interval. It is *settled*
+if it was already answered or can never be executed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +26,7 @@ FORWARD_BYTES_MAX: Final = 4 * 1024 * 1024
 FORWARD_MAX: Final = 256
 """The maximum number of waiting requests that a replica forwards to a new leader at once."""
 FORWARD_AGAIN_MAX: Final = 32
-"""The number of waiting requests that are repeated together with the overdue ones."""
+"""The maximum number of other waiting requests that are resent along with the overdue requests."""
 
 
 def status(core: Core) -> Status:
@@ -39,7 +50,7 @@ def status(core: Core) -> Status:
 
 
 def quorum_silent_ms(core: Core) -> int:
-    """For how long this replica has not heard from a quorum of members that can vote, in ms."""
+    """The time since this replica last heard from a quorum of members that can vote."""
     mute = {member for member, reported in core.peers.statuses.items() if reported.mute}
     heard = [
         core.now_ms if member == core.me else core.peers.heard_ms.get(member, 0)
@@ -52,13 +63,13 @@ def quorum_silent_ms(core: Core) -> int:
 
 def forward_new(core: Core, envelope: Envelope) -> None:
     """Pass a client's request on to the leader."""
-    # This replica now times the request. A client that sent it only to the backups could otherwise
-    # get an honest leader replaced (Castro and Liskov 1999, §4.1).
+    # Without forwarding, a client could send a request only to the backups. Their timers would
+    # expire, and they would replace an honest leader (Castro and Liskov 1999, §4.1).
     leader = core.view.primary
     if not core.phase.active or leader == core.me:
         return
-    # The leader would fetch a large request from everybody who offers it. So one backup goes first,
-    # and the others follow in `forward_overdue`.
+    # The leader would fetch a large request from every backup that offers it. So only one backup
+    # offers it now. The other backups offer it later, in `forward_overdue`.
     if len(envelope.body) <= SMALL_BYTES or core.me == (leader + 1) % core.n:
         _forward(core, [], [envelope])
 
@@ -70,22 +81,26 @@ def forward_waiting(core: Core) -> None:
 
 
 def forward_overdue(core: Core) -> None:
-    """Forward requests again that have waited for a heartbeat, unless they are settled."""
+    """Drop the overdue requests that are settled, and forward the remaining ones again."""
     before_ms = core.now_ms - core.timers.heartbeat_every_ms
-    # A liar can hand this backup an old request, which the leader rightly ignores. Its timer would
-    # run out and get an honest leader replaced (engine.md, Useless leaders and lying backups).
+    # A liar can hand this backup a settled request, which an honest leader ignores. If the request
+    # stayed in the pool, its timer would expire, and this backup would blame the leader (engine.md,
+    # Useless leaders and lying backups).
     core.pool.drop_settled(before_ms, core.now_ms)
     if not _prepare_to_forward(core):
         return
-    # The first copy may have been lost, or the leader's pool may have been full. The leader gets
-    # another chance before the timeout blames it.
+    # The first copy may have been lost, or the leader's pool may have been full. So the leader gets
+    # another chance before the timer expires.
     oldest_ms = core.pool.oldest_ms()
     if oldest_ms is not None and oldest_ms < before_ms:
         _forward(core, core.pool.overdue(before_ms), core.pool.waiting(FORWARD_AGAIN_MAX))
 
 
 def _prepare_to_forward(core: Core) -> bool:
-    """Drop what only a leader keeps. Returns True if another member leads."""
+    """Return True if this replica is a backup in an active view, and so can forward requests.
+
+    A backup also drops the requests signed by other members, which only a leader needs to keep.
+    """
     if core.view.primary == core.me:
         return False
     core.pool.drop_other_members(core.signer.public_key, core.now_ms)
@@ -112,7 +127,7 @@ def _forward(core: Core, overdue: list[Envelope], others: list[Envelope]) -> Non
 
 
 def on_offer(core: Core, sender: int, message: Offer) -> None:
-    """As the leader, ask for the offered requests that are not here."""
+    """If this replica leads, fetch the offered requests that it does not have yet."""
     if not core.leads:
         return
     for envelope in core.pool.find(message.digests[: message.overdue]):
@@ -122,7 +137,10 @@ def on_offer(core: Core, sender: int, message: Offer) -> None:
 
 
 def on_fetch_requests(core: Core, sender: int, message: FetchRequests) -> None:
-    """Forward the requests that the leader lacks, unless earlier ones are still on their way."""
+    """Send the requests that the leader asks for.
+
+    Nothing is sent while an earlier large message to the leader is still on its way.
+    """
     if sender != core.view.primary or sender in core.peers.leaving:
         return
     overdue = core.pool.overdue(core.now_ms - core.timers.heartbeat_every_ms)
@@ -137,25 +155,27 @@ def on_fetch_requests(core: Core, sender: int, message: FetchRequests) -> None:
 def on_forward(core: Core, sender: int, message: Forward) -> None:
     """Process forwarded requests. Each is checked as if the client had sent it here.
 
-    A liar could replay settled requests forever, so they are ignored. Backups drop them by the same
-    rule (`forward_overdue`).
+    Settled requests are ignored, because a liar could replay them forever. Backups drop settled
+    requests too (`forward_overdue`), so they do not blame the leader for ignoring them.
     """
     if not core.execution.has_state:
-        return  # without the state, this replica cannot tell whether they were already executed
+        # The store's data is missing, so this replica cannot tell whether a request is settled.
+        return
     pool = core.pool
     for place, envelope in enumerate(message.envelopes[:FORWARD_MAX]):
         is_overdue = place < message.overdue
-        # An honest sender can know a client that this replica does not: it may be an epoch ahead.
+        # An unknown client does not prove that the sender lies. The sender may already have a newer
+        # configuration, so go on with the next request.
         if envelope.client not in pool.signers:
             core.out.refuse(sender, message, "client")
         elif not pool.knows(envelope.digest()):
-            # The rate comes before the signature, so a flood of a member's own requests costs no
-            # checks.
+            # The rate limit is checked first, so that a flood of a member's own requests costs no
+            # signature checks.
             if envelope.client in pool.members and not _has_turn(core, sender, envelope):
                 continue
-            # Backups refuse an entry with a forged request. If the leader trusted the forwarder, a
-            # liar could make it propose one, and get it replaced. An honest member forwards only
-            # checked requests, so the rest of the message is not worth checking.
+            # Backups refuse an entry with a forged request, and then replace the leader that
+            # proposed it. So the leader must not trust the forwarder. An honest member never
+            # forwards a forged request, so the rest of such a message is not worth checking.
             if not is_valid_envelope(core, envelope):
                 core.out.refuse(sender, message, "client-signature")
                 return
@@ -168,7 +188,7 @@ def on_forward(core: Core, sender: int, message: Forward) -> None:
 
 
 def is_valid_envelope(core: Core, envelope: Envelope) -> bool:
-    """True if its client signed the envelope and its size is allowed."""
+    """True if the request has an allowed size and a valid signature of its client."""
     if len(envelope.body) > MAX_ENVELOPE_BYTES:
         return False
     signed = envelope_signing_bytes(core.membership.scope.genesis, envelope.body)
@@ -176,10 +196,12 @@ def is_valid_envelope(core: Core, envelope: Envelope) -> bool:
 
 
 def _has_turn(core: Core, sender: int, envelope: Envelope) -> bool:
-    """True if this replica takes a member's request now. It then counts towards the member's rate.
+    """Decide whether to accept a request that was signed by a member instead of a client.
 
-    A member can sign any number of valid requests. Only the leader takes them, and only from their
-    signer. So nobody else times them, and a liar cannot use them to make a leader look bad or busy.
+    A lying member can sign any number of valid requests. So only the leader accepts such a request,
+    and only directly from its signer. No other backup then runs a timer for the request, so the
+    liar cannot make the leader look slow. Each accepted request also counts towards the signer's
+    rate limit, so the liar cannot keep the leader busy.
     """
     if core.view.primary != core.me or core.record.member_with(envelope.client) != sender:
         return False

@@ -1,8 +1,17 @@
-"""Creates entries, and checks those of other leaders.
+"""Creates log entries when this replica leads, and checks the entries of other leaders.
 
-The same rules apply to both protocols: only requests that a client signed are executed, and the
-agreed time never goes back. An entry is empty only if it is the first of a term, or if a compaction
-needs it (empty_entries.py).
+A leader may lie, so the other members (the *backups*) check each entry before they vote for it. The
+same rules apply to PBFT and Raft. Every request must be signed by its client, and timestamps never
+go back. Empty entries are allowed only in a few cases, such as the first entry of a term (see also
+empty_entries.py).
+
+Terms used here:
+
+- An entry has a signed *header* and a *body*. The body is an encoded *batch* of requests.
+- The *agreed time* is the timestamp that the leader writes into each entry.
+- An entry is *final* when it can never be undone and may be executed.
+- An *epoch* is a period with fixed members and one protocol.
+- A *SWITCH* is a log entry that ends the epoch, for example to change the protocol or the members.
 """
 
 from __future__ import annotations
@@ -40,14 +49,15 @@ def may_have_batch(core: Core) -> bool:
 
 
 def next_batch(core: Core) -> Batch | None:
-    """The next batch that the leader should propose: a SWITCH, or else the waiting requests.
+    """Return the next batch to propose, or None. A SWITCH has priority over waiting requests.
 
     Nothing is proposed after a SWITCH, because it ends the epoch.
     """
     if core.log.switches or not core.has_room(PROPOSED_INTERVALS):
         return None
-    # One batch keeps the links busy while the votes for the one before return. More would only
-    # wait in queues, in front of every later request.
+    # Limit the bytes in flight. One batch is enough to keep the links busy while the leader waits
+    # for the votes on the previous batch. More batches would only sit in queues and delay later
+    # requests.
     if (
         core.log.bytes_after(max(core.certificates.prepared, core.certificates.final))
         > BATCH_BYTES_MAX
@@ -58,22 +68,26 @@ def next_batch(core: Core) -> Batch | None:
     if not (core.pool.has_unproposed or empty_entries.wants_entry(core)):
         return None
     if core.log.last > core.certificates.final and not core.pool.has_unproposed_of_clients:
-        return None  # members' requests must not fill the pipeline in front of clients' requests
+        # Only the members' own requests are waiting. Hold them back while an entry is in flight, so
+        # that they cannot fill the pipeline and delay clients.
+        return None
     return batch_of(core, tuple(core.pool.take(BATCH_BYTES_MAX, BATCH_ENVELOPES_MAX)))
 
 
 def batch_of(
     core: Core, envelopes: tuple[Envelope, ...] = (), switch: Switch | None = None
 ) -> Batch:
-    """A batch with the time of this leader."""
+    """Create a batch with this leader's current timestamp."""
     return Batch(core.stamp_ms, envelopes, switch, core.clock.wall_ms)
 
 
 def _switch_batch(core: Core) -> Batch | None:
-    """The SWITCH, unless an overdue checkpoint must become stable first.
+    """Return the batch with the SWITCH, or delay the SWITCH if a checkpoint is overdue.
 
-    Nobody votes for a checkpoint after the SWITCH. If one short epoch followed another, no
-    checkpoint might ever become stable, and neither entries nor epoch records could be deleted.
+    Nobody votes for a checkpoint after the SWITCH. In a series of short epochs, no checkpoint might
+    ever become stable, and the log could never be shortened. So if the next index is due for a
+    checkpoint, the leader proposes an empty entry there. The SWITCH then waits until that
+    checkpoint is stable.
     """
     if core.ending.is_checkpoint_overdue:
         interval = core.checkpoints.interval
@@ -82,11 +96,15 @@ def _switch_batch(core: Core) -> Batch | None:
         if (core.log.last + 1) % interval == 0:
             return batch_of(core)
     batch = batch_of(core, (), core.ending.switch_wanted)
-    return None if is_backdated(batch) else batch  # this step will look for the SWITCH again
+    # If the SWITCH has an outdated timestamp, skip it. The engine will build a fresh SWITCH.
+    return None if is_backdated(batch) else batch
 
 
 def is_backdated(batch: Batch) -> bool:
-    """True if a SWITCH names another time than its entry, which could revive expired signatures."""
+    """True if the timestamp in a SWITCH differs from the timestamp of its entry.
+
+    The signatures in a SWITCH expire. With an older timestamp, a liar could use expired signatures.
+    """
     return isinstance(batch.switch, TimedSwitch) and batch.switch.stamp_ms != batch.stamp_ms
 
 
@@ -107,40 +125,42 @@ def sign_entry(core: Core, batch: Batch) -> Entry:
 
 
 def acceptable(core: Core, entry: Entry) -> LogEntry | str:
-    """Check a proposed entry. Returns it ready for the log, or a word that says what is wrong."""
-    # A vote for this entry is a vote for the log before it, so that must be this replica's log
-    # (epochs.md, Chain).
+    """Check a proposed entry. Returns the decoded entry if it is valid, or else an error code."""
+    # Entries form a hash chain, so a vote for this entry is also a vote for all earlier entries.
+    # The entry must therefore continue this replica's own log (epochs.md, Chain).
     if entry.header.prev != core.log.tip.hash or entry.header.term < core.log.tip.term:
         return "prev"
-    # A lying leader could otherwise fill the disk with large entries that never become final.
+    # Without this limit, a lying leader could fill the disk with large entries that never become
+    # final.
     if not core.has_room(ACCEPTED_INTERVALS):
         return "watermark"
-    # A larger entry might not fit into the messages that pass it on in a catch-up or view change.
+    # A larger entry might not fit into a message when another member fetches it later.
     if len(entry.body) > BODY_BYTES_MAX:
         return "body-size"
-    # Signatures and votes cover only the digest. Otherwise a liar could send different bodies with
-    # one header, and members would agree on it but execute different requests (Castro and Liskov
-    # 1999, §4.2).
+    # Signatures and votes cover only the body's digest. Without this check, a liar could send
+    # different bodies with one header. Members would agree on the header, but execute different
+    # requests (Castro and Liskov 1999, §4.2).
     if batch_digest(entry.body) != entry.header.batch:
         return "digest"
     try:
         batch = decode_batch(entry.body)
     except msgspec.DecodeError:
         return "body"
-    # Sessions expire by the agreed time. A lying leader must not turn it back, nor move it far
-    # ahead and end them all. So each backup compares it with its own clock (Castro and Liskov 1999,
-    # §4.6).
+    # Client sessions expire by the agreed time. A lying leader must not turn that time back, or
+    # expire all sessions by jumping far ahead. So each backup compares the timestamp with its own
+    # clock (Castro and Liskov 1999, §4.6).
     if batch.stamp_ms < core.log.stamp_ms:
         return "stamp"
     if is_skewed(core, batch.stamp_ms):
         return "skew"
     logged = LogEntry.decoded(entry, batch)
-    # A client's signature stays valid. The store would not execute the request twice, but a lying
-    # leader could fill its entries with old requests and seem to make progress.
+    # An executed request still has a valid signature. The store would not execute it twice, but a
+    # lying leader could fill its entries with old requests and seem to make progress.
     term = entry.header.epoch, entry.header.term
     if any(core.pool.stale(digest, term) for digest in logged.requests):
         return "executed"
-    # One empty entry in each interval may take the place of a SWITCH, see `_switch_batch`.
+    # An empty entry is always allowed at a checkpoint index, because `_switch_batch` may need one
+    # there.
     is_checkpoint = entry.header.index % core.checkpoints.interval == 0
     is_empty = not batch.envelopes and batch.switch is None
     if is_empty and (is_checkpoint or empty_entries.is_due(core, batch.stamp_ms)):
@@ -151,15 +171,16 @@ def acceptable(core: Core, entry: Entry) -> LogEntry | str:
 def is_skewed(core: Core, stamp_ms: int) -> bool:
     """True if an entry's timestamp is too far from this replica's clock (cluster_clock.py).
 
-    A timestamp in the future may repeat that of the entry before, because the agreed time cannot go
-    back. An old one may not, or a liar could stop the agreed time, and no session would expire.
+    If the previous entry's timestamp is already too far ahead, the leader may repeat it, because
+    the agreed time cannot go back. There is no such exception for a timestamp that is too old. A
+    liar could repeat that timestamp forever, and no session would expire.
     """
     latest_ms = max(core.clock.ms + AHEAD_MS, core.log.stamp_ms)
     return not core.clock.earliest_ms(core.timers.transfer_ms) <= stamp_ms <= latest_ms
 
 
 def check_envelopes(core: Core, batch: Batch) -> str | None:
-    """Check the requests of a batch. Returns None if known clients have signed all of them."""
+    """Check the requests or the SWITCH in a batch. Returns an error code, or None if valid."""
     # A committed SWITCH ends the epoch. If it were not checked before the vote, a lying leader
     # could choose the protocol or the members alone (epochs.md, Switching, step 1).
     if batch.switch is not None:
@@ -169,12 +190,14 @@ def check_envelopes(core: Core, batch: Batch) -> str | None:
     # Empty entries cost a lying leader nothing, and would fill the log (empty_entries.py).
     if not batch.envelopes:
         return "empty"
-    # Each request costs every member a signature check, and copies of one would waste the entry.
+    # Each request costs every member a signature check, so their number is limited. Duplicates
+    # would only waste space in the entry.
     if len(batch.envelopes) > BATCH_ENVELOPES_MAX:
         return "batch-size"
     if len({envelope.digest() for envelope in batch.envelopes}) < len(batch.envelopes):
         return "twice"
-    # Otherwise a lying leader could fill each entry with requests that it signs itself.
+    # Members can sign requests too, but an entry may contain only one small request per member.
+    # Without this limit, a lying leader could fill each entry with its own requests.
     of_members = [request for request in batch.envelopes if request.client in core.pool.members]
     if len({request.client for request in of_members}) < len(of_members) or any(
         len(request.body) > MEMBER_REQUEST_BYTES_MAX for request in of_members
@@ -182,7 +205,7 @@ def check_envelopes(core: Core, batch: Batch) -> str | None:
         return "member-share"
     # Each backup checks the client's signature itself. Otherwise a lying leader could write
     # anything in any client's name (Castro and Liskov 1999, §4.2). The signature covers the
-    # genesis, so a request for another cluster is not valid here.
+    # cluster's identity (`genesis`), so a request for another cluster is not valid here.
     for envelope in batch.envelopes:
         if envelope.client not in core.pool.signers:
             return "client"
@@ -195,10 +218,14 @@ def check_envelopes(core: Core, batch: Batch) -> str | None:
 
 
 def first_entry(tip: Point, first: Entry) -> LogEntry | str:
-    """Check the first, empty entry of a term. Returns it ready for the log, or what is wrong."""
+    """Check the first entry of a term, which must be empty.
+
+    `tip` is the position after which the term must start, according to the leader's election.
+    Returns the decoded entry if it is valid, or else an error code.
+    """
     header = first.header
-    # This binds the leader to its election certificate. Otherwise it could show a valid
-    # certificate, and continue from a log without the final entries (epochs.md, EC).
+    # Without this check, a liar could win the election with a good log, and then continue from a
+    # log that lacks final entries (epochs.md, EC).
     if (header.index, header.prev) != (tip.index + 1, tip.hash):
         return "start"
     if batch_digest(first.body) != header.batch:
@@ -223,12 +250,14 @@ def stamp_follows(core: Core, before_ms: int, first: LogEntry) -> bool:
 
 
 def checked(core: Core, entry: Entry, stamp_ms: int) -> LogEntry | None:
-    """Check an entry of another leader's log.
+    """Check an entry that is taken over from an earlier leader's log.
 
-    Returns it ready for the log, or None if it is invalid.
+    `stamp_ms` is the timestamp of the previous entry. Returns the decoded entry, or None if the
+    entry is invalid.
 
-    An honest member accepted the entry only with a timestamp near its own clock. A timestamp far in
-    the future thus shows that no honest member did.
+    Honest members accept a proposal only if its timestamp is near their own clock. So if the
+    timestamp is far in the future, no honest member has voted for the entry, and refusing it is
+    safe.
     """
     if len(entry.body) > BODY_BYTES_MAX:
         return None
@@ -236,13 +265,13 @@ def checked(core: Core, entry: Entry, stamp_ms: int) -> LogEntry | None:
         batch = decode_batch(entry.body)
     except msgspec.DecodeError:
         return None
-    # There is no check against an old time, because the entry may be old and final.
+    # A timestamp far in the past is allowed, because the entry may have become final long ago.
     latest_ms = core.clock.ms + INHERITED_MS
     if not stamp_ms <= batch.stamp_ms <= max(latest_ms, stamp_ms):
         return None
-    # A lying leader can sign an entry with forged requests and show it in its own VIEW-CHANGE or
-    # SEAL. It would become final with the next view without any backup having checked it. An empty
-    # batch is allowed, since each view begins with one.
+    # A lying leader can sign an entry with forged requests, and reveal it only when the view or
+    # epoch ends. No backup has checked such an entry, so it must be checked here before it becomes
+    # final. An empty batch is allowed, since each view begins with one.
     has_content = batch.envelopes or batch.switch is not None
     if has_content and check_envelopes(core, batch):
         return None

@@ -1,4 +1,9 @@
-"""What a replica states about its own log in a VIEW-CHANGE or a SEAL."""
+"""Chooses the prepared certificate that a replica shows when it describes its log to others.
+
+A replica describes its log in a VIEW-CHANGE when the leader changes. It does the same in a SEAL
+message before the protocol or the members change. Both messages include the replica's highest
+prepared certificate, so that entries that may have been executed survive the change.
+"""
 
 from __future__ import annotations
 
@@ -7,13 +12,19 @@ from dwcp_replica.consensus.core import Core
 
 
 def shown_certificate(core: Core, low: int) -> tuple[Certificate | None, tuple[EntryHeader, ...]]:
-    """The highest prepared certificate above the checkpoint, and its branch if not in the log.
+    """Return the highest prepared certificate, and the extra headers that are needed to verify it.
 
-    A branch that leaves the log below the stable checkpoint is left out. It contradicts the
-    checkpoint, and others could not verify it from where this statement starts.
+    `low` is the index of the stable checkpoint. Usually the certified entry is in the log, and no
+    extra headers are needed. If a later view has replaced that entry, the headers lead from the
+    checkpoint to the certified entry.
+
+    Returns `(None, ())` if there is no certificate above the checkpoint. The same applies if the
+    headers do not connect to the checkpoint. The certificate then contradicts the checkpoint, and
+    other members could not verify it.
     """
     prepared = core.certificates.highest_prepared
-    # The stable checkpoint stands for every certificate up to its index (epochs.md, Checkpoints).
+    # A stable checkpoint makes all certificates up to its index unnecessary
+    # (epochs.md, Checkpoints).
     if prepared is None or prepared.header.index <= low:
         return None, ()
     if core.log.hash_at(prepared.header.index) == prepared.header.hash():

@@ -1,14 +1,16 @@
-"""Members agree to replace a leader before any of them gives it up (Bracha 1987; Amir et al. 2011).
+"""Lets the members agree that the leader is faulty before any of them stops following it.
 
-A single member can be wrong about the leader: its own link may be down, or its measurements off. A
-suspicion therefore binds nobody. It is only a field of the member's status:
+A single member can be wrong about the leader: its own link may be down, or its measurements may be
+wrong. So at first the member only *suspects* the leader. It says so in its heartbeat (its
+*status*), and goes on voting. There are three rules (Bracha 1987; Amir et al. 2011):
 
     this member has a reason of its own    -->  it suspects the leader
     f+1 others have reasons of their own   -->  it echoes their suspicion
     a quorum suspects the leader           -->  this member gives it up
 
-Of f+1 members one is honest, so liars cannot start this. An echo causes no further echo, so a
-suspicion ends with its reasons. engine.md (Giving up a view) explains why PBFT never gets stuck.
+At most f members lie, so liars alone cannot cause an echo. An echo counts towards the quorum, but
+causes no further echoes. A suspicion therefore dies out when the original reasons are gone.
+engine.md (Giving up a view) explains why PBFT never gets stuck.
 """
 
 from __future__ import annotations
@@ -22,12 +24,12 @@ from dwcp_replica.consensus.coverage import sometimes
 from dwcp_replica.consensus.rules import peers
 
 LASTS_TIMEOUTS: Final = 2
-"""A judgement or an echo ends after this many request timeouts, unless there is a new reason."""
+"""An echo, or a suspicion of slowness, expires after this many timeouts unless it is renewed."""
 
 
 def suspect(core: Core, leader: int) -> None:
     """Suspect the leader of being too slow."""
-    # If no member may lie (f = 0), leaders are not judged (engine.md, Judging a leader).
+    # If no member may lie (f = 0), the leader's speed is not checked (engine.md, Judging a leader).
     if not core.f or core.mute is not None or core.outage.is_on:
         return
     with _announced(core):
@@ -35,7 +37,7 @@ def suspect(core: Core, leader: int) -> None:
 
 
 def complain(core: Core, *, has_reason: bool) -> None:
-    """Suspect the leader until this is called without a reason."""
+    """Suspect the leader because something is overdue. `has_reason=False` ends the suspicion."""
     leader = core.view.primary if has_reason else None
     if core.suspicion.complaint != leader:
         with _announced(core):
@@ -47,7 +49,8 @@ def join(core: Core) -> None:
     opponents = _opponents(core, core.view.primary, with_echo=False)
     if len(opponents) <= core.f or core.mute is not None:
         return
-    # With f = 0, one member's bad link would be enough. So it counts only if that member is needed.
+    # With f = 0, a single member with a bad link could get the leader replaced. So in that case,
+    # echo only if the remaining members cannot form a quorum.
     if not core.f and _is_quorum_left(core, opponents):
         return
     sometimes("a member joined the suspicion of others")
@@ -79,7 +82,7 @@ def _expiry_ms(core: Core) -> int:
 
 @contextmanager
 def _announced(core: Core) -> Iterator[None]:
-    """Send the status at once if the block changes it."""
+    """Broadcast this replica's status at once if the `with` block changes the status."""
     before = peers.status(core)
     yield
     after = peers.status(core)

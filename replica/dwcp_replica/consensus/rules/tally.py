@@ -1,7 +1,11 @@
-"""Counts votes. Each is checked completely, and a quorum of equal votes makes a certificate.
+"""Verifies and counts the votes for log entries. A quorum of equal votes forms a certificate.
 
-Only entries of the current term get a certificate. It also covers earlier entries (Raft's rule for
-the current term, see epochs.md). The leader votes by signing the header.
+Both PBFT and this project's Raft vote in two rounds. A quorum of PREPAREs forms a *prepared
+certificate*. A quorum of COMMITs forms a *final certificate*. The entry is then *final*: it may be
+executed, and can never be undone. `core.q` is the size of a quorum.
+
+As in Raft, only entries of the current term get a certificate. A certificate also covers all
+earlier entries (see epochs.md).
 """
 
 from __future__ import annotations
@@ -19,13 +23,14 @@ from dwcp_runtime.wire.peer import Commit, Prepare
 def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) -> bool:
     """Check and count a vote. Returns True if it is new."""
     header = message.header
-    # Terms start at 1 in each epoch, so the check of the term alone would not be enough.
+    # An epoch is a period with fixed members and one protocol. Terms start at 1 in each epoch, so
+    # checking only the term would not be enough.
     if header.epoch != core.record.epoch:
         core.out.refuse(sender, message, "epoch")
         return False
-    # Votes of different terms are never added up. They may come from members that never held the
-    # entry at the same time, and a term in between may have started without it (epochs.md, What
-    # breaks without each rule).
+    # Votes of different terms are never added up. The voters may never have held the entry at the
+    # same time, so a term in between may have dropped the entry
+    # (epochs.md, What breaks without each rule).
     if header.term != core.view.number or not core.phase.active:
         core.out.refuse(sender, message, "term")
         return False
@@ -37,22 +42,24 @@ def count(core: Core, sender: int, message: Prepare | Commit, votes: VoteSet) ->
     if header.index > core.high:
         core.out.refuse(sender, message, "watermark")
         return False
-    # The connection proves only who sent the vote. It goes into a certificate that other members
-    # must be able to verify, and one bad signature would make that worthless.
+    # The connection is authenticated, but the signature must be checked too. The vote becomes part
+    # of a certificate, and other members would refuse a certificate with one bad signature.
     signed = vote_signing_bytes(core.membership.scope, votes.kind, header)
     if not core.membership.signed(message.member, signed, message.sig):
         core.out.refuse(sender, message, "signature")
         return False
     if core.log.hash_at(header.index) != header.hash():
-        # The vote has overtaken its proposal, or the leader has sent its voter another entry. Only
-        # a header that the leader signed can show this: an invented one must not count as evidence.
+        # Either the vote has arrived before the proposal, or the leader has sent the voter a
+        # different entry. In the second case, the header is evidence against the leader. Check the
+        # leader's signature first, because the voter could have invented the header.
         if not core.membership.is_valid_header(header):
             core.out.refuse(sender, message, "header-signature")
             return False
         evidence.check_header(core, header)
         core.evidence.note_header(header)
     vote = VerifiedVote(header, header.hash(), b"", message.sig)
-    # Two votes of one member for different entries prove that it lied. Only its first one counts.
+    # A member that votes for two different entries at one index has lied. Only its first vote is
+    # counted.
     double = votes.contradiction(message.member, vote)
     if double is not None:
         evidence.convict(core, double)
@@ -82,9 +89,10 @@ def first_certificate(core: Core) -> Certificate | None:
 
 def second_certificate(core: Core) -> Certificate | None:
     """Make a final certificate for the highest entry with enough COMMITs, or return None."""
-    # Here the leader needs a vote like everybody else: its header does not say that it has the
-    # prepared certificate. With one COMMIT fewer, a quorum of VIEW-CHANGEs or SEALs could miss all
-    # honest members that have it, and the entry could be lost (epochs.md, CERT-ACK).
+    # In this round the leader must vote like every other member. Its signature on the header does
+    # not show that it holds the prepared certificate. A full quorum must hold that certificate, so
+    # that every later view change hears of it from an honest member. With one COMMIT fewer, the
+    # entry could be lost (epochs.md, CERT-ACK).
     for logged in of_term(core, core.certificates.final):
         if core.certificates.commits.count(logged.header.index) < core.q:
             continue
@@ -101,9 +109,9 @@ def of_term(core: Core, above: int) -> Iterator[LogEntry]:
     """
     if not core.phase.active:
         return
-    # An inherited entry can be on a quorum of logs and still be replaced, by a log whose last term
-    # is higher than the entry's. It is safe only below a certified entry of the current term
-    # (Ongaro 2014, §3.6.2; epochs.md, Prepared certificate).
+    # An entry of an earlier term can still be replaced, even if a quorum holds it. A log that ends
+    # in a higher term could win the next election. The entry is safe only when a later entry of the
+    # current term has a certificate (Ongaro 2014, §3.6.2; epochs.md, Prepared certificate).
     for index in range(core.log.last, max(above, core.view.start - 1), -1):
         logged = core.log.at(index)
         if logged is None or logged.header.term != core.view.number:

@@ -1,7 +1,22 @@
-"""The reasons that end an epoch, and how each is proven (epochs.md, Switching, step 1).
+"""Verifies the reasons for ending an epoch (epochs.md, Switching, step 1).
 
-The word of a single member is never enough. A SWITCH contains signed requests of d+1 members or the
-admin's order, PANICs count from d+1 members on, and two signatures of a leader prove equivocation.
+An *epoch* is a period with fixed members and one protocol. The *epoch record* names both. A lying
+member must not be able to end an epoch by its word alone. So each reason, called a *trigger*, comes
+with a proof. Below, f is the number of members that may lie, and d is the number that may be down.
+There are three triggers:
+
+- A leader has signed two contradicting entries.
+- d+1 members have signed a *PANIC*, a request to fall back to PBFT.
+- A *SWITCH* has been committed. This is a log entry that describes the next epoch.
+
+A SWITCH must contain one of these authorizations:
+
+- signed requests of d+1 members for a protocol
+- an *order*, which is a signed instruction from the admin or from the hosts (*sites*) that share
+  the cluster
+- a signed *offer* from every member to upgrade the cluster version
+
+The functions named `*_fault` return a short error code, or None if the check passes.
 """
 
 from __future__ import annotations
@@ -32,21 +47,19 @@ from dwcp_runtime.wire.switch import (
 def needed_to_end(membership: Membership) -> int:
     """The number of members that must agree to end an epoch.
 
-    It is d+1, so that neither liars nor a zone that is cut off can end it.
+    The number is d+1, so that neither the liars nor a disconnected minority can end an epoch alone.
     """
     return faulty_max(membership.n, membership.record.trust) + 1
 
 
 def switch_fault(membership: Membership, switch: Switch) -> str | None:
-    """Check a SWITCH.
-
-    Returns None if it may be acknowledged, otherwise a word that names the fault.
-    """
+    """Check a SWITCH. Returns None if members may vote for it, or else an error code."""
     if isinstance(switch, AdminSwitch):
         return _admin_switch_fault(membership, switch)
     if isinstance(switch, RequestedSwitch):
         return _requests_fault(membership, switch)
-    # Nobody has signed the protocol of the other kinds, so the leader must not choose it.
+    # In the remaining kinds of SWITCH, no signature covers the protocol. So the protocol must stay
+    # the same, or the leader could choose it alone.
     if switch.protocol != membership.record.protocol:
         return "switch-protocol"
     if isinstance(switch, SitesSwitch):
@@ -63,8 +76,9 @@ def switch_fault(membership: Membership, switch: Switch) -> str | None:
 
 
 def has_all_offers(record: EpochRecord, switch: VersionSwitch) -> bool:
-    """True if there is an offer of each member, and none has expired."""
-    # A quorum is not enough. The other members would have to stop, and use up the f faults.
+    """True if every member has offered to upgrade, and no offer has expired."""
+    # A quorum is not enough. Members that cannot run the new version would have to stop, and the
+    # cluster might then not survive another fault.
     members = list(range(len(record.members)))
     is_current = all(offer.expires_ms >= switch.stamp_ms for offer in switch.offers)
     return is_current and [offer.member for offer in switch.offers] == members
@@ -86,7 +100,10 @@ def _admin_switch_fault(membership: Membership, switch: AdminSwitch) -> str | No
 
 
 def admin_order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) -> str | None:
-    """Check an order at an agreed time. Unlike a SWITCH, it may be one that admits learners."""
+    """Check an admin order at the cluster time `stamp_ms`.
+
+    This also accepts an order that only admits learners, although a SWITCH must not contain one.
+    """
     record = membership.record
     # An order is valid for one epoch. Otherwise a liar could replay an old one, and bring back
     # members that were removed (epochs.md, Switching, step 1).
@@ -95,11 +112,11 @@ def admin_order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) 
     signed = order.signing_bytes(membership.scope)
     if not membership.verifier.verify(record.admin, signed, order.sig):
         return "switch-signature"
-    # An epoch can last for months, and the admin may have changed its mind long ago.
+    # Orders also expire. An epoch can last for months, and the admin may no longer want the change.
     if order.expires_ms < stamp_ms:
         return "switch-expired"
-    # The admin can make mistakes too. A decided record cannot be taken back, so one that no cluster
-    # can run with must be refused before the vote.
+    # The admin can make mistakes too. An epoch record cannot be taken back after it is decided, so
+    # an unusable configuration must be refused before the vote.
     if settings_change_problem(record, order.encoded_settings or record.encoded_settings):
         return "switch-settings"
     fault = members_fault(order.members, record.trust) or clients_fault(order)
@@ -107,13 +124,13 @@ def admin_order_fault(membership: Membership, order: AdminOrder, stamp_ms: int) 
 
 
 def admin_change_fault(membership: Membership, order: AdminOrder) -> str | None:
-    """Check the order's new admin key, if it has one. Returns None if it is valid."""
+    """If the order replaces the admin's public key, check the new key."""
     record = membership.record
     change = order.admin_change
     if change is None:
         return None
     clients = order.clients or record.clients
-    # A member or a client with the admin key could replace all the others.
+    # The new key must not belong to a member or a client, which could then replace all members.
     used = {record.admin, *(m.identity for m in order.members), *(c.key for c in clients)}
     is_valid_change = (
         change.epoch == record.epoch + 1
@@ -126,8 +143,8 @@ def admin_change_fault(membership: Membership, order: AdminOrder) -> str | None:
 def clients_fault(order: AdminOrder) -> str | None:
     """Check the clients of a new record. Returns None if they are valid.
 
-    A client must not have the key of a member, because the member's signatures have another
-    meaning.
+    A client must not share a signing key with a member, because a member's signature carries
+    different rights.
     """
     if order.clients is None:
         return None
@@ -143,19 +160,21 @@ def clients_fault(order: AdminOrder) -> str | None:
 def members_fault(members: tuple[Member, ...], trust: Trust) -> str | None:
     """Check the members of a new record. Returns None if they are valid."""
     n = len(members)
-    # One key under two names would have two votes, and a single liar would count as two of the f.
+    # One signing key under two names would give a single liar two votes.
     if len({m.name for m in members}) != n or len({m.identity for m in members}) != n:
         return "switch-members"
     return None if size_problem(n, trust) is None else "switch-count"
 
 
 def _requests_fault(membership: Membership, switch: RequestedSwitch) -> str | None:
-    # Among d+1 different members one is honest, and has waited for its cool-down. With fewer, liars
-    # could send the cluster back to Raft right after it has failed (epochs.md, Switching, step 1).
+    # After Raft has failed, an honest member waits for a while before it asks for Raft again. Any
+    # d+1 members include an honest one. If fewer requests were enough, liars could send the cluster
+    # back to Raft at once (epochs.md, Switching, step 1).
     askers = [request.member for request in switch.requests]
     if len(set(askers)) != len(askers) or len(askers) < needed_to_end(membership):
         return "switch-requests"
-    # A lying leader must not reuse requests of an earlier epoch, or those for the other protocol.
+    # A lying leader must not reuse requests from an earlier epoch, or requests for a different
+    # protocol.
     for request in switch.requests:
         if request.epoch != membership.record.epoch:
             return "switch-epoch"
@@ -180,11 +199,12 @@ def is_valid(membership: Membership, trigger: Trigger) -> bool:
 
 def _are_valid_panics(membership: Membership, trigger: Panics) -> bool:
     members = [panic.member for panic in trigger.panics]
-    # Otherwise the liars alone could end every epoch as soon as it begins (epochs.md, Liveness).
+    # If fewer PANICs were enough, the liars alone could end every epoch as soon as it begins
+    # (epochs.md, Liveness).
     if len(set(members)) != len(members) or len(members) < needed_to_end(membership):
         return False
-    # PANICs are public. If those of an earlier epoch counted, one failure would let a liar end all
-    # later epochs too.
+    # Every member sees the PANICs. Without the check of the epoch, a liar could save them and
+    # replay them to end all later epochs too.
     return all(
         panic.epoch == membership.record.epoch
         and membership.signed(panic.member, panic.signing_bytes(membership.scope), panic.sig)
@@ -195,8 +215,8 @@ def _are_valid_panics(membership: Membership, trigger: Panics) -> bool:
 def _is_valid_switch_proof(membership: Membership, proof: SwitchProof) -> bool:
     """Check that the entry contains a valid SWITCH, and that the certificate covers the entry."""
     header = proof.entry.header
-    # The certificate covers only the digest. Otherwise any certified header could be shown with a
-    # SWITCH as its body.
+    # The certificate covers only the body's digest. Without this check, a liar could attach a
+    # SWITCH to any certified header.
     if batch_digest(proof.entry.body) != header.batch:
         return False
     try:
@@ -205,8 +225,9 @@ def _is_valid_switch_proof(membership: Membership, proof: SwitchProof) -> bool:
         return False
     if batch.switch is None or switch_fault(membership, batch.switch) is not None:
         return False
-    # Only a committed SWITCH ends the epoch. It may have no certificate of its own, if a later term
-    # inherited it. The links then lead from it to a certified entry.
+    # Only a committed SWITCH ends the epoch. The SWITCH may have no certificate of its own, if it
+    # was committed together with an entry of a later term. `proof.links` then holds the chain of
+    # headers from the SWITCH to that certified entry.
     run = (header, *proof.links)
     linked = all(
         above.index == below.index + 1 and above.prev == below.hash()
@@ -215,6 +236,7 @@ def _is_valid_switch_proof(membership: Membership, proof: SwitchProof) -> bool:
     top = proof.certificate.header
     if not linked or top.hash() != run[-1].hash():
         return False
-    # The headers are checked last: a liar can sign thousands that no certificate covers.
+    # Check the certificate before the headers' signatures. A liar could otherwise waste this
+    # replica's time with thousands of signed but uncertified headers.
     is_certified = membership.is_valid_certificate(proof.certificate)
     return is_certified and all(map(membership.is_valid_header, run))
