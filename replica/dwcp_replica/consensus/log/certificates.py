@@ -1,8 +1,14 @@
-"""Votes, and the certificates that a quorum of them makes.
+"""Collects the votes for log entries, and verifies signatures and certificates.
 
-A vote counts only if its signer is a member, its signature is valid, and its epoch, term, index and
-hash match. The hash covers the batch digest and all earlier entries. Votes are grouped by their
-content, so votes for different entries are never added up.
+A *certificate* is a quorum of signed votes for the same entry. With a certificate, a member can
+prove the result of a vote to members that do not trust it. There are three kinds of vote: PREPARE
+(the first round), COMMIT (the second round) and checkpoint.
+
+A vote names an entry by its hash, which covers the entry's requests and all earlier entries. Votes
+are grouped by this hash, so votes for different entries are never added up.
+
+Each vote is valid in only one *epoch*, which is a period with fixed members and one protocol. The
+epoch's *record* lists the members and their public keys.
 """
 
 from __future__ import annotations
@@ -35,43 +41,47 @@ class Membership:
     @property
     def quorum(self) -> int:
         """The number of votes that make a certificate."""
-        # Any two quorums share f+1 members, and so an honest one, which never votes for two entries
-        # at one index. With one vote fewer they could share only liars. And f silent members still
-        # leave a quorum (Castro and Liskov 1999, §4.5.1; epochs.md, Terms).
+        # Any two quorums share f+1 members, so they share an honest member. That member never votes
+        # for two entries at one index. Smaller quorums might have only liars in common. A quorum is
+        # also small enough to be reached while f members are silent (Castro and Liskov 1999,
+        # §4.5.1; epochs.md, Terms).
         return quorum(self.n, self.record.trust)
 
     def decides(self, kind: VoteKind) -> bool:
-        """True if a certificate of this kind makes its entry final, so that it can be executed.
+        """True if a certificate of this kind allows its entry to be executed.
 
-        Under Byzantine trust this is the second certificate, and under Crash trust the first one. A
-        stable checkpoint counts for both.
+        A certificate of COMMITs or of checkpoint votes is always enough. A certificate of PREPAREs
+        is enough only if members are assumed never to lie (Crash trust).
         """
-        # One round is not enough if leaders can lie. A leader prepares A with two of four members,
-        # and signs B for the third. The next view may hear of A and B once each, without a
-        # certificate, and choose B (epochs.md, What breaks without each rule).
+        # One round is not enough if leaders can lie. Suppose that a leader has three followers. It
+        # sends entry A to two of them and entry B to the third, so A gets a quorum of PREPAREs. The
+        # next leader may see one log with A, one log with B, and no certificate. It could then
+        # choose B (epochs.md, What breaks without each rule).
         return kind != "prepare" or self.record.trust == "Crash"
 
     def key(self, member: int) -> bytes | None:
-        """The identity key of a member, or None if there is no such member."""
+        """The public key of a member, or None if there is no such member."""
         members = self.record.members
-        # The number comes from a message. A negative one would be a second name for a member,
-        # because Python counts it from the end.
+        # The number comes from an untrusted message. Python would accept -1 as an index, so the
+        # last member could vote under two numbers.
         return members[member].identity if 0 <= member < len(members) else None
 
     def signed(self, member: int, message: bytes, sig: bytes) -> bool:
         """True if `member` is a member of the epoch and has signed `message`."""
-        # The key must be that of the named member. If any member's key would do, one liar could
-        # vote in every name and make a quorum alone.
+        # Only the named member's key is accepted. If any member's key were accepted, one liar could
+        # vote in every name and form a quorum alone.
         key = self.key(member)
         return key is not None and self.verifier.verify(key, message, sig)
 
     def is_valid_header(self, header: EntryHeader) -> bool:
         """True if the header belongs to this epoch and is signed by the leader of its term."""
-        # Terms start at 1 in each epoch, and belong to other members there (epochs.md, Chain).
+        # Terms start at 1 in each epoch, so the same term can have a different leader in another
+        # epoch (epochs.md, Chain).
         if header.epoch != self.record.epoch:
             return False
-        # The leader follows from the term, and not from anything that the sender says. So each term
-        # has one signer, who is to blame if two of its entries conflict (epochs.md, APPEND).
+        # The leader is computed from the term number, so the sender cannot choose it. Each term
+        # thus has exactly one signer, who is to blame if two entries of the term conflict
+        # (epochs.md, APPEND).
         leader = self.record.primary(header.term)
         return self.signed(leader, header.signing_bytes(self.scope), header.sig)
 
@@ -79,22 +89,23 @@ class Membership:
         """True if the certificate has valid signatures of a quorum of different members."""
         header = certificate.header
         is_checkpoint = certificate.kind == "checkpoint"
-        # Only a checkpoint vouches for a state. No other certificate may carry extra bytes.
+        # Only a checkpoint has a state digest. In other certificates, the field must be empty.
         if len(certificate.state) != (32 if is_checkpoint else 0):
             return False
         if not self.is_valid_header(header):
             return False
-        # The kind is signed, so PREPAREs cannot be passed off as COMMITs. So are the genesis and
-        # the epoch's record, so votes of another cluster or epoch are worthless (epochs.md, Chain).
+        # The signature covers the kind of vote, so PREPAREs cannot be passed off as COMMITs. It
+        # also covers `scope`, which identifies the cluster and the epoch. Votes from another
+        # cluster or epoch are therefore invalid (epochs.md, Chain).
         message = vote_signing_bytes(self.scope, certificate.kind, header, certificate.state)
         voters = [vote.member for vote in certificate.votes]
-        # A repeated vote must not count twice, nor make this replica check any number of
-        # signatures.
+        # Refuse duplicate voters. They must not be counted twice, and each duplicate would cost a
+        # signature check.
         if len(set(voters)) != len(voters):
             return False
         if certificate.kind == "prepare":
             # The leader votes by signing the header (Castro and Liskov 1999, §4.2). The set below
-            # counts it once, even if it has also signed a PREPARE.
+            # counts the leader only once, even if the leader has also signed a PREPARE.
             voters = [*voters, self.record.primary(header.term)]
         if len(set(voters)) < self.quorum:
             return False
@@ -111,7 +122,7 @@ class VerifiedVote(Struct, frozen=True):
 
     @property
     def content(self) -> tuple[bytes, bytes]:
-        """The content that must be equal if votes are added up: entry hash and state digest."""
+        """The entry hash and the state digest. Votes are added up only if both are equal."""
         return (self.hash, self.state)
 
 
@@ -119,8 +130,9 @@ class VerifiedVote(Struct, frozen=True):
 class VoteSet:
     """Verified votes of one kind and term: index -> member -> vote.
 
-    Its size is limited, because callers only add indexes within the water marks, and each member
-    has one vote per index. A second, different vote proves that the member lied.
+    The set cannot grow without limit. Callers add only indexes between PBFT's low and high water
+    marks, and each member has one vote per index. A second, different vote proves that the member
+    lied.
     """
 
     kind: VoteKind
@@ -130,7 +142,7 @@ class VoteSet:
     def add(self, member: int, vote: VerifiedVote) -> bool:
         """Add a verified vote. Returns False if the member has already voted at this index."""
         at_index = self.votes.setdefault(vote.header.index, {})
-        # The first vote stays. A liar gets one vote at each index, however many it signs.
+        # Only the first vote is kept, even if a liar signs many votes for this index.
         if member in at_index:
             return False
         at_index[member] = vote

@@ -1,7 +1,17 @@
-"""The log as a hash chain, and the chains that other members show.
+"""The replicated log in memory (`Log`), and the logs that other members report (`LogBranch`).
 
-h(i) = H(h(i-1), epoch, term, i, batch digest) (epochs.md, Chain). A vote for one entry is therefore
-a vote for all earlier entries, too, and there are no gaps.
+A log is a hash chain. Entry i has the hash `h(i) = H(h(i-1), epoch, term, i, digest of the body)`
+(epochs.md, Chain). Two logs with the same h(i) are therefore equal up to i, and a vote for one
+entry is also a vote for all earlier entries.
+
+Terms used here:
+
+- A log entry has a signed *header* and a *body*. The body contains the requests, and the header
+  contains the body's digest.
+- The log's *base* is the position just before the oldest entry that is still kept.
+- The *agreed time* is the timestamp that the leader writes into each entry.
+- An *epoch* is a period with fixed members and one protocol. A *SWITCH* is an entry that ends the
+  epoch.
 """
 
 from __future__ import annotations
@@ -44,14 +54,14 @@ class LogEntry(Struct, frozen=True):
 
     @classmethod
     def decoded(cls, entry: Entry, batch: Batch) -> LogEntry:
-        """Like `of`, for a body that is already decoded."""
+        """Create a `LogEntry` from an entry whose body is already decoded as `batch`."""
         requests = tuple(map(Envelope.digest, batch.envelopes))
         header = entry.header
         return cls(entry, header, header.hash(), batch.stamp_ms, requests, batch.switch)
 
 
 class Log:
-    """A replica's entries above `base`. `stamp_ms` is the agreed time at the base.
+    """A replica's entries above `base`. The argument `stamp_ms` is the agreed time at the base.
 
     Invariants:
 
@@ -71,7 +81,8 @@ class Log:
         self._find_end()
 
     def _find_end(self) -> None:
-        # These are attributes, not properties, because a write reads them about 100 times.
+        # These are attributes and not properties for speed: they are read about 100 times per
+        # client write.
         self.last = self.base.index + len(self._entries)
         """The highest index in the log."""
         self.tip = self.point(self.last)
@@ -108,10 +119,11 @@ class Log:
         return Point(index, logged.hash, logged.header.term)
 
     def not_above(self, index: int, term: int) -> int:
-        """The highest index up to `index` whose term is not above `term`, as far as this log shows.
+        """Go back from `index`, and return the first index whose term is at most `term`.
 
-        The point where this log and another one differ is at or below this index. Finding it takes
-        one step per term instead of one per entry (Ongaro 2014, section 3.5).
+        The search also stops if it leaves the log. Raft uses this to find the last entry that two
+        logs share. Skipping the higher terms takes one message per term instead of one per entry
+        (Ongaro 2014, section 3.5).
         """
         at = index
         while self.base.index <= at <= self.last and self.point(at).term > term:
@@ -119,13 +131,14 @@ class Log:
         return at
 
     def nearest(self, index: int, term: int) -> Point:
-        """The last position up to `index` with a term of at most `term`, or else the base."""
+        """Like `not_above`, but return a position between the base and the end of the log."""
         return self.point(max(self.base.index, self.not_above(min(index, self.last), term)))
 
     def skip_known(self, above: int, entries: list[LogEntry]) -> tuple[int, list[LogEntry]]:
-        """Skip the first entries of `entries` that this log already contains.
+        """Skip the leading `entries` that this log already contains.
 
-        They begin after `above`.
+        `entries` begins at index `above + 1`. The result is a new pair `(above, entries)` for the
+        entries that remain.
         """
         count = 0
         while count < len(entries) and self.hash_at(above + count + 1) == entries[count].hash:
@@ -135,12 +148,13 @@ class Log:
     def append(self, logged: LogEntry) -> None:
         """Append the next entry."""
         header = logged.header
-        # Callers have checked a peer's entry before. If a gap or a wrong link got in here, a vote
-        # for the last entry would no longer be a vote for this log (epochs.md, Chain).
+        # Callers must already have checked an entry from a peer. With a gap or a wrong hash in the
+        # chain, a vote for the last entry would no longer be a vote for this log
+        # (epochs.md, Chain).
         assert header.index == self.last + 1, f"gap: {header.index} after {self.last}"
         assert header.prev == self.tip.hash, f"entry {header.index} does not extend the log"
-        # `recover` and Raft's voters rank logs by the term of their last entry. That only works if
-        # no earlier entry has a higher one.
+        # View changes and elections rank logs by the term of their last entry. That works only if
+        # no earlier entry has a higher term.
         if self._entries:
             below = self._entries[-1].header
             later = (header.epoch, header.term) >= (below.epoch, below.term)
@@ -176,7 +190,7 @@ class Log:
         return dropped
 
     def restart(self, base: Point, stamp_ms: int, body: bytes | None) -> list[LogEntry]:
-        """Continue from a base that this log doesn't contain. Returns all old entries."""
+        """Empty the log and continue from a new base. Returns the removed entries."""
         dropped, self._entries, self.switches = self._entries, [], []
         self._totals = [0]
         self.base = base
@@ -191,12 +205,15 @@ class Log:
         return self._totals[-1] - self._totals[offset]
 
     def reach_back(self, index: int, size_bytes: int) -> int:
-        """The lowest base from which the bodies up to `index` have at most this size."""
+        """Go back from `index` over as many entries as fit into `size_bytes`.
+
+        Returns the index just before those entries. Only the sizes of the bodies are counted.
+        """
         offset = min(max(0, index - self.base.index), len(self._entries))
         return self.base.index + bisect_left(self._totals, self._totals[offset] - size_bytes)
 
     def body_at(self, index: int) -> bytes | None:
-        """The body of an entry, or of the base if it is known."""
+        """The body at `index`, or None if it is unknown. `index` may also be the base."""
         logged = self.at(index)
         if logged is not None:
             return logged.entry.body
@@ -211,7 +228,7 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class LogBranch:
-    """A chain that another member shows: a certified base, and the signed headers after it."""
+    """A log as reported by another member: a proven base, and the signed headers after the base."""
 
     base: Point
     headers: tuple[EntryHeader, ...]
@@ -232,7 +249,7 @@ class LogBranch:
         return Point(last.index, self.hashes[-1], last.term)
 
     def hash_at(self, index: int) -> bytes | None:
-        """Return h(index), or None if the branch doesn't show it."""
+        """Return h(index), or None if the index is outside the branch."""
         if index == self.base.index:
             return self.base.hash
         offset = index - self.base.index - 1
@@ -247,8 +264,9 @@ class LogBranch:
     def contains(self, point: Point) -> bool:
         """True if the chain includes `point`.
 
-        The base is a stable checkpoint or the start of the epoch. It replaces all earlier entries,
-        so the branch includes every certified position up to there (epochs.md, Checkpoints).
+        The base is a stable checkpoint or the start of the epoch, so all members agree on the
+        entries before it. A point below the base therefore always counts as included
+        (epochs.md, Checkpoints).
         """
         if point.index < self.base.index:
             return True

@@ -1,12 +1,24 @@
-"""Election certificates: who may lead a term, and after which entry it starts (epochs.md, EC).
+"""Verifies election certificates, and the logs that members report when the leader changes.
 
-For a PBFT view, the certificate is a quorum of VIEW-CHANGEs, and `recover` computes the start from
-them. For a Raft term, it is a quorum of identical votes, which name the start. The first term of an
-epoch needs no certificate. If a chain contains entries of a term, the first of them must follow the
-start in such a certificate.
+A liar must not be able to win an election with an invented log. So each term in a reported log
+needs an *election certificate*. This certificate proves that a quorum let the term start after a
+certain entry (epochs.md, EC). *Term* and *view* mean the same here.
 
-VIEW-CHANGEs name earlier certificates by their digest, so that certificates are not nested. Missing
-ones are fetched.
+- In Raft, the certificate is a quorum of identical votes. The votes name the entry.
+- In PBFT, the certificate is a quorum of VIEW-CHANGEs. The function `recover` chooses one of their
+  logs, and the view starts at the end of that log.
+
+A VIEW-CHANGE refers to earlier certificates by digest, so that certificates are not nested. The
+caller fetches any that are missing.
+
+Other terms used here:
+
+- An *epoch* is a period with fixed members and one protocol. Its first term needs no election.
+- A *statement* is a member's signed description of its log. It is sent as a VIEW-CHANGE when a view
+  ends, and as a *SEAL* when an epoch ends.
+- A statement lists a chain of entry headers. The chain continues from a *base*, which is a stable
+  checkpoint or the start of the epoch.
+- An entry is *final* when it can never be undone and may be executed.
 """
 
 from __future__ import annotations
@@ -33,7 +45,7 @@ Starts = Mapping[bytes, tuple[AnyElection, Point]]
 
 
 class InvalidError(Exception):
-    """The statement is not valid. The argument is a fixed word."""
+    """The statement is not valid. The argument is a short error code."""
 
 
 class MissingElectionsError(Exception):
@@ -54,7 +66,7 @@ def size_bytes(election: AnyElection) -> int:
 
 
 def statement(membership: Membership, change: ViewChange, starts: Starts) -> Statement:
-    """Check all signatures and links of a VIEW-CHANGE, and return the log that it states.
+    """Verify the signatures and the hash chain of a VIEW-CHANGE, and return its content.
 
     Raises InvalidError, or MissingElectionsError if certificates have to be fetched first.
     """
@@ -94,15 +106,16 @@ def shown_statement(
     # of this epoch in `recover` (epochs.md, Chain).
     if shown.epoch != membership.record.epoch:
         raise InvalidError("epoch")
-    # Statements are passed on inside NEW-VIEWs and slot proposals. Without the signature, a lying
-    # primary could write the whole quorum itself, and leave out a final entry (Castro and Liskov
-    # 1999, §4.4).
+    # A primary passes the statements of other members on, for example in a NEW-VIEW. Without
+    # signatures, a lying primary could forge all these statements, and omit a final entry (Castro
+    # and Liskov 1999, §4.4).
     if not membership.signed(shown.member, shown.signing_bytes(membership.scope), shown.sig):
         raise InvalidError("signature")
     headers = (*shown.log, *shown.branch)
     terms = {header.term for header in headers}
-    # Each header costs a signature check, and each reference may cause a fetch. A term needs at
-    # most two references: one for the log and one for the branch.
+    # Limit the work: each header costs a signature check, and each reference to a certificate may
+    # cause a fetch. A term needs at most two references, one for `shown.log` and one for
+    # `shown.branch`.
     if len(headers) > VIEW_CHANGE_HEADERS_MAX or len(shown.elections) > 2 * len(terms):
         raise InvalidError("size")
     base = _base(membership, shown.checkpoint)
@@ -113,7 +126,7 @@ def shown_statement(
 
 
 def candidate_log(membership: Membership, request: VoteRequest, starts: Starts) -> LogBranch:
-    """Check all signatures and links of the log that a candidate shows, and return it.
+    """Verify the signatures and the hash chain of a Raft candidate's log, and return the log.
 
     Raises InvalidError, or MissingElectionsError if certificates have to be fetched first.
     """
@@ -128,7 +141,7 @@ def candidate_log(membership: Membership, request: VoteRequest, starts: Starts) 
 
 
 class _TermStarts:
-    """The known starts of terms, from certificates that are here."""
+    """The positions at which terms may start, according to the certificates verified so far."""
 
     def __init__(self, starts: Starts, named: tuple[ElectionRef, ...]) -> None:
         self._starts: dict[int, set[tuple[int, bytes]]] = {}
@@ -138,9 +151,9 @@ class _TermStarts:
         self._named = named
 
     def check(self, term: int, at: Point) -> None:
-        """Raise MissingElectionsError unless `term` is known to start after `at`."""
-        # The term alone is not enough. A lying leader that was properly elected could attach its
-        # entries to another log than the one that its certificate names (epochs.md, EC).
+        """Check that `term` may start after the position `at`, or raise MissingElectionsError."""
+        # It is not enough that the term has a certificate. A liar could be elected with one log,
+        # and then append its entries to a different log (epochs.md, EC).
         if (at.index, at.hash) in self._starts.get(term, ()):
             return
         unknown = tuple(
@@ -154,7 +167,8 @@ class _TermStarts:
 def start_of(membership: Membership, election: AnyElection, starts: Starts) -> LogBranch:
     """Check an election certificate, and return the chain from which its term must start.
 
-    Raises InvalidError, MissingElectionsError, or UnsafeStartError if more than f members lied.
+    Raises InvalidError or MissingElectionsError, as `statement` does. Raises UnsafeStartError if
+    more than f members have lied.
     """
     if isinstance(election, VoteCertificate):
         return LogBranch(_voted_start(membership, election), (), ())
@@ -164,13 +178,14 @@ def start_of(membership: Membership, election: AnyElection, starts: Starts) -> L
     members = [change.member for change in election.changes]
     if election.epoch != membership.record.epoch:
         raise InvalidError("epoch")
-    # With fewer members, or one member twice, the certificate could miss every honest member that
-    # has the prepared certificate of a final entry (Castro and Liskov 1999, §4.4). Exactly a
-    # quorum, in a fixed order, also limits its size and gives each set of VIEW-CHANGEs one digest.
+    # For each final entry, a quorum of different members includes an honest member that can prove
+    # the entry was prepared. A smaller group might not (Castro and Liskov 1999, §4.4). Requiring
+    # exactly a quorum also limits the size. The fixed order ensures that the same VIEW-CHANGEs
+    # always give the same digest.
     if len(members) != membership.quorum or members != sorted(set(members)):
         raise InvalidError("quorum")
-    # A VIEW-CHANGE for an earlier view does not show what its sender voted for afterwards. A lying
-    # primary could use old ones to start without the entries that have become final since.
+    # A VIEW-CHANGE for an earlier view does not show its sender's later votes. A lying primary
+    # could use old VIEW-CHANGEs to drop entries that became final afterwards.
     if any(change.view != election.view for change in election.changes):
         raise InvalidError("view")
     return recover([statement(membership, change, starts) for change in election.changes])
@@ -183,17 +198,17 @@ def _voted_start(membership: Membership, election: VoteCertificate) -> Point:
         raise InvalidError("epoch")
     if record.protocol != "raft":
         raise InvalidError("protocol")
-    # A quorum of different voters includes an honest member that has confirmed any given final
-    # entry, and that member votes only for a log that contains it (Ongaro 2014, §3.6.1; epochs.md,
-    # VOTE).
+    # For each final entry, a quorum of different voters includes an honest member that has
+    # confirmed the entry. That member votes only for a log that contains the entry (Ongaro 2014,
+    # §3.6.1; epochs.md, VOTE).
     if len(members) != membership.quorum or members != sorted(set(members)):
         raise InvalidError("quorum")
-    # A term follows only earlier terms, and cannot start among the entries of earlier epochs, which
-    # are final.
+    # The candidate's last entry must be from an earlier term. It also must not lie before the start
+    # of the epoch, because all entries of earlier epochs are final.
     if election.last_term >= election.view or election.last_index < record.start_index:
         raise InvalidError("start")
-    # The votes name the candidate's last entry. Otherwise a liar could show a good log to win, and
-    # then lead from another one (epochs.md, VOTE).
+    # The signatures cover the candidate's last entry. Otherwise a liar could win with a good log,
+    # and then lead with a different log (epochs.md, VOTE).
     message = election.signing_bytes(membership.scope)
     if not all(membership.signed(vote.member, message, vote.sig) for vote in election.votes):
         raise InvalidError("signature")
@@ -203,9 +218,9 @@ def _voted_start(membership: Membership, election: VoteCertificate) -> Point:
 def _base(membership: Membership, checkpoint: Certificate | None) -> Point:
     if checkpoint is None:
         return Point(membership.record.start_index, membership.record.start_hash, 0)
-    # A chain counts as containing everything below its base. With an unproven base, or one that is
-    # only prepared, a liar could pass off any log as containing the final entries (epochs.md,
-    # Checkpoints).
+    # A chain is assumed to contain all final entries below its base. So the base must be a verified
+    # stable checkpoint, and a prepared certificate is not enough. Without this check, a liar could
+    # claim that any log contains the final entries (epochs.md, Checkpoints).
     if checkpoint.kind != "checkpoint" or not membership.is_valid_certificate(checkpoint):
         raise InvalidError("checkpoint")
     header = checkpoint.header
@@ -222,29 +237,31 @@ def _branch(
     branch = LogBranch.of(base, headers)
     at = first = base
     for header, hash_ in zip(branch.headers, branch.hashes, strict=True):
-        # `recover` judges a chain by its last entry. Without the links, a liar could put a real
-        # header of a late term on top of a log that lacks final entries.
+        # `recover` ranks a chain by its last entry. If the hashes were not checked, a liar could
+        # put a real header of a high term on top of a log that lacks final entries.
         if header.index != at.index + 1 or header.prev != at.hash:
             raise InvalidError("link")
-        # An honest member that asks for a view has no entry of that view or a later one. Such an
-        # entry would outrank all honest logs.
+        # An honest member that asks for view v has only entries from views below v. An entry from
+        # view v or later would outrank all honest logs.
         if not at.term <= header.term < below_view:
             raise InvalidError("term")
-        # Otherwise any member could invent entries, and displace committed ones of an honest leader
-        # (epochs.md, What breaks without each rule).
+        # Without the leader's signature, any member could invent entries. They could displace the
+        # committed entries of an honest leader (epochs.md, What breaks without each rule).
         if not membership.is_valid_header(header):
             raise InvalidError("header-signature")
-        # A liar can sign entries for any term that belongs to it, without ever being elected. The
-        # highest term wins in `recover`, so such a log would replace final entries. The certificate
-        # proves that a quorum let the term start exactly here (epochs.md, EC).
+        # Each term number is assigned to one member in advance. A liar can sign entries for its own
+        # terms without ever being elected. The highest term wins in `recover`, so such a log would
+        # replace final entries. The certificate proves that a quorum let the term start exactly
+        # here (epochs.md, EC).
         if header.term > at.term:
             first = at
-            if header.term == 1:  # the first term has no certificate except the epoch record
+            # The first term has no election certificate.
+            if header.term == 1:
                 _check_first_term(membership, at)
             else:
                 known.check(header.term, at)
-        # A lying leader can sign any number of entries of its own term, and the longest log wins.
-        # Honest members stop at the high water mark, so a longer run is refused.
+        # A lying leader can sign any number of entries in its own term, and the longest log wins.
+        # Honest members stop at PBFT's high water mark, so a term with more entries is refused.
         if header.index > first.index + entries_max(membership.record):
             raise InvalidError("window")
         at = Point(header.index, hash_, header.term)
@@ -252,14 +269,15 @@ def _branch(
 
 
 def entries_max(record: EpochRecord) -> int:
-    """The maximum number of entries of one leader in a statement. Honest members accept no more."""
+    """The maximum number of entries that a statement may contain for one term."""
     return window(record) + IN_FLIGHT_MAX
 
 
 def is_too_long(record: EpochRecord, base: Point, headers: Iterable[EntryHeader]) -> bool:
-    """True if other members would refuse a statement that shows these headers.
+    """True if other members would refuse a statement with these headers as too long.
 
-    Catch-up can bring this many final entries, if the checkpoints between them are missing.
+    This can happen to an honest replica, if it has fetched many final entries but not the
+    checkpoints between them.
     """
     first = base.index
     term = base.term
@@ -274,8 +292,8 @@ def is_too_long(record: EpochRecord, base: Point, headers: Iterable[EntryHeader]
 
 def _check_first_term(membership: Membership, at: Point) -> None:
     record = membership.record
-    # Term 1 needs no votes, so its leader must not be free to choose where it starts (epochs.md,
-    # EC).
+    # Nobody votes on where term 1 starts, so it must start exactly at the start of the epoch
+    # (epochs.md, EC).
     if (at.index, at.hash) != (record.start_index, record.start_hash):
         raise InvalidError("election")
 
@@ -289,15 +307,17 @@ def _certified(
     known: _TermStarts,
 ) -> LogBranch | None:
     if shown.prepared is None:
-        # A branch is only there to show a certificate's chain. An honest member sends none without.
+        # `shown.branch` holds the headers that lead to the prepared certificate, if they differ
+        # from the log. An honest member therefore never sends a branch without a certificate.
         if shown.branch:
             raise InvalidError("branch-without-prepared")
         return None
     header = shown.prepared.header
     if shown.prepared.kind != "prepare" or header.term >= below_view:
         raise InvalidError("prepared")
-    # A certificate decides between the chains of its term. With a forged one, a liar's chain would
-    # beat the chain with the final entry (epochs.md, Recover).
+    # Among the chains of one term, `recover` prefers the chain with a prepared certificate. With a
+    # forged certificate, a liar's chain would beat the chain with the final entry
+    # (epochs.md, Recover).
     if not membership.is_valid_certificate(shown.prepared):
         raise InvalidError("prepared")
     chain = log
@@ -313,7 +333,7 @@ def _certified(
 def refs_for(
     headers: Iterable[EntryHeader], starts: Starts, base_term: int
 ) -> tuple[ElectionRef, ...]:
-    """References to the certificates that these headers need, sorted by term."""
+    """Return a reference to the election certificate of each term in `headers`, sorted by term."""
     refs: dict[tuple[int, bytes], ElectionRef] = {}
     at_term = base_term
     for header in headers:

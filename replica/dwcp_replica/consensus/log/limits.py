@@ -1,4 +1,8 @@
-"""How many entries may wait for a stable checkpoint."""
+"""Limits how far the log may grow beyond the last stable checkpoint.
+
+The limit is the distance between PBFT's low and high water marks. Entries above the checkpoint
+cannot be deleted, so without a limit a lying leader could fill the memory and the disk.
+"""
 
 from __future__ import annotations
 

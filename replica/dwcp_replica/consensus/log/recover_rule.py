@@ -1,7 +1,20 @@
-"""Computes the start of a new view or epoch from a quorum of statements (epochs.md, Recover).
+"""Chooses the log with which a new view or epoch starts (epochs.md, Recover).
 
-The order of the rules matters: first the last term, then the certificate of that term, then the
-length. In the model, every other order lost committed or final entries.
+An *epoch* is a period with fixed members and one protocol. When a view or an epoch ends, each
+member signs a *statement* that describes its log. `recover` takes a quorum of statements and
+chooses one log. Every member computes the same result, so a lying leader cannot make the choice.
+The result contains every *final* entry, that is, every entry that a member may have executed.
+
+Logs (also called *chains*) are compared by three rules:
+
+1. The log must end in the highest term. *Term* and *view* mean the same here.
+
+2. If that term has prepared certificates, the log must contain the highest certified entry.
+
+3. Of the remaining logs, the longest wins.
+
+The order of the rules matters. In model checking, every other order lost committed or final
+entries.
 """
 
 from __future__ import annotations
@@ -15,7 +28,7 @@ from dwcp_replica.consensus.log.chain import LogBranch, Point
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """The log and the highest prepared certificate that a member states in a SEAL or a VIEW-CHANGE.
+    """A member's log and its highest prepared certificate, taken from its signed statement.
 
     `certified` is the chain up to the entry of the prepared certificate. `checkpoint` is the
     member's stable checkpoint, or None at the start of the epoch.
@@ -33,37 +46,40 @@ class UnsafeStartError(Exception):
 def recover(statements: Sequence[Statement]) -> LogBranch:
     """The chain from which the next view or epoch must start.
 
-    Raises UnsafeStartError if it does not include the highest stable checkpoint.
+    Raises UnsafeStartError if the chosen chain does not include the highest stable checkpoint.
     """
     assert statements, "recover needs statements"
     chains = [s.log for s in statements]
     certified = [s.certified for s in statements if s.certified is not None]
-    # A stable checkpoint counts as a prepared certificate of its entry. Members delete the
-    # certificates that it covers, so it may be the only proof left (epochs.md, Checkpoints).
+    # A stable checkpoint counts as a prepared certificate for its entry. Members delete the
+    # certificates below a checkpoint, so the checkpoint may be the only remaining proof
+    # (epochs.md, Checkpoints).
     certified += [LogBranch(s.checkpoint, (), ()) for s in statements if s.checkpoint is not None]
-    # A member's log may have been replaced by a view that then failed. The chain of its certificate
-    # is still a candidate.
+    # A member's certified entries may no longer be in its log, if a later view replaced them and
+    # then failed. So the certified chains are candidates too.
     chains += certified
-    # First the term. Each term was elected to start from a log with all entries that were final
-    # before it, so the newest term has them. A longer log of an older term may be that of a leader
-    # which went on alone (as in Ongaro 2014, §3.6.1). Nor may an older certificate win: the newest
-    # term may have committed other entries, whose certificate none of these members has seen.
+    # Rule 1: the term. Each term starts with all entries that became final in earlier terms, so a
+    # log of the newest term has them all. A longer log of an older term may come from a leader that
+    # continued without a quorum (as in Ongaro 2014, §3.6.1). A certificate of an older term must
+    # not win either. The newest term may have committed different entries, even if none of these
+    # members has seen a certificate for them.
     top_term = max(chain.tip.term for chain in chains)
     candidates = [chain for chain in chains if chain.tip.term == top_term]
-    # Then the certificate. A lying leader can sign several chains in its term, but only one gets
-    # certificates. If an entry of this term is final, a quorum has its certificate, and one honest
-    # member of that quorum is among these statements (Castro and Liskov 1999, §4.5.1).
+    # Rule 2: the certificate. A lying leader can sign several chains in its term, but only one
+    # chain can get certificates. If an entry of this term is final, a quorum holds its certificate.
+    # At least one of these statements comes from an honest member of that quorum (Castro and Liskov
+    # 1999, §4.5.1).
     of_term = [chain for chain in certified if chain.tip.term == top_term]
     if of_term:
         bound = max(of_term, key=_length).tip
         if any(not chain.contains(bound) for chain in candidates):
             sometimes("a certificate decided between chains of the same term")
         candidates = [chain for chain in candidates if chain.contains(bound)]
-    # Then the length. Entries after the certificate stay, because a quorum may have acknowledged
-    # them without any of these members seeing the certificate.
+    # Rule 3: the length. Entries after the certified entry are kept. A quorum may have acknowledged
+    # them, even if none of these members has seen a certificate for them.
     best = max(candidates, key=_length)
-    # A quorum has executed the entries up to a stable checkpoint, and that cannot be undone. With
-    # at most f liars, the rules above always keep them.
+    # A quorum has executed the entries up to a stable checkpoint, and execution cannot be undone.
+    # With at most f liars, the rules above always keep those entries.
     for statement in statements:
         if statement.checkpoint is not None and not best.contains(statement.checkpoint):
             raise UnsafeStartError(

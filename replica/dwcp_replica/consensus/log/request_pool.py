@@ -1,11 +1,19 @@
-"""Requests that wait for their place in the log.
+"""The pool of requests that a replica has received but not yet executed.
 
-Each owner has a share of the pool, a turn in every batch, and a timer of its own. So a client that
-sends too many requests neither fills the memory nor blocks the others, and a leader cannot hide one
-client's request behind those of another. Members send requests too, such as network reports. Their
-shares are small.
+The leader fills its batches from the pool. The other members (the *backups*) use their pools to
+notice when the leader ignores a request.
 
-An owner is a site, a client or a member (shares.py).
+Requests are grouped by *owner* (shares.py). The owner is the client, or the client's site if it has
+one. A *site* is an independently operated host with its own members and clients. Members send
+requests too, such as network reports. Each member is a separate owner with a small limit.
+
+Each owner gets a limited *share* of the pool, and the owners take turns when a batch is filled. So
+a client that sends too many requests neither fills the memory nor blocks other clients. Each owner
+also has a timer for its oldest request. So a leader cannot ignore one client unnoticed while it
+serves the rest.
+
+A request is *settled* if it was already answered or can never be executed. An *epoch* is a period
+with fixed members and one protocol.
 """
 
 from __future__ import annotations
@@ -30,9 +38,9 @@ PENDING_BYTES_PER_CLIENT_MAX: Final = 64 * 1024 * 1024
 EXECUTED_REMEMBERED_MAX: Final = 16_384
 
 Term = tuple[int, int]
-"""An epoch, and a term in it."""
+"""An epoch number, and the number of a term within that epoch."""
 IsSettled = Callable[[Envelope], bool]
-"""True if the state shows that a request was answered or will never be executed."""
+"""Returns True if the store's data shows that a request is settled."""
 
 
 def _never(_envelope: Envelope) -> bool:
@@ -45,7 +53,7 @@ def _size(envelope: Envelope) -> int:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingRequest:
-    """A request, and the bytes that it counts for in the share of `owner`."""
+    """A waiting request. It uses `size` bytes of its owner's share."""
 
     envelope: Envelope
     digest: bytes
@@ -55,7 +63,7 @@ class PendingRequest:
 
 @dataclass(slots=True)
 class _OwnerQueue:
-    """One owner's requests in order of arrival, and since when the first has been the first."""
+    """One owner's requests in order of arrival. The owner's timer started at `since_ms`."""
 
     since_ms: int
     waiting: OrderedDict[bytes, PendingRequest] = field(default_factory=OrderedDict)
@@ -70,40 +78,44 @@ class _OwnerQueue:
         self.bytes += request.size
 
     def remove(self, request: PendingRequest, now_ms: int) -> bool:
-        """Remove a request. Returns True if it was the first, so that the timer starts again."""
+        """Remove a request. If it was the oldest, restart the timer and return True."""
         was_timed = self.head is request
         del self.waiting[request.digest]
         self.bytes -= request.size
-        # Only the oldest request restarts the timer. Otherwise a leader could ignore it forever, as
-        # long as it orders later requests of the same client.
+        # If every removal restarted the timer, a leader could ignore the oldest request forever. It
+        # would only have to keep proposing later requests of the same client.
         if was_timed:
             self.since_ms = now_ms
         return was_timed
 
 
 class RequestPool:
-    """The waiting requests, in order of arrival for each owner. It outlives epochs.
+    """The waiting requests, in order of arrival for each owner. All epochs use the same pool.
 
     Invariants:
 
-    - A request waits until it is executed, even while it is in the log: a view change may drop it.
-    - A request is offered for a proposal only while it is not in the log.
+    - A request stays in the pool until it is executed. Being in the log is not enough, because a
+      view change may drop the entry.
+    - `take` never returns a request that is already in the log.
     - The number and size of the requests are limited, for each owner and in total.
 
-    Times are the engine's (`Tick.now_ms`).
+    All times are on the consensus engine's monotonic clock (`Tick.now_ms`).
     """
 
     def __init__(self, is_settled: IsSettled | None = None) -> None:
         self.signers: frozenset[bytes] = frozenset()
-        """The keys that may sign requests. Former ones stay: their requests may still wait."""
+        """The public keys whose requests are accepted.
+
+        Keys from earlier epochs are kept, because their requests may still be waiting.
+        """
         self.members: frozenset[bytes] = frozenset()
-        """The keys of members, present and former."""
+        """The public keys of current and former members."""
         self.is_settled = is_settled or _never
         self.bytes = 0
         self._owners: dict[bytes, Owner] = {}
         self._waiting: dict[bytes, PendingRequest] = {}
         self._shares: OrderedDict[Owner, _OwnerQueue] = OrderedDict()
-        """By owner. The share whose timer has run longest comes first."""
+        """Each owner's queue. The queue with the longest-running timer comes first."""
         self._queue: FairQueue[Owner, PendingRequest] = FairQueue()
         """The requests that are not in the log."""
         self._queued: set[PendingRequest] = set()
@@ -117,62 +129,72 @@ class RequestPool:
         return len(self._waiting)
 
     def is_waiting(self, digest: bytes) -> bool:
-        """True if this request waits and is not settled.
+        """True if this request is in the pool and is not settled.
 
-        A settled one is dropped only once it is its owner's oldest, which the owner can delay.
+        A settled request can stay in the pool for a long time. It is dropped only when it becomes
+        its owner's oldest request, and the owner can delay that.
         """
         request = self._waiting.get(digest)
         return request is not None and not self.is_settled(request.envelope)
 
     def enter_epoch(self, record: EpochRecord) -> None:
-        """Accept requests of an epoch's clients, and of its members, which send network reports."""
+        """Accept requests from the clients and members of a new epoch."""
         clients = {client.key for client in record.clients}
         members = {member.identity for member in record.members}
         self.signers |= clients | members
         self.members = (self.members | members) - clients
         self._owners |= {key: shares_of(record).owner(key) for key in clients}
-        # A site can turn a client's key into a member's. Backups would refuse its large requests,
-        # or two in one entry, and replace the honest leader that proposes them.
+        # A site can reuse a client's key for a member. The waiting requests of that key may then
+        # break the stricter limits for members, so drop them. If an honest leader proposed them,
+        # the backups would refuse the entry and replace the leader.
         for request in list(self._waiting.values()):
             if request.envelope.client in self.members and request.owner.kind != "member":
                 self._remove(request, self._shares[request.owner].since_ms)
 
     def has_room(self, envelope: Envelope, spare: int) -> bool:
-        """True if this request is known, or if it fits and leaves its owner `spare` more places."""
+        """True if this request fits into the pool, or is already known.
+
+        The request fits only if its owner's share still has room for `spare` more requests
+        afterwards.
+        """
         owner = self._owner(envelope.client)
         fits = self._owner_to_evict(owner, _size(envelope), spare) != owner
         return fits or self.knows(envelope.digest())
 
     def knows(self, digest: bytes) -> bool:
-        """True if this request waits, is in the log, or was executed recently."""
+        """True if this request is in the pool, is in the log, or was executed recently."""
         return digest in self._waiting or digest in self._executed or digest in self._in_log
 
     def is_in_log(self, digest: bytes) -> bool:
-        """True if this request is in an entry that is not final yet."""
+        """True if this request is in a log entry on which the members have not finished voting."""
         return digest in self._in_log
 
     def find(self, digests: Iterable[bytes]) -> list[Envelope]:
-        """Those of these requests that wait."""
+        """Look up requests by digest. Digests that are not in the pool are skipped."""
         return [self._waiting[digest].envelope for digest in digests if digest in self._waiting]
 
     def add(self, envelope: Envelope, now_ms: int, *, is_overdue: bool = False) -> bool:
         """Add a request. Returns False if it is already known or its owner's share is used up.
 
-        If the pool is full, the owner with the largest share loses its newest request. An overdue
-        request can also take the place of its own owner's newest one.
+        If the pool is full, the owner that uses the most space loses its newest request.
+
+        `is_overdue` means that a backup has been waiting for this request for a while. Such a
+        request is accepted even if its owner's share is used up. It then evicts that owner's newest
+        request.
         """
         digest = envelope.digest()
         owner = self._owner(envelope.client)
         if self.knows(digest):
             return False
-        # Backups refuse an entry with a larger request of a member. A liar could otherwise make an
-        # honest leader propose one, and get it replaced.
+        # Backups refuse an entry that contains an oversized request from a member. If an honest
+        # leader accepted such a request from a liar and proposed it, the backups would replace the
+        # leader.
         if owner.kind == "member" and len(envelope.body) > MEMBER_REQUEST_BYTES_MAX:
             return False
         request = PendingRequest(envelope, digest, _size(envelope), owner)
-        # If a full pool simply refused new requests, one client could lock out all others. And a
-        # backup that times a request must be able to get it in, or it would blame an honest leader
-        # (engine.md, Useless leaders and lying backups).
+        # If a full pool simply refused new requests, one client could lock out all others. The
+        # leader must also make room for an overdue request, because the backup that waits for it
+        # would blame the leader (engine.md, Useless leaders and lying backups).
         while (loser := self._owner_to_evict(owner, request.size)) is not None:
             # Requests that are already in the log are not evicted.
             if loser not in self._queue.lines or (loser == owner and not is_overdue):
@@ -188,16 +210,17 @@ class RequestPool:
         return True
 
     def hurry(self, envelope: Envelope) -> None:
-        """Make a waiting request the next one of its owner, because a backup is timing it."""
+        """Move a request to the front of its owner's line, because a backup is waiting for it."""
         request = self._waiting.get(envelope.digest())
         if request is not None and request in self._queued:
             self._unqueue(request)
             self._enqueue(request, is_urgent=True)
 
     def take(self, bytes_max: int, count_max: int) -> list[Envelope]:
-        """Take the next requests to propose, in turns by owner. A member gets only one turn.
+        """Take the requests for the next batch. The owners take turns.
 
-        Returns at least one if any waits.
+        The batch has at most one request from each member. The first request is taken even if it is
+        larger than `bytes_max`.
         """
         batch: list[Envelope] = []
         size = 0
@@ -221,7 +244,7 @@ class RequestPool:
         return batch
 
     def proposed(self, digests: Iterable[bytes]) -> None:
-        """These requests are in the log now, so they are not proposed again."""
+        """Note that these requests are in the log now, so that they are not proposed again."""
         for digest in digests:
             self._in_log.add(digest)
             request = self._waiting.get(digest)
@@ -229,9 +252,9 @@ class RequestPool:
                 self._unqueue(request)
 
     def dropped(self, digests: Iterable[bytes]) -> None:
-        """These requests were removed from the log.
+        """Note that these requests were removed from the log.
 
-        If they still wait, they can be proposed again.
+        If they are still in the pool, they can be proposed again.
         """
         for digest in digests:
             self._in_log.discard(digest)
@@ -240,7 +263,7 @@ class RequestPool:
                 self._enqueue(request)
 
     def executed(self, digests: Iterable[bytes], term: Term, now_ms: int) -> None:
-        """These requests were executed, in an entry of `term`."""
+        """Note that these requests were executed in an entry of `term`, and remove them."""
         if term != self._term:
             self._term = term
             self._executed_before_term = self._executed_count
@@ -252,22 +275,23 @@ class RequestPool:
             self._executed_count += 1
             self._executed[digest] = self._executed_count
             self._executed.move_to_end(digest)
-        # Forgetting is safe. If an old request is ordered again, the store's sessions keep it from
-        # being executed twice (engine.md, Exactly once).
+        # Forgetting old digests is safe. If an old request is proposed again, the store recognizes
+        # it by its client session, and does not execute it twice (engine.md, Exactly once).
         while len(self._executed) > EXECUTED_REMEMBERED_MAX:
             self._executed.popitem(last=False)
 
     def drop_settled(self, before_ms: int, now_ms: int) -> None:
         """Drop the settled requests whose timers began before `before_ms`.
 
-        A leader rightly ignores them, so they must not count against it.
+        An honest leader ignores settled requests, so it must not be blamed when their timers
+        expire.
         """
         for share in list(self._overdue(before_ms)):
             while share.waiting and self.is_settled(share.head.envelope):
                 self._remove(share.head, now_ms)
 
     def drop_other_members(self, me: bytes, now_ms: int) -> None:
-        """Drop the requests of other members. Only they and the leader keep those."""
+        """Drop other members' requests. Only the signer and the leader keep such a request."""
         for owner in sorted(self._shares.keys() & map(self._owner, self.members - {me})):
             for request in list(self._shares[owner].waiting.values()):
                 self._remove(request, now_ms)
@@ -291,33 +315,38 @@ class RequestPool:
 
     @property
     def has_unproposed_of_clients(self) -> bool:
-        """True if one of them is not a member's own."""
+        """True if at least one request from a client, rather than a member, is not in the log."""
         return any(owner.kind != "member" for owner in self._queue.lines)
 
     def stale(self, digest: bytes, term: Term) -> bool:
-        """True if the leader of `term` must know that this request is in the log or executed.
+        """True if the leader of `term` must know that this request is a duplicate.
 
-        Only the newer half of the remembered requests counts. Otherwise, a backup would refuse a
-        request that the leader has just forgotten. Earlier terms do not count either: the state
-        has no trace of a refused request, so a leader that has restarted since takes it for new.
+        Backups refuse an entry with such a request. A request is stale if it is already in the log
+        or was executed recently. Two exceptions protect an honest leader:
+
+        - The older half of the remembered requests is ignored. The leader may just have forgotten
+          those requests.
+        - Requests from earlier terms are ignored. The leader may have restarted since then. A
+          request that the store refused leaves no trace in the store's data, so it looks new after
+          a restart.
         """
         known = max(self._executed_before_term, self._executed_count - EXECUTED_REMEMBERED_MAX // 2)
         is_recent = term == self._term and self._executed.get(digest, 0) > known
         return is_recent or digest in self._in_log
 
     def oldest_ms(self) -> int | None:
-        """When the timer began that has run longest, or None.
+        """The start time of the longest-running timer, or None if the pool is empty.
 
-        For each owner, a timer runs for one request at a time (Castro and Liskov 1999, section
-        4.4). A long queue is thus no reason to replace the leader. If the leader ignores a request,
-        that request remains its owner's oldest, whatever else is executed.
+        Each owner's timer runs for one request at a time (Castro and Liskov 1999, section 4.4). So
+        a long queue causes no timeout as long as it keeps moving. If the leader ignores a request,
+        that request remains its owner's oldest, and the timer expires.
         """
         for share in self._shares.values():
             return share.since_ms
         return None
 
     def overdue(self, before_ms: int) -> list[Envelope]:
-        """The requests whose timers began before `before_ms`, unless they are in the log."""
+        """The requests that are not in the log, and whose timers began before `before_ms`."""
         heads = (share.head for share in self._overdue(before_ms))
         return [head.envelope for head in heads if head.digest not in self._in_log]
 
@@ -337,13 +366,14 @@ class RequestPool:
             yield share
 
     def _owner(self, key: bytes) -> Owner:
-        # Not by a member's name: the rules for its requests apply to each key that it has had.
+        # A member is identified by its public key here, and not by its name. The limits for members
+        # must also apply to keys that a member has since replaced.
         if key in self.members:
             return Owner("member", key.hex())
         return self._owners.get(key) or Owner("client", key.hex())
 
     def _owner_to_evict(self, owner: Owner, size: int, spare: int = 0) -> Owner | None:
-        """The owner that must give up a request before this one fits, or None if it fits."""
+        """Return the owner that must lose a request to make room, or None if there is room."""
         shares = self._shares
         own = self._shares.get(owner)
         count, size_bytes = (1, size) if own is None else (len(own.waiting) + 1, own.bytes + size)

@@ -1,6 +1,11 @@
-"""Whose share of a queue a client uses: its own, or that of its site.
+"""Finds the owner of each public key, so that queues can be shared fairly between owners.
 
-A site creates its own clients, so it could multiply any limit for one client.
+Normally each client and each member is a separate owner. But a cluster can be shared by *sites*:
+independently operated hosts with their own members and clients. A site could get around a
+per-client limit by creating more clients. So all clients of a site have the site as their owner,
+and share one limit.
+
+The keys come from an `EpochRecord`, which holds the cluster's configuration.
 """
 
 from __future__ import annotations
@@ -13,12 +18,12 @@ from dwcp.wire.records import EpochRecord
 from dwcp.wire.sites import sites_of
 
 SHARES_MIN: Final = 4
-"""An owner may fill a quarter of a queue, or less if there are more sites."""
+"""An owner may fill a quarter of a queue. With more than four sites, each gets an equal part."""
 RECORDS_REMEMBERED_MAX: Final = 64
 
 
 class KeyOwners:
-    """The owners of one record's keys."""
+    """The owners of the public keys in one `EpochRecord`."""
 
     def __init__(self, record: EpochRecord) -> None:
         self.record = record
@@ -30,23 +35,26 @@ class KeyOwners:
             for site_list in site_lists
             for client in site_list.clients
         }
-        """The site of each client. Empty without sites."""
+        """The site of each client. This is empty if the cluster has no sites."""
         self.members = {
             listed.member.identity: Owner("site", site_list.site)
             for site_list in site_lists
             for listed in site_list.members
         }
-        """The site of each member. Their own requests do not count towards its share."""
+        """The site of each member. A member's requests do not count towards the site's share."""
         self._all = {member.identity: Owner("member", member.name) for member in record.members}
         for client in record.clients:
             self._all[client.key] = self.owners.get(client.key, Owner("client", client.name))
 
     def owner(self, key: bytes) -> Owner:
-        """The site, client or member that owns a key. A revoked key is its own owner."""
+        """The site, client or member that owns a key. A revoked key counts as a separate client."""
         return self._all.get(key) or Owner("client", key.hex())
 
     def room(self, held: Counter[bytes], client: bytes, total_max: int) -> int:
-        """How much more a client may add to a queue, of which each key holds so much."""
+        """Return how much more `client` may add to a queue whose capacity is `total_max`.
+
+        `held` says how much of the queue each public key is using now.
+        """
         owner = self.owner(client)
         used = sum(count for key, count in held.items() if self.owner(key) == owner)
         return min(total_max // max(self.sites, SHARES_MIN) - used, total_max - held.total())
@@ -56,9 +64,9 @@ _remembered: dict[int, KeyOwners] = {}
 
 
 def shares_of(record: EpochRecord) -> KeyOwners:
-    """The shares under a verified record."""
-    # By identity, because hashing a record takes too long for each request. The shares keep their
-    # record alive, so no other object gets its id.
+    """Return the `KeyOwners` for a verified record. The result is cached."""
+    # The cache uses `id(record)`, because hashing the record for each request would take too long.
+    # The cached value keeps the record alive, so no other object can get the same id.
     if (shares := _remembered.get(id(record))) is None:
         if len(_remembered) >= RECORDS_REMEMBERED_MAX:
             _remembered.clear()
