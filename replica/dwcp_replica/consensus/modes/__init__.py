@@ -1,10 +1,13 @@
-"""Chooses the mode, and with it the protocol, that fits the measured network.
+"""Chooses the protocol and the leader that best fit the measured network.
 
-- `meter` measures one link, and `reach` combines the links of one replica into its distance to a
-  quorum.
+The protocol depends on the cluster's *mode*. For example, Datacenter mode runs Raft, which sends
+fewer messages. Internet mode runs PBFT, which needs fewer round trips.
+
+- `meter` measures one link.
+- `reach` combines the links of one replica into a report on how well it reaches a quorum.
 - `decide` computes the mode from the reports of all replicas.
 - `predict` and `placement` compute how fast operations would be under each leader.
 
-The decision is replicated state. All functions therefore depend only on their arguments, and give
-the same result everywhere.
+Every replica computes the mode from the same reports, and must get the same result. The functions
+here therefore depend only on their arguments.
 """

@@ -1,12 +1,17 @@
-"""Decides which mode fits the measured network, and when to switch to it.
+"""Decides which mode fits the measured network, and when to switch to that mode.
+
+The *mode* selects the consensus protocol. Datacenter mode is for fast networks and runs Raft.
+Internet mode is for slow networks and runs PBFT. Hybrid mode is for the networks in between, and
+also runs Raft.
 
 - `classify` compares the network with the thresholds.
-- `settle` does the same, but keeps the present mode within the hysteresis.
-- `consider` switches only if another mode has been better for a while (dwell), and the last switch
-  is long enough ago (cool-down).
+- `settle` does the same, but keeps the present mode if the network is only slightly past a
+  threshold. This margin is the *hysteresis*.
+- `consider` adds two waits. The new mode must have been better for a while (the *dwell time*), and
+  enough time must have passed since the last switch (the *cool-down*).
 
-Unknown values are ignored. If too little is known, the present mode stays: for example, if the
-round trip is short, but a minimum bandwidth is set and the bandwidth is unknown.
+If too little has been measured, the present mode stays. For example, a short round trip is not
+enough for Datacenter mode if the policy requires a minimum bandwidth and the bandwidth is unknown.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ class Mode(StrEnum):
 
 
 def mode_in_force(decided: Mode, protocol: Protocol) -> Mode:
-    """The mode that is running. After a fail-over, this is not the decided one."""
+    """The mode that is really running. It differs from `decided` after a fallback to PBFT."""
     if protocol_of(decided) == protocol:
         return decided
     return Mode.INTERNET if protocol == "pbft" else Mode.DATACENTER
@@ -55,10 +60,10 @@ def classify(network: Reach, rules: ModePolicy) -> Mode | None:
 
 
 def settle(present: Mode, network: Reach, rules: ModePolicy) -> Mode:
-    """The mode for this network if `present` is the current one.
+    """Return the mode for this network, with a preference for the `present` mode.
 
-    The present mode stays if a network within the hysteresis of the measured one would still need
-    it.
+    Each measurement is varied up and down by the hysteresis. If any variation fits the present
+    mode, that mode stays.
     """
     # Each switch interrupts the service. Without the margin, a network right at a threshold would
     # change the mode with every small variation.
@@ -82,9 +87,10 @@ def _scaled(network: Reach, rtt_factor: float, rate_factor: float) -> Reach:
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """The decision so far. It is replicated state, and times are agreed time in milliseconds.
+    """The decision so far. It is the same on all replicas, and its times come from the log.
 
-    `asked` is another mode that has fitted the network without interruption since `asked_since_ms`.
+    `asked` is the candidate for the next mode. It has fitted the network without interruption since
+    `asked_since_ms`.
     """
 
     mode: Mode
@@ -96,11 +102,14 @@ class Decision:
 def consider(
     decision: Decision, network: Reach, now_ms: int, rules: ModePolicy
 ) -> tuple[Decision, Mode | None]:
-    """Process the current reports. Returns the new decision, and its mode if that changed."""
+    """Update the decision with the current measurements.
+
+    Returns the new decision and the mode to switch to. That mode is None if no switch is due.
+    """
     wanted = settle(decision.mode, network, rules)
     if wanted is decision.mode:
         return replace(decision, asked=None), None
-    # The dwell time starts again whenever another mode fits, so a short disturbance causes no
+    # The dwell time restarts whenever the candidate changes, so a short disturbance causes no
     # switch.
     if wanted is not decision.asked:
         decision = replace(decision, asked=wanted, asked_since_ms=now_ms)

@@ -1,29 +1,35 @@
-"""Measures one link, with signed pings and with the kernel's statistics of its TCP connection.
+"""Estimates the round trip, bandwidth and packet loss of the link to one other member.
 
-The shortest of the latest pings counts, because a busy process delays some of them. A lying peer
-can answer late, but not too early, because its answer contains the signed nonce of the ping. The
-kernel's value is used only until the first answer arrives: if there is a proxy between the members,
-the kernel measures only the distance to the proxy. For the same reason, the loss is that of the
-first hop.
+The cluster chooses its protocol and its leader from these values. The input comes in *rounds*. Each
+round has a few pings and one sample of the kernel's TCP statistics. Occasionally there is also a
+*probe*, a large ping that measures the bandwidth.
 
-On a link with jitter, the shortest of a few pings still varies by more than the hysteresis of the
-modes. A cluster near the threshold would switch every few minutes. So the reported round trip is
-the median of the shortest pings over a longer time. That history starts again after a change that
-jitter cannot explain, so a real change of the network counts at once.
+Round trip: only the shortest of the latest pings is used, because a busy process delays some pings.
+A lying peer can answer late. It cannot answer early, because it must sign a nonce from the ping.
+The kernel's round trip is used only until the first answer arrives. If there is a proxy between the
+members, the kernel's round trip and loss describe only the path to the proxy.
 
-A transfer can also be slow because the sender had nothing to send, or because the receiver did not
-read. A rate therefore counts only if the kernel reports that neither was the case. A probe is
-always limited by the processes at both ends, too. It can prove that a link is fast, but not that it
-is slow.
+On a link with jitter, even the shortest of a few pings varies a lot. A cluster near a threshold
+would switch protocols every few minutes. So the reported round trip is the median of the shortest
+pings over a longer time. If a change is too large to be jitter, that history is cleared, so that
+the change is reported at once.
 
-At full load, every ping waits for a processor or behind large messages. A sample that this can
-explain does not make the link look worse. Otherwise load alone would change the protocol or the
-leader. `late_us` is how late the measuring member's own timers have been recently.
+Bandwidth: a transfer can be slow because the sender had nothing to send, or because the receiver
+did not read. The kernel's rate is used only if neither was the case. A probe can also be slowed by
+the processes at both ends. So a probe can prove that a link is fast, but not that it is slow.
 
-TCP hides loss from pings, so loss is counted in retransmitted segments. Load causes those too, in
-two ways that don't count. A late acknowledgment makes TCP repeat a segment that has arrived, which
-the receiver reports (RFC 2883). And a bulk transfer speeds up until a queue overflows, so rounds
-with mostly full segments are left out. Votes in the other direction still measure such a link.
+Load: on a busy member, every ping waits for a processor or behind large messages. If the load can
+explain a bad sample, the sample does not worsen the estimate. Without this rule, load alone would
+change the protocol or the leader. The argument `late_us` measures the load: it says how late this
+member's timers have fired recently.
+
+Loss: TCP hides loss from pings, so loss is estimated from retransmitted segments. Two kinds of
+retransmission are caused by load, and are ignored:
+
+- After a late acknowledgment, TCP resends a segment that was never lost. The receiver reports such
+  duplicates (RFC 2883), and they are subtracted.
+- A bulk transfer speeds up until a queue overflows. So rounds with mostly full segments are
+  skipped. The peer can still measure the link, because it sends small votes in the other direction.
 """
 
 from __future__ import annotations
@@ -38,25 +44,28 @@ from dwcp_replica.consensus.modes.reach import Link
 
 SAMPLES_MAX: Final = 16
 PINGS_MAX: Final = 10
-"""Two rounds of pings. A longer round trip shows only after all shorter ones have dropped out."""
+"""Two rounds of pings. A longer round trip is noticed only after all shorter pings are gone."""
 HISTORY_PINGS_MAX: Final = 150
-"""Thirty rounds of pings. A change within the jitter shows after half of them."""
+"""Thirty rounds of pings. A small change moves the median after about fifteen rounds."""
 NOISE_JITTERS_MAX: Final = 3
-"""By chance alone, the shortest ping moves by at most this many times the jitter."""
+"""A change of the shortest ping counts as noise if it is at most this many times the jitter."""
 RATES_MAX: Final = 3
-"""A small number, so that a drop in bandwidth is noticed soon."""
+"""The number of bandwidth samples to keep. It is small, so that a drop is noticed soon."""
 SEGMENTS_MIN: Final = 100
 """The minimum number of segments to estimate a loss of about one percent."""
 BULK_SEGMENT_BYTES: Final = 1000
-"""A round with larger segments, on average, has carried a bulk transfer."""
+"""If a round's average segment is larger than this, the round has carried a bulk transfer."""
 LOSSY_PERCENT: Final = 2
-"""A link is reported as lossy from this loss on, until the loss has halved."""
+"""A link is reported as lossy at this percentage, and until the loss falls below half of it."""
 LOSSY_ROUNDS_MIN: Final = 3
-"""A short outage loses many segments, but in fewer rounds."""
+"""Loss is reported only if it occurs in this many rounds. This filters out short outages."""
 CLEAN_SEGMENTS: Final = 150
-"""Loss has ended after this many segments without any. At 5%, the chance of that is 1 in 2000."""
+"""After this many segments in a row without loss, the link counts as healthy again.
+
+On a link with 5% loss, such a streak has a chance of 1 in 2000.
+"""
 BUSY_US: Final = 10_000
-"""A member whose timers are later than this is busy."""
+"""A member counts as busy if its timers fire late by more than this."""
 WAITS_PER_PING: Final = 8
 """How many turns of a busy event loop a ping and its answer may take."""
 
@@ -70,7 +79,8 @@ class TcpSample:
     - `rate_bps`: the latest delivery rate in bits per second
     - `app_limited`: the sender had nothing more to send at that time
     - `busy_us`: the time with data in transit
-    - `limited_us`: the part of it during which a full buffer at either end slowed the transfer
+    - `limited_us`: the part of `busy_us` during which a full buffer at either end slowed the
+      transfer
     - `sent_bytes`: the size of the sent segments
     - `duplicates`: the retransmitted segments that the receiver already had
     """
@@ -88,7 +98,10 @@ class TcpSample:
 
 @dataclass(frozen=True, slots=True)
 class _Round:
-    """The segments between two samples. `lost` is negative if duplicates are reported late."""
+    """The numbers of segments that were sent and lost between two samples.
+
+    `lost` can be negative if the receiver reports duplicates from an earlier round.
+    """
 
     sent: int
     lost: int
@@ -100,14 +113,14 @@ class LinkSamples:
 
     _pings_us: deque[int] = field(default_factory=lambda: deque(maxlen=PINGS_MAX))
     _shortest_us: deque[int] = field(default_factory=lambda: deque(maxlen=HISTORY_PINGS_MAX))
-    """The shortest of `_pings_us` after each ping, since the link last changed."""
+    """The history of `min(_pings_us)`, with one value per ping. A real change clears it."""
     _tcp: deque[TcpSample] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
     _rates_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
     _probed_bps: deque[int] = field(default_factory=lambda: deque(maxlen=RATES_MAX))
     _blocked_us: int = 0
-    """For how long a full buffer held up the connection in the last round."""
+    """How long a full buffer blocked the connection in the last round."""
     loss_percent: int = 0
-    """The loss if it is high and lasts, or else 0. It ignores small changes."""
+    """The loss to report, or 0 if the loss is low or brief. Small changes are ignored."""
 
     def ping(self, rtt_us: int, late_us: int = 0) -> None:
         """Add the round trip of a ping."""
@@ -125,7 +138,8 @@ class LinkSamples:
         if len(self._pings_us) < PINGS_MAX:
             return False
         lower_us, higher_us = sorted((shortest_us, median_low(self._shortest_us)))
-        # One very late ping makes the jitter large. That must not hide a large change.
+        # One very late ping inflates the jitter, and a real change could then pass as noise. So a
+        # change by more than a factor of two is never noise.
         if higher_us > 2 * lower_us:
             return False
         jitter_us = _jitter(self._pings_us) or 0
@@ -146,7 +160,7 @@ class LinkSamples:
             self._rates_bps.append(sample.rate_bps)
 
     def probed(self, rate_bps: int, late_us: int = 0) -> None:
-        """Add the rate of a probe. The link can carry at least as much."""
+        """Add the rate of a probe, which is a lower bound for the link's bandwidth."""
         if late_us <= BUSY_US or rate_bps > max(self._probed_bps, default=0):
             self._probed_bps.append(rate_bps)
 
@@ -160,7 +174,7 @@ class LinkSamples:
         self.loss_percent = 0
 
     def link(self, enough_bps: int = 0) -> Link:
-        """The current values. Those that were not measured are None.
+        """Return the current estimates. A value that was not measured is None.
 
         The rate of a probe counts only if it is at least `enough_bps`.
         """
@@ -198,7 +212,10 @@ class LinkSamples:
 
 
 def _since_loss_began(rounds: list[_Round]) -> list[_Round]:
-    """The rounds of a loss that still goes on. Earlier ones would make it look smaller."""
+    """Return the rounds since the current period of loss began.
+
+    Including the healthy rounds before that period would make the loss look smaller.
+    """
     first = len(rounds)
     clean_segments = 0
     for position, round_ in reversed(list(enumerate(rounds))):

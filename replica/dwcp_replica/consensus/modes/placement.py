@@ -1,28 +1,34 @@
 """Decides whether another member should lead, because operations would then be much faster.
 
-The time of an operation under each leader is predicted (`predict`) from the round trips between all
-members. A member measures its own links, and the others report theirs. They may lie, so two rules
-apply. A link between two other members is as long as the higher of their reports. And it cannot be
-shorter than the difference between this member's own distances to both. Pongs are signed, so nobody
-can pretend to be closer to an honest member, and up to f liars can only pretend to be close to each
-other. A member without reports counts as far away.
+`predict` computes the latency under each possible leader from the round trips between all members.
+This member measures its own links, and the other members report theirs. Reports may be lies, so
+these rules apply to a link between two other members:
 
-Usually nobody knows where the clients are, so the time of a commit counts. In a cluster of sites,
-each site has its own clients. There, the median of the write latencies beside all members counts.
-With the mean, one member that is down, and so counts as far away, would outweigh all others.
+- Both ends report the round trip, and the higher value is used.
+- The triangle inequality must hold. If A is 10 ms from this member and B is 50 ms from it, then A
+  and B are at least 40 ms apart.
+- If a report is missing, the link is assumed to be very slow.
 
-A change interrupts the service briefly, so it must save at least SHARE and LEAST_MS. Between
-continents, even the worst leader rarely loses that share, and sites have no administrator who could
-move it. So for them SITES_MS is enough, while all links are up.
-`HandOverTimer` limits how often it happens:
+Answers to pings are signed, so a liar cannot pretend to be close to an honest member. Liars can
+only pretend to be close to each other.
 
-    Raft   the leader names its successor, after it has led for a while
-    PBFT   the lead moves to the next member in a fixed order. To reach a certain member, it passes
-           through all members between. Each finds the same reason and passes the lead on, at most
-           once in `wait_ms`.
+Usually nobody knows where the clients are, so leaders are compared by the time to commit an entry.
+But some clusters consist of *sites*: independently operated hosts with their own members and
+clients. There, the write latency is predicted for a client next to each member, and leaders are
+compared by the median. The mean would not work, because the huge latency of one unreachable member
+would dominate it.
 
-An administrator can also ask for a certain leader. The lead then takes the same way, and
-`RequestedHandOver` limits what one request can cost.
+A change of leader interrupts the service briefly, so the gain must exceed both `SHARE` and
+`LEAST_MS`. Between continents, the gain rarely reaches `SHARE`, and sites have no common
+administrator who could move the leader by hand. So with sites, a gain of `SITES_MS` is enough,
+provided that all links are up.
+
+A Raft leader hands over directly to the better member. In PBFT, the leadership can only move to the
+next member in a fixed order. Each member on the way comes to the same conclusion, and hands over
+again. `HandOverTimer` limits how often a member hands over.
+
+An administrator can also ask for a certain leader. The leadership then moves in the same way, and
+`RequestedHandOver` limits the number of hand-overs for one request.
 """
 
 from __future__ import annotations
@@ -52,7 +58,7 @@ Rows = Sequence[Sequence[int | None]]
 
 @dataclass(frozen=True, slots=True)
 class BetterLeader:
-    """A better leader, and the time of an operation under this member and under that one."""
+    """A better leader. An operation takes `here_ms` now, and `there_ms` under `leader`."""
 
     leader: int
     here_ms: float
@@ -68,9 +74,10 @@ def better_leader(
     *,
     has_sites: bool = False,
 ) -> BetterLeader | None:
-    """The member under which operations are fastest, if it would save enough time, or None."""
+    """Return the fastest leader, or None if it would not save enough time compared with `me`."""
     if protocol == "pbft" and trust != "Byzantine":
-        return None  # after a failure, PBFT runs only for a short time
+        # A cluster that trusts its members runs PBFT only for a short time, after Raft has failed.
+        return None
     delay_ms = believed_ms(rows_us, me)
     members = range(len(delay_ms))
     if has_sites:
@@ -80,15 +87,17 @@ def better_leader(
             predict(protocol, leader, delay_ms, trust=trust).commit_ms for leader in members
         ]
     here_ms = times_ms[me]
-    # A member that has not measured a quorum knows too little to give the lead away.
+    # This member has not measured its links to a quorum, so it knows too little to choose a leader.
     if here_ms >= FAR_US / 2000:
         return None
-    # The lead would never reach a member that must not lead, and so go round again and again.
+    # Barred members are proven liars and never lead. If one were chosen, the other members would
+    # pass the leadership around forever.
     candidates = [member for member in members if member == me or member not in barred]
     best = min(candidates, key=times_ms.__getitem__)
     # A small gain is not worth the interruption: noise alone would move the lead back and forth.
     needed_ms = max(LEAST_MS, SHARE * here_ms)
-    # Otherwise a follower's short outage could be enough to move the lead.
+    # The lower threshold applies only while all links are up. A follower's short outage could
+    # otherwise be enough to change the leader.
     if has_sites and _are_all_links_up(delay_ms):
         needed_ms = min(needed_ms, SITES_MS)
     if here_ms - times_ms[best] <= needed_ms:
@@ -101,7 +110,7 @@ def _are_all_links_up(delay_ms: Matrix) -> bool:
 
 
 def believed_ms(rows_us: Rows, me: int) -> list[list[float]]:
-    """The one-way delays between all members, in milliseconds. `me` has measured its own."""
+    """Return the one-way delays between all members in ms, after correcting implausible reports."""
     numbers = range(len(rows_us))
     return [[_rtt_us(rows_us, me, i, j) / 2000 for j in numbers] for i in numbers]
 
@@ -118,18 +127,21 @@ def _rtt_us(rows_us: Rows, me: int, member: int, other: int) -> int:
     to_other = rows_us[me][other]
     if forward_us is None or backward_us is None or to_one is None or to_other is None:
         return FAR_US
-    # A liar could report short links to attract the lead. The higher report lets the honest end of
-    # a link overrule it, and this member's own distances limit what two liars can claim together.
+    # A liar could report short round trips in order to become the leader. If the other end of the
+    # link is honest, its higher report wins. If both ends lie, the triangle inequality limits their
+    # claim.
     return max(forward_us, backward_us, abs(to_one - to_other))
 
 
 @dataclass(slots=True)
 class HandOverTimer:
-    """Decides when a member may pass the lead to a better one. Times are from any clock.
+    """Decides when this member may hand the leadership over to a faster member.
 
-    `wait_ms` must have passed since the start and since the last time, and in Raft also since the
-    member became leader. If the lead returns earlier than that, the next wait is twice as long, up
-    to a day, because the other member did not keep it.
+    The member waits for `wait_ms` after its start, and after each hand-over. In Raft, it also waits
+    that long after becoming the leader. If the leadership comes back before the wait is over, the
+    successor has failed to keep it. The wait then doubles, up to a day.
+
+    The caller may use any clock for the times.
     """
 
     wait_ms: int
@@ -140,14 +152,14 @@ class HandOverTimer:
 
     @property
     def waits_ms(self) -> int:
-        """The minimum time since the last change."""
+        """The current wait. It doubles each time that the leadership comes back early."""
         return Backoff(self.wait_ms, LONGEST_MS).wait_ms(self.returns)
 
     def note_role(self, now_ms: int, *, leads: bool, rotates: bool) -> bool:
-        """Note whether this member leads. Returns True if it may pass the lead on.
+        """Note whether this member leads. Returns True if it may hand over now.
 
-        With `rotates` (PBFT), the lead may only be passing through this member, which then need not
-        keep it.
+        `rotates` is True for PBFT, where the leadership may only be passing through this member.
+        Becoming the leader then does not restart the wait.
         """
         if leads and not self.led:
             self._take(now_ms)
@@ -161,8 +173,8 @@ class HandOverTimer:
         if self.gave_ms is None:
             return
         away_ms = now_ms - self.gave_ms
-        # The lead came back early, so the other member could not keep it. Without the doubling, it
-        # could interrupt the service after every `wait_ms`.
+        # If the leadership came back early, double the wait. A successor that always fails would
+        # otherwise interrupt the service after every `wait_ms`.
         if away_ms < self.waits_ms:
             self.returns += 1
         elif away_ms >= LONGEST_MS:
@@ -170,20 +182,21 @@ class HandOverTimer:
         self.gave_ms = None
 
     def gave(self, now_ms: int) -> None:
-        """This member passes the lead on now."""
+        """Note that this member hands over now."""
         self.since_ms = self.gave_ms = now_ms
 
     def keep(self, now_ms: int) -> None:
-        """An administrator has chosen this member, so it waits before it passes the lead on."""
+        """Restart the wait, because an administrator has chosen this member as the leader."""
         self.since_ms = now_ms
 
 
 @dataclass(slots=True)
 class RequestedHandOver:
-    """One member's part in one request for another leader.
+    """Tracks what this member has done about one request for a certain leader.
 
-    A member hands over in at most one of its terms, and never once the wanted member has had its
-    turn. So the lead cannot circle back to a member that takes it and then stalls.
+    For each request, this member hands over in at most one term. It also stops as soon as the
+    requested member has had its turn. If that member stalls and is replaced, the leadership is
+    therefore not sent back to it.
     """
 
     is_over: bool = False
@@ -192,9 +205,12 @@ class RequestedHandOver:
     def is_due(self, term: tuple[int, int], *, arrived: bool, leads: bool, rotates: bool) -> bool:
         """True if this member should hand over now.
 
-        `term` is (epoch, view), and with `arrived` it belongs to the wanted member. With `rotates`
-        (PBFT), asking again is free: a primary waits until the others have reported its view. A
-        Raft leader tries only once, because it proposes nothing during an attempt.
+        `term` identifies the current term, as (epoch, view). `arrived` is True if the requested
+        member is the leader of that term.
+
+        `rotates` is True for PBFT. A PBFT primary may try repeatedly, because an attempt does
+        nothing until the next leaders are ready. A Raft leader tries only once, because it proposes
+        no entries during an attempt.
         """
         self.is_over |= arrived or self.led not in (None, term)
         if self.is_over or not leads:

@@ -1,9 +1,14 @@
-"""Predicts how long an operation takes, by adding up the one-way delays of each protocol's rounds.
+"""Predicts how long an operation takes, so that protocols and leaders can be compared.
 
-In each round, the protocol waits for the vote that completes a quorum. All times are in
-milliseconds. `delay_ms[i][j]` is the one-way delay from i to j (0 on the diagonal). `costs` is the
-time that a replica needs in a round besides the network: to write to disk before it votes, and to
-process messages.
+The prediction adds up the one-way delays of the protocol's rounds. Each round ends when the votes
+of a quorum have arrived. All times are in milliseconds. `delay_ms[i][j]` is the one-way delay from
+replica i to replica j. `costs` is the time that a replica spends on disk writes and message
+processing in each round.
+
+The number of rounds depends on the cluster's `trust` setting. Under *Byzantine trust*, up to f
+members may lie. Under *Crash trust*, members are assumed never to lie. With Byzantine trust, Raft
+needs a second round of votes. The leader sends out a quorum of acks as a *prepared certificate*,
+and the followers confirm it with *cert-acks*. A quorum of cert-acks is the *final certificate*.
 
     PBFT              5 delays: client > primary > backups > prepares > commits > replies
     Raft, Byzantine   7 delays: client > leader > followers > acks > prepared certificate
@@ -22,12 +27,12 @@ from dwcp.wire.quorum import liars, quorum
 Matrix = Sequence[Sequence[float]]
 Protocol = Literal["pbft", "raft"]
 FITTING_STEPS: Final = 20
-"""Each step halves the error. These are enough to go from seconds to microseconds."""
+"""The number of bisection steps in `fitted_costs`. They narrow seconds down to microseconds."""
 
 
 @dataclass(frozen=True, slots=True)
 class Costs:
-    """The time that a replica needs in each round besides the network, in milliseconds."""
+    """The time that a replica spends on disk writes and message processing in each round."""
 
     persist_ms: float = 0.0
     handle_ms: float = 0.0
@@ -42,11 +47,12 @@ class Costs:
 class Prediction:
     """The predicted time of an operation under a protocol and a leader.
 
-    - `commit_ms`: from the leader's proposal until f+1 replicas have executed it (Crash trust: the
-      leader)
-    - `leader_ms`: the same until the leader has executed it, which the leader can measure itself
-    - `answer_ms`: from the client's request until the client has enough answers, or None without a
-      client
+    - `commit_ms`: from the leader's proposal until f+1 replicas have executed the entry. Under
+      Crash trust, only the leader has to execute it.
+    - `leader_ms`: from the proposal until the leader has executed the entry. The leader can compare
+      this with its own measurements.
+    - `answer_ms`: from the client's request until the client has enough answers. It is None if the
+      client's delays were not given.
     """
 
     protocol: Protocol
@@ -64,7 +70,7 @@ def kth(values: Sequence[float], k: int) -> float:
 def executed_ms(
     protocol: Protocol, leader: int, delay_ms: Matrix, trust: str, costs: Costs
 ) -> list[float]:
-    """When each replica executes an entry that `leader` proposes at time 0."""
+    """Return the time at which each replica executes an entry that was proposed at time 0."""
     n = len(delay_ms)
     q = quorum(n, trust)
     proposed = [0.0 if i == leader else delay_ms[leader][i] + costs.handle_ms for i in range(n)]
@@ -86,7 +92,7 @@ def executed_ms(
 def _two_rounds(
     proposed: list[float], leader: int, delay_ms: Matrix, q: int, costs: Costs
 ) -> list[float]:
-    """PREPARE and COMMIT, each sent from all replicas to all others."""
+    """Return each replica's execution time under PBFT, after the PREPARE and COMMIT rounds."""
     n = len(proposed)
     voted = [at + costs.persist_ms for at in proposed]
     prepared = []
@@ -111,16 +117,16 @@ def predict(
 ) -> Prediction:
     """Predict the time of an operation under `leader`.
 
-    `client_ms` are the client's delays to each replica. Raises ValueError if a delay is missing or
-    negative, and for PBFT under Crash trust.
+    `client_ms` lists the client's delay to each replica. Raises ValueError if a delay is missing or
+    negative, or if PBFT is combined with Crash trust.
     """
     n = len(delay_ms)
     check_matrix(delay_ms, client_ms)
     if protocol == "pbft" and trust != "Byzantine":
         raise ValueError("PBFT is for Byzantine trust: use raft, or trust Byzantine")
     executed = executed_ms(protocol, leader, delay_ms, trust, costs or Costs())
-    # Under Crash trust the leader's answer is enough. Otherwise, f liars must not be able to fake
-    # it.
+    # Under Crash trust, the leader's answer is enough. Under Byzantine trust, the client needs f+1
+    # answers, so that at least one is honest.
     enough = liars(n, trust) + 1
     answering = [leader] if trust == "Crash" else range(n)
     commit_ms = kth([executed[i] for i in answering], enough)
@@ -132,7 +138,10 @@ def predict(
 
 
 def site_answers_ms(protocol: Protocol, leader: int, delay_ms: Matrix) -> list[float]:
-    """The `answer_ms` of a client beside each replica, with Byzantine trust and no costs."""
+    """For each replica, predict `answer_ms` for a client in the same location.
+
+    The prediction assumes Byzantine trust, and includes only network delays.
+    """
     executed = executed_ms(protocol, leader, delay_ms, "Byzantine", Costs())
     enough = liars(len(delay_ms), "Byzantine") + 1
     answers_ms = []
@@ -145,9 +154,10 @@ def site_answers_ms(protocol: Protocol, leader: int, delay_ms: Matrix) -> list[f
 def fitted_costs(
     protocol: Protocol, leader: int, delay_ms: Matrix, trust: str, measured_ms: float
 ) -> Costs:
-    """Estimate the current processing time of a message, if a commit takes `measured_ms`.
+    """Estimate the processing time per message from a measured commit time.
 
-    The rest of the time is due to the network. Disk writes are included in the result.
+    This searches for the costs at which the predicted `leader_ms` equals `measured_ms`. The
+    resulting `handle_ms` includes the time for disk writes.
     """
     low_ms = 0.0
     high_ms = max(0.0, measured_ms)
@@ -162,11 +172,12 @@ def fitted_costs(
 
 
 def work_per_round(protocol: Protocol, n: int) -> float:
-    """Messages and signatures that an average member processes in one round, with Byzantine trust.
+    """Return how many messages and signatures an average member handles per round.
 
-    If members share processors, a round takes time in proportion to this. Under both protocols a
-    member checks two quorums of signatures for an entry. Under PBFT it also gets two votes from
-    every other member, in three rounds. Under Raft it gets about four messages, in four rounds.
+    If members share processors, the duration of a round is proportional to this number. Byzantine
+    trust is assumed. Under both protocols, a member checks two quorums of signatures for each
+    entry. Under PBFT, it also receives two votes from every other member, and an entry takes three
+    rounds. Under Raft, it receives about four messages, and an entry takes four rounds.
     """
     messages, rounds = (2 * (n - 1), 3) if protocol == "pbft" else (4, 4)
     return (messages + 2 * quorum(n, "Byzantine")) / rounds
@@ -191,7 +202,10 @@ def ranking(
     costs: Costs | None = None,
     client_ms: Sequence[float] | None = None,
 ) -> list[Prediction]:
-    """All possible leaders, the fastest first (by answer with a client, otherwise by commit)."""
+    """Return a prediction for each possible leader, the fastest first.
+
+    Leaders are ranked by `answer_ms` if `client_ms` is given, and by `commit_ms` otherwise.
+    """
     predictions = [
         predict(protocol, leader, delay_ms, trust=trust, costs=costs, client_ms=client_ms)
         for leader in range(len(delay_ms))

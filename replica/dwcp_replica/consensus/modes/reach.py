@@ -1,9 +1,15 @@
-"""Combines measured links into the network with which a replica reaches a quorum.
+"""Combines the measurements of all links into one description of the cluster's network.
 
-A single link is not a safe measure: each link has two ends, so f liars could distort f * n links.
-Instead, each replica reports one value per quantity, that of the link that completes a quorum
-around it. The cluster uses the median of these reports. At least q of n replicas must report, and q
-> 2f, so the median always lies between the reports of two honest replicas.
+The cluster chooses its protocol from this description, so lying replicas must not be able to
+control it. A statistic over all links would be unsafe, because a liar can distort every link to or
+from itself. So the links are combined in two steps:
+
+1. Each replica reports its *reach*: the worst link that it needs in order to reach a quorum. For
+   example, with a quorum of three, a replica needs two peers. It then reports its second-best round
+   trip, its second-best bandwidth, and so on.
+
+2. The cluster uses the median of these reports. At least a quorum must report, and liars make up
+   less than half of a quorum. So the median always lies between the reports of two honest replicas.
 """
 
 from __future__ import annotations
@@ -30,7 +36,7 @@ class Link:
 
 @dataclass(frozen=True, slots=True)
 class Reach:
-    """The network with which a replica reaches a quorum. The fields are those of Link."""
+    """Describes how well a replica reaches a quorum. The fields mean the same as in `Link`."""
 
     rtt_us: int | None = None
     jitter_us: int | None = None
@@ -42,7 +48,7 @@ HIGHER_IS_BETTER = frozenset({"rate_bps"})
 
 
 def reach(links: Sequence[Link], n: int, trust: str = "Byzantine") -> Reach:
-    """The values of the link that completes a quorum. `links` lead to the n-1 other replicas.
+    """Compute a replica's reach from its links to the n-1 other replicas.
 
     A value is unknown (None) if it was measured for fewer links than a quorum needs.
     """
@@ -52,8 +58,8 @@ def reach(links: Sequence[Link], n: int, trust: str = "Byzantine") -> Reach:
         known = [value for link in links if (value := getattr(link, field.name)) is not None]
         known.sort(reverse=field.name in HIGHER_IS_BETTER)
         enough = 0 < others <= len(known)
-        # The protocols wait for a quorum and not for everybody, so slower links do not matter. A
-        # liar that delays its answers only takes itself out of that quorum.
+        # The protocols wait only for a quorum, so slower links do not matter. A liar that delays
+        # its answers just becomes one of those slower links.
         values[field.name] = known[others - 1] if enough else None
     return Reach(**values)  # type: ignore[arg-type]  # names and types are those of Link
 
@@ -61,14 +67,13 @@ def reach(links: Sequence[Link], n: int, trust: str = "Byzantine") -> Reach:
 def median(reports: Sequence[Reach], n: int, trust: str = "Byzantine") -> Reach:
     """The network of the cluster: the median of each value over all reports.
 
-    A value is unknown (None) if fewer than a quorum of replicas report it, because f of them may
-    lie.
+    A value is unknown (None) if fewer than a quorum of replicas report it.
     """
     needed = quorum(n, trust)
     values: dict[str, int | float | None] = {}
     for field in fields(Reach):
         known = sorted(v for report in reports if (v := getattr(report, field.name)) is not None)
-        # With fewer reports, liars could be half of them, and choose the median and with it the
-        # protocol.
+        # With fewer reports than a quorum, half of the reports could come from liars. The liars
+        # could then control the median, and thereby the choice of protocol.
         values[field.name] = known[(len(known) - 1) // 2] if len(known) >= needed else None
     return Reach(**values)  # type: ignore[arg-type]  # names and types are those of Reach
