@@ -1,7 +1,10 @@
 """The consensus engine. It is deterministic and does no I/O.
 
-The engine receives events and returns effects (`effects.py`). It reads no clock, draws no random
-numbers and opens no files. The same engine therefore runs in a replica process, which does the I/O,
-and in the simulator, which has virtual time. It follows Castro and Liskov 1999 and 2002 (PBFT), and
-Ongaro and Ousterhout 2014 (Raft).
+The engine decides the order of all writes. It receives events, such as a message from a peer. It
+returns *effects*: descriptions of what to store, send and execute (`effects.py`).
+
+The engine reads no clock, generates no random numbers and opens no files. The same code can
+therefore run in a real replica and in the simulator, which has virtual time.
+
+The protocols are PBFT (Castro and Liskov 1999 and 2002) and Raft (Ongaro and Ousterhout 2014).
 """

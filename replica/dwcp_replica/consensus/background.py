@@ -1,8 +1,10 @@
-"""The parts of a replica process, and whether the member can vote without them.
+"""Lists the background tasks of a replica process, and decides what happens if one fails.
 
-If a part that voting needs fails, the process ends with the error: it must not sign anything with a
-broken engine. Any other part starts again after a pause, and the member goes on voting. Otherwise
-one unexpected error in a measurement could stop several members at the same moment.
+Each task is called a *part*. A part is *vital* if the member cannot vote without it. If a vital
+part fails, the process exits with the error, because a broken member must not sign anything.
+
+Any other part is restarted after a pause, and the member goes on voting. If every failure ended the
+process, a bug in something as minor as a measurement could stop several members at the same moment.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ PAUSE: Final = Backoff(500, 60_000)
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """What a part does, and whether voting is impossible without it."""
+    """A background task. `needed_for` describes its job, and `vital` is True if voting needs it."""
 
     needed_for: str
     vital: bool = False
@@ -52,16 +54,17 @@ def ends_process(part: str) -> bool:
 
 
 class Restarts:
-    """How long a failed part waits before it starts again."""
+    """Computes the pause before a failed part is restarted."""
 
     def __init__(self) -> None:
         self._failures = 0
 
     def pause_s(self, ran_s: float, draw: float) -> float:
-        """Return the seconds to wait. They double with each failure, up to a minute.
+        """Return the pause in seconds. The pause doubles with each failure, up to a minute.
 
-        `draw` is a random number from 0 to 1. It spreads the restarts of members that failed at the
-        same time. A part that ran for longer than a minute starts with the first pause again.
+        `ran_s` is how long the part ran before it failed. After more than a minute, earlier
+        failures are forgotten. `draw` is a random number from 0 to 1. It varies the pause, so that
+        members do not all restart the part at the same time.
         """
         if 1000 * ran_s > PAUSE.longest_ms:
             self._failures = 0

@@ -1,9 +1,12 @@
 """A memory limit for messages that cannot be checked yet.
 
-A message can arrive before the epoch, view or election certificate that it refers to. It is stored
-until then, and counts towards its sender's share. If a sender floods this replica, it only loses
-its own messages. Bodies are large and votes are small, so a part of each share is reserved for
-small messages.
+A message can arrive too early. For example, it may belong to a view that has not begun at this
+replica, or to a later *epoch* (a period with fixed members and one protocol). Such a message is
+stored until it can be checked.
+
+Each sender has its own *share* of the memory. A sender that floods this replica therefore loses
+only its own messages. A part of each share is reserved for small messages, so that large log
+entries cannot crowd out votes.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from dwcp_runtime.wire.peer import PeerMessage, encode_message
 SHARE_BYTES_MAX: Final = 24 * 1024 * 1024
 """The maximum share of one sender.
 
-A message fits, and so do the bodies of all entries in flight.
+This is enough for the largest message, or for all log entries that can be in flight at once.
 """
 ALL_SHARES_BYTES: Final = 192 * 1024 * 1024
 """The limit of all shares together. In a large cluster, the shares are smaller."""
@@ -26,14 +29,14 @@ RESERVED: Final = 8
 """One eighth of each share is reserved for small messages."""
 SMALL_BYTES: Final = 16 * 1024
 OBJECT_BYTES: Final = 512
-"""The approximate memory of a message in addition to its frame."""
+"""The approximate memory that a message needs in addition to its encoded bytes."""
 
 K = TypeVar("K")
 V = TypeVar("V")
 
 
 def size_of(message: PeerMessage) -> int:
-    """The memory that a message counts for, in bytes: its frame and the decoded objects."""
+    """Estimate the memory for a message in bytes, including its decoded objects."""
     return len(encode_message(message)) + OBJECT_BYTES
 
 
@@ -55,14 +58,14 @@ class Budget:
         return sum(self.by_sender.values())
 
     def fits(self, sender: int, size_bytes: int) -> bool:
-        """True if this many more bytes of this sender may be stored."""
-        # Otherwise an honest leader's early proposals could use up its share, and its votes would
-        # be lost.
+        """True if the sender's share has room for another `size_bytes`."""
+        # Without the reserve, an honest leader's early proposals could fill its whole share, and
+        # its votes would be dropped.
         reserved = 0 if size_bytes <= SMALL_BYTES else self.share_bytes // RESERVED
         return self.by_sender.get(sender, 0) + size_bytes <= self.share_bytes - reserved
 
     def charge(self, sender: int, size_bytes: int) -> None:
-        """Count stored bytes. A negative size counts removed ones."""
+        """Add `size_bytes` to the sender's usage. Pass a negative size to release bytes."""
         total_bytes = self.by_sender.pop(sender, 0) + size_bytes
         assert total_bytes >= 0, f"sender {sender} gave more back than it had: {total_bytes}"
         if total_bytes:
@@ -70,14 +73,14 @@ class Budget:
 
 
 class BudgetedDict(Generic[K, V]):
-    """A dict whose values count towards the share of their sender, in order of arrival."""
+    """A dict that charges each value to the share of its sender. It keeps the order of arrival."""
 
     def __init__(self, budget: Budget) -> None:
         self._budget = budget
         self._items: dict[K, tuple[int, V, int]] = {}
 
     def put(self, key: K, value: V, sender: int, size_bytes: int) -> bool:
-        """Store a value, replacing the key's old one.
+        """Store a value. Any old value under this key is removed first.
 
         Returns False if the sender's share is used up.
         """
@@ -118,7 +121,10 @@ class BudgetedDict(Generic[K, V]):
         return [value for owner, value, _ in self._items.values() if owner == sender]
 
     def take(self) -> list[tuple[int, V]]:
-        """Remove and return all values as (sender, value), by sender and order of arrival."""
+        """Remove all values, and return them as (sender, value) pairs.
+
+        The pairs are sorted by sender. Each sender's values stay in their order of arrival.
+        """
         items = [(sender, value) for sender, value, _ in self._items.values()]
         self.clear()
         return sorted(items, key=lambda item: item[0])
@@ -139,7 +145,10 @@ class BudgetedDict(Generic[K, V]):
 
 
 class FutureMessages(BudgetedDict[tuple[int, int], PeerMessage]):
-    """Messages of an epoch or view that has not begun here yet, numbered for each sender."""
+    """Messages of an epoch or view that has not begun at this replica yet.
+
+    Each message is stored under its sender and a running number.
+    """
 
     def keep(self, sender: int, message: PeerMessage) -> bool:
         """Store a message. Returns False if the sender has reached a limit."""

@@ -1,22 +1,23 @@
-"""The engine's clock: monotonic, and without the time in which this process was not scheduled.
+"""The clock for consensus timeouts. It skips time in which this process was not running.
 
-A process that was not scheduled reads its clock before it reads the messages that arrived
-meanwhile. If all of that time counted, it would conclude that a working leader is silent. On a busy
-machine, members would replace one good leader after another. So if a reading of the clock is late,
-the clock skips the delay.
+Suppose that the operating system pauses this process for two seconds. The process then wakes up,
+and reads the clock before it reads the leader's waiting heartbeats. With an ordinary clock, it
+would conclude that the leader has been silent for two seconds. On a busy machine, members would
+replace one good leader after another. So if this clock is read later than planned, it skips the
+delay.
 
-It must not skip too much. On a machine that is always busy, every reading is late, and a dead
-leader would be replaced only after many times the timeout. After skipping a delay, the clock
-therefore counts everything until `COUNTED_PER_LEFT_OUT` times as long has passed. A timeout then
-takes at most 4/3 of its nominal time, plus the longest delay.
+The clock must not skip too much. On a machine that is always busy, every reading is late, and
+replacing a dead leader would take many times the timeout. So after skipping one second, the clock
+runs for three seconds without skipping (`COUNTED_PER_LEFT_OUT`). A timeout then takes at most 4/3
+of its nominal time, plus the longest delay.
 
-The clock also stands while the member executes slow entries. All members execute them, and none
-votes meanwhile, so this time says nothing about the leader.
+The clock also pauses while the member executes slow log entries. All members execute the same
+entries and do not vote meanwhile, so the leader is not to blame for this time.
 
 Members do much the same work, so the leader is probably delayed as much as this member. The clock
-remembers the longest recent delay, and the timeouts allow for it (state/timers.py).
+therefore remembers the longest recent delay, and state/timers.py uses it to extend the timeouts.
 
-This module reads no clock. The caller passes the readings in, which lets the simulator use it.
+The caller passes in the readings of the system's clock, so that the simulator can use virtual time.
 """
 
 from __future__ import annotations
@@ -25,17 +26,20 @@ from math import inf
 from typing import Final
 
 LATE_S: Final = 0.02
-"""Event loops are often late by this much. It always counts."""
+"""A delay up to this length is normal for an event loop, and is never skipped."""
 COUNTED_PER_LEFT_OUT: Final = 3
 EXECUTION_COUNTED_S: Final = 0.5
-"""This much of each execution counts, so a leader cannot stop the clock with a series of them."""
+"""The clock pauses only after an execution has run for this long.
+
+If it paused at once, a lying leader could stop the clock with a steady stream of entries.
+"""
 DELAY_HALF_LIFE_S: Final = 15.0
 
 
 class ListeningClock:
-    """A time in seconds that never goes back, whatever the order of readings and delays.
+    """Counts the seconds in which this member was able to listen to its peers.
 
-    Each reading adds to the previous time, and never a negative amount.
+    The time never goes back, even if the caller's readings are out of order.
     """
 
     def __init__(self) -> None:
@@ -51,24 +55,28 @@ class ListeningClock:
         return int(self._delay_s * 1000)
 
     def note_delay(self, delay_s: float) -> None:
-        """Note that messages of this member have had to wait for this long."""
+        """Note that this member's messages have been delayed by `delay_s`."""
         if delay_s > LATE_S:
             self._delay_s = max(self._delay_s, delay_s)
 
     def forget_delay(self) -> None:
-        """Forget the delays of this member's start. The leader had none of that work."""
+        """Forget the delays during this member's startup, which say nothing about the leader."""
         self._delay_s = 0.0
 
     def begin_execution(self, monotonic_s: float) -> None:
-        """Note that the member executes entries from now on."""
+        """Note that the member begins to execute entries."""
         self._stands_from_s = monotonic_s + EXECUTION_COUNTED_S
 
     def end_execution(self) -> None:
-        """Note that the entries are executed."""
+        """Note that the member has finished executing entries."""
         self._stands_from_s = inf
 
     def advance(self, monotonic_s: float, due_s: float) -> float:
-        """The engine's time at this reading of a monotonic clock, which was due at `due_s`."""
+        """Advance this clock, and return its new time.
+
+        `monotonic_s` is the current reading of the system's monotonic clock. `due_s` is the time at
+        which the caller had planned to take that reading.
+        """
         if self._read_s is None:
             self._read_s = self._now_s = monotonic_s
         passed_s = max(0.0, monotonic_s - self._read_s)

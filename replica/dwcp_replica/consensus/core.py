@@ -1,11 +1,23 @@
-"""The state of one replica in one epoch: its parts, and the changes that span several of them.
+"""The consensus state of one replica in one epoch. PBFT and Raft both work on this state.
 
-Each part (state/, log/) owns its fields. Anybody may read them, and only the part's own methods
-change them. The rules of the protocols are functions on the core: they check a message, and then
-call these methods.
+The state is divided into parts, such as the log and the timers (state/, log/). Any code may read a
+part's fields, but only the part's own methods change them. `Core` holds the parts, and has a method
+for each change that involves several parts. The protocols' handlers check a message and then call
+these methods. The subclasses `PbftCore` and `RaftCore` add what only one protocol needs.
 
-This module knows neither protocol. `PbftCore` and `RaftCore` add their own parts, and extend the
-few methods that concern those parts too.
+Terms used here:
+
+- An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
+- *View* and *term* mean the same, and so do *primary* and *leader*.
+- A *prepared certificate* is a quorum of PREPAREs for an entry. A *final certificate* is a quorum
+  of COMMITs. An entry is *final* when it can never be undone and may be executed.
+- An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
+  entry.
+- A *SEAL* is the signed description of its log that a member sends when an epoch ends. The epoch is
+  then *sealed* at that member.
+- A *mute* replica signs nothing, because it has lost the end of its log and may have forgotten a
+  vote.
+- *Catch-up* means fetching missed entries from other members.
 """
 
 from __future__ import annotations
@@ -52,9 +64,10 @@ from dwcp_runtime.wire.peer import AnyElection, CheckpointVote, Commit, Prepare
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Setup:
-    """What a core is made from. `pool`, `out` and `state` are the same in all epochs.
+    """The arguments for creating a `Core`. All epochs share the same `pool`, `out` and `state`.
 
-    `me` is this replica's number in `record`. `mute` is why it must not sign, or None.
+    `genesis` is the cluster's first epoch record, and `record` is the current one. `me` is this
+    replica's member number in `record`. If the replica is mute, `mute` gives the reason.
     """
 
     genesis: EpochRecord
@@ -73,11 +86,11 @@ class Core:
 
     Invariants between the parts:
 
-    - `checkpoints.low` <= `certificates.final` <= `log.last`. Final entries leave the log only at
-      its start, when a checkpoint covers them.
+    - `checkpoints.low` <= `certificates.final` <= `log.last`. A final entry is removed from the log
+      only after a checkpoint covers it.
     - An entry or a prepared certificate is on disk before a vote for it is sent.
     - The replica votes only in the current view, and only for entries in its log.
-    - A mute replica signs nothing here, and nobody does in a sealed epoch.
+    - Nothing is signed through this class if the replica is mute or the epoch is sealed.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -120,7 +133,7 @@ class Core:
     def leads(self) -> bool:
         """True if this replica may propose entries.
 
-        Without the state it cannot recognize repeated requests.
+        A leader needs the state machine's data, in order to recognize repeated requests.
         """
         if not self.phase.active or self.view.primary != self.me:
             return False
@@ -145,10 +158,11 @@ class Core:
         return max(checkpoints.low + checkpoints.window, self.view.start + IN_FLIGHT_MAX)
 
     def has_room(self, intervals: int) -> bool:
-        """The high water mark in bytes: False if the next entry must wait for a checkpoint.
+        """False if the log holds so many bytes that the next entry must wait for a checkpoint.
 
-        The entries above the stable checkpoint cannot be deleted, so they must fit on the disk. One
-        interval's bytes contain a checkpoint, which then makes room.
+        The entries above the stable checkpoint cannot be deleted, so they must fit on the disk. The
+        limit is `intervals` times `interval_bytes`. A checkpoint is due after `interval_bytes` at
+        the latest, so a full log always contains a checkpoint that can become stable and make room.
         """
         checkpoints = self.checkpoints
         fits = self.log.bytes_after(checkpoints.low) < intervals * checkpoints.interval_bytes
@@ -162,10 +176,10 @@ class Core:
 
     @property
     def stamp_ms(self) -> int:
-        """The agreed time that this replica would give its next entry."""
-        # The leader chooses the time, so that all members execute with the same one (Castro and
-        # Liskov 1999, §4.6). Its clock may be behind the last leader's, and backups refuse a time
-        # that goes back.
+        """The timestamp that this replica would give its next entry."""
+        # The leader chooses the timestamp, so that all members execute the entry with the same time
+        # (Castro and Liskov 1999, §4.6). This replica's clock may be behind the previous leader's
+        # clock, and the other members refuse a timestamp that goes back.
         return max(self.log.stamp_ms, self.clock.ms)
 
     def halt(self, reason: str, *, is_outdated: bool = False) -> None:
@@ -177,11 +191,11 @@ class Core:
 
     @property
     def is_leader_connected(self) -> bool:
-        """True if the process of the view's leader seems to be there, although it may be busy."""
+        """True if the leader's process seems to be running, although it may be busy."""
         return self.view.primary == self.me or self.view.primary in self.peers.connected
 
     def note_load(self, delay_ms: int, connected: frozenset[int | None]) -> None:
-        """Adapt the timeouts to this replica's own delay. A dead leader gets no extra time."""
+        """Extend the timeouts if this replica is busy. A disconnected leader gets no extra time."""
         self.peers.set_connected(connected, self.now_ms)
         self.timers.allow_for(delay_ms if self.is_leader_connected else 0)
 
@@ -192,15 +206,17 @@ class Core:
         timers = self.timers
         leader = self.view.primary
         self.peers.note_traffic(arriving, leaving, self.now_ms + timers.heartbeat_every_ms)
-        # Entries that are here may still be on their way to the rest of a quorum.
+        # This replica may already hold entries that are still on their way to the rest of a quorum.
         size_bytes = self.log.bytes_after(self.certificates.final)
         is_awaited = (
             timers.heartbeat_every_ms < self.now_ms - timers.progress_ms < transfer_ms(size_bytes)
         )
         is_sending = bool(leaving) if leader == self.me else leader in leaving
         silent_ms = self.now_ms - self.peers.heard_ms.get(leader, 0)
-        # Heartbeats overtake large messages, so these are no excuse for silence. But they cannot
-        # overtake the leader's parts that TCP already holds, which take seconds on a lossy link.
+        # Heartbeats overtake large messages, so busy links do not normally excuse a silent leader.
+        # The exception is a large message from the leader to this replica. A heartbeat cannot
+        # overtake data that is already in TCP's buffer, and that data can take seconds on a lossy
+        # link.
         if (
             leader != self.me
             and not self.phase.sealed
@@ -220,20 +236,21 @@ class Core:
     def hear(self, member: int) -> None:
         """Note that a member has sent a message.
 
-        After a start, connecting takes a while. Requests that already waited do not count against
-        the primary until it is connected.
+        After a start, connecting takes a while. The primary must not be blamed for that time, so
+        its first message restarts the timers.
         """
-        # This happens once after a start. If every message restarted the timers, a primary could
-        # stay in the lead with heartbeats alone.
+        # `heard_ms` is in the future only until the first message arrives. If every message
+        # restarted the timers, a primary could stay in the lead with heartbeats alone.
         if member == self.view.primary and self.peers.heard_ms.get(member, 0) > self.now_ms:
             self.timers.restart(self.now_ms)
             self.peers.note_leader_connected()
         self.peers.hear(member, self.now_ms)
 
     def is_silent(self, member: int) -> bool:
-        """True if this member has missed three heartbeats here, so it is probably down.
+        """True if three heartbeats of `member` have not arrived, so that it is probably down.
 
-        Only its own connection counts. No liar can make another member look silent.
+        This replica relies only on its own connection to `member`. A liar therefore cannot make
+        another member look silent.
         """
         silent_ms = self.now_ms - self.peers.heard_ms.get(member, 0)
         return member != self.me and silent_ms > self.timers.silence_ms
@@ -246,16 +263,21 @@ class Core:
         return with_echo or not status.is_echo
 
     def afford(self, peer: int, size_bytes: int) -> bool:
-        """True if this peer may get a large answer now. The answer counts towards its allowance."""
+        """True if the peer's rate limit allows a large answer now. If so, deduct its size."""
         if is_granted := self.peers.afford(peer, size_bytes, self.now_ms):
-            # The peer has paid for the work, unless the answer is tiny.
+            # Peers are throttled for useless messages. This request counts as useful, because the
+            # rate limit above already restricts it. A request with a tiny answer counts only in
+            # part.
             self.out.note_progress(size_bytes / ANSWER_BYTES_PER_MS)
         return is_granted
 
     # --- the log ---------------------------------------------------------------------------------
 
     def append(self, entry: Entry, logged: LogEntry | None = None) -> None:
-        """Append an entry to the log, and store it on disk. `logged` saves decoding it again."""
+        """Append an entry to the log, and store it on disk.
+
+        If the caller has already decoded the entry, it can pass the result as `logged`.
+        """
         logged = logged or LogEntry.of(entry)
         if self.log.last == self.certificates.final:
             # The leader had nothing to do until now, so the idle time must not count against it.
@@ -282,8 +304,9 @@ class Core:
         if keep < self.log.last:
             prepared = self.certificates.highest_prepared
             if prepared is not None and prepared.header.index > keep and self._is_in_log(prepared):
-                # The view that replaces these entries may fail, too. This replica must then still
-                # show the certificate with its chain (epochs.md, On disk first).
+                # The view that replaces these entries may fail, too. In the next view change, this
+                # replica must still show its prepared certificate and the entries that lead up to
+                # it (epochs.md, On disk first).
                 branch = tuple(self.log.after(self.checkpoints.low, prepared.header.index))
                 self.certificates.keep_branch(branch)
                 self.out.persist(BranchRecord(tuple(logged.entry for logged in branch)))
@@ -298,8 +321,8 @@ class Core:
         sometimes("a log began again at a checkpoint to which it did not lead")
         self.certificates.restart_at(base.index)
         self.log.restart(base, stamp_ms, body)
-        # The skipped entries may contain waiting requests. Their timers would never stop, and this
-        # replica would blame an honest leader.
+        # Some waiting requests may have been executed in the skipped entries. This replica would
+        # wait for those requests forever, and blame an honest leader.
         self.pool.clear()
         self.forget_votes()
         self.checkpoints.forget_old_log()
@@ -327,32 +350,32 @@ class Core:
         self.phase.advance(Step.LEAVE_VIEW)
 
     def move_to_view(self, number: int) -> None:
-        """Leave the current view for a later one that has not begun here."""
+        """Move to a later view, but do not take part in that view yet."""
         self.view.move_to(number)
         self.leave_view()
         self.timers.change_view(self.now_ms)
         self.forget_votes()
 
     def leave_view_behind_log(self) -> None:
-        """Leave a view that the log has passed, because catch-up brought entries of a later one.
+        """Leave the current view if catch-up has brought entries of a later view.
 
-        Terms never go down along a chain, so no entry of the old view can follow them.
+        Terms never go down along the log, so no entry of the old view could be appended any more.
         """
         if self.log.tip.term > self.view.number:
             self.view.move_to(self.log.tip.term)
             self.leave_view()
 
     def forget_votes(self) -> None:
-        """Drop everything that was collected for the entries of the view that ends."""
+        """Drop the votes and headers that were collected in the current view."""
         self.certificates.forget_votes()
         self.evidence.forget_headers()
 
     def has_voted_from(self, index: int) -> bool:
         """True if this replica may have voted in this view for entries from `index` on.
 
-        Two votes for different entries at the same index would convict it. Before other entries
-        replace these, the replica therefore leaves the view and stores this decision
-        (`CurrentView.note_contradiction`).
+        Two votes for different entries at the same index would prove that this replica is a liar.
+        So before it replaces entries that it has voted for, the replica leaves the view and stores
+        this decision (`CurrentView.note_contradiction`).
         """
         votes = self.phase.active and self.mute is None
         view = self.view.number
@@ -362,14 +385,16 @@ class Core:
 
     def sign(self, message: bytes) -> bytes:
         """Sign with this replica's key."""
-        # A mute replica may have forgotten a vote, and could contradict it (epochs.md, Damaged
-        # tail). A vote after the SEAL could make an entry final that the next epoch starts without.
+        # A mute replica could contradict a vote that it has forgotten (epochs.md, Damaged tail). A
+        # vote after the SEAL could make an entry final although no SEAL proves that entry. The next
+        # epoch could then lose the entry.
         assert self.mute is None, f"a mute replica ({self.mute}) signs nothing"
         assert not self.phase.sealed, (
             f"epoch {self.record.epoch} is sealed: nothing is signed in it"
         )
         sig = self.signer.sign(message)
-        # This replica's own votes come back in certificates, and need no check then.
+        # This replica's own votes come back in certificates. Caching the signature saves verifying
+        # it.
         self.membership.verifier.remember(self.signer.public_key, message, sig)
         return sig
 
@@ -386,8 +411,9 @@ class Core:
 
     def vote_commit(self, header: EntryHeader) -> Commit:
         """Sign and count this replica's COMMIT (Raft: cert-ack) for a prepared entry."""
-        # A COMMIT promises that this replica shows the certificate to every later view and epoch.
-        # Each quorum of statements then contains it, and keeps the entry (epochs.md, CERT-ACK).
+        # With a COMMIT, this replica promises to show the prepared certificate in later
+        # VIEW-CHANGEs and in its SEAL. If a quorum has promised that, every later view and epoch
+        # learns of the entry and keeps it (epochs.md, CERT-ACK).
         prepared = self.certificates.highest_prepared
         view = self.view.number
         assert self.phase.active, "no commit outside an active view"
@@ -402,8 +428,8 @@ class Core:
 
     def vote_checkpoint(self, header: EntryHeader, state: bytes) -> CheckpointVote:
         """Sign and count this replica's checkpoint vote for an executed entry."""
-        # A stable checkpoint proves that its entry is final. One of an entry that is only prepared
-        # could be contradicted by the next view (epochs.md, Checkpoints).
+        # A stable checkpoint serves as proof that its entry is final. An entry that is only
+        # prepared could still be replaced by the next view (epochs.md, Checkpoints).
         assert header.index <= self.certificates.final, "only final entries are checkpointed"
         sig = self.sign(vote_signing_bytes(self.membership.scope, "checkpoint", header, state))
         vote = CheckpointVote(header, state, self.me, sig)
@@ -416,21 +442,22 @@ class Core:
         """Keep a higher prepared certificate, and store it on disk. Its entry is in the log."""
         assert self._is_in_log(certificate), "the prepared certificate's chain is not held"
         self.certificates.set_highest_prepared(certificate)
-        # On disk before the COMMIT is sent. If the members that made an entry final forgot the
-        # certificate in a crash, the next view could start without the entry (epochs.md, On disk
-        # first).
+        # The certificate must be on disk before the COMMIT is sent. If the voters forgot it in a
+        # crash, the next view could lose a final entry (epochs.md, On disk first).
         self.out.persist(CertificateRecord(certificate))
 
     def set_final(self, certificate: Certificate, upto: int | None = None) -> None:
         """Mark all entries up to `upto` as final, so that they are executed in order.
 
-        The certificate's entry is at `upto` (the default) or later, and linked to it.
+        By default, `upto` is the index of the certified entry. It may be lower if the caller has
+        checked the hash chain from `upto` to the certified entry.
         """
         certificates = self.certificates
         index = certificate.header.index if upto is None else upto
         assert index <= certificate.header.index, "a certificate covers only what is below it"
-        # Catch-up may bring a certificate before its own entry. It is kept only once the log has
-        # that entry, because this replica must be able to show both to others.
+        # Catch-up may bring a certificate before the certified entry. The certificate is kept only
+        # if the entry is in the log, because this replica must be able to show both to other
+        # members.
         if self._is_in_log(certificate):
             index = certificate.header.index
             if certificates.set_latest_final(certificate):
@@ -445,20 +472,21 @@ class Core:
         self.emit_final()
 
     def save_final(self) -> None:
-        """Store the latest final certificate.
+        """Write the latest final certificate to disk, if it is not there yet.
 
-        It may wait for the next write, but only for one entry. If an entry stops every member, the
-        volumes must prove that all entries before it are final, or a backup would lack them.
+        To save a disk sync, this write may lag behind execution, but by one entry at most. Suppose
+        that executing entry 10 crashes every member. The disks must then prove that entry 9 is
+        final, because a backup file contains only entries that are proven to be final.
         """
         certificate = self.certificates.take_unsaved_final()
         if certificate is not None:
             self.out.persist(CertificateRecord(certificate))
 
     def emit_final(self) -> None:
-        """Pass final entries on for execution, at most one window ahead of the state machine."""
+        """Pass final entries on for execution. At most `checkpoints.window` may be outstanding."""
         execution = self.execution
-        # During a transfer the state is partly old and partly new. Executing on it would give this
-        # replica a state that no other member has.
+        # During a state transfer, the data is partly old and partly new. Executing entries on that
+        # data would give this replica a state that no other member has.
         if not execution.has_state:
             return
         upto = min(self.certificates.final, execution.applied + self.checkpoints.window)
@@ -467,7 +495,7 @@ class Core:
             execution.mark_emitted(upto)
 
     def set_stable(self, certificate: Certificate) -> None:
-        """Move to a verified stable checkpoint. Its entry is in the log, or is the log's base."""
+        """Adopt a verified stable checkpoint. The log contains its entry, or begins right after."""
         index = certificate.header.index
         if index > self.certificates.final:
             self.set_final(certificate)  # a quorum has executed the entry, so it is final
@@ -478,11 +506,11 @@ class Core:
     # --- restarts and the end of the epoch -------------------------------------------------------
 
     def protocol_records(self) -> list[Record]:
-        """The promises of the protocol that a new log file must repeat."""
+        """The protocol's own disk records, such as a Raft vote. Each new log file repeats them."""
         return []
 
     def restore_protocol_record(self, record: Record) -> None:
-        """Restore a record if it is one of `protocol_records`."""
+        """Restore a disk record if it is of a kind that `protocol_records` returns."""
 
     def end_replay(self) -> None:
         """Note that all records have been read from disk."""
@@ -494,4 +522,4 @@ class Core:
         self.certificates.end_replay(index)
 
     def end_epoch(self) -> None:
-        """Answer whatever still waits for this epoch, because the next core takes over."""
+        """Answer any requests that still wait for this `Core`, before it is replaced."""

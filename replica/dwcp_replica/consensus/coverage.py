@@ -1,9 +1,11 @@
-"""Marks rare events in the code, so that the simulator can report the ones that it never reaches.
+"""Marks rare events in the code, to check that the simulator really tests them.
 
-`sometimes("a member did this while that happened")` marks a line that has to run at some point in a
-long campaign. `dwcp sim campaign` finds all these calls in the source, counts the simulated runs in
-which each was reached, and fails if one never was. In production, a call only adds a string to a
-small set.
+A call such as `sometimes("a member restarted during an election")` marks a line. That line must run
+at least once in a *campaign*, which is a long series of simulated runs. `dwcp sim campaign` finds
+all these calls in the source code, and counts how many runs reached each call. The campaign fails
+if any call was never reached.
+
+In production, a call only adds a string to a small set.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Random numbers. The shell provides them, so that the simulator can repeat a run."""
+"""Random numbers for the consensus engine, for example for Raft's election timeouts.
+
+The engine has no random generator of its own. Its caller passes in a `Draw` function, so that the
+simulator can repeat a run exactly.
+
+Raft needs this function, and so does a *mute* replica: a replica that has lost the end of its log
+and must not vote for a while.
+"""
 
 from __future__ import annotations
 

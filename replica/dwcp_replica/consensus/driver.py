@@ -1,8 +1,11 @@
-"""The interface of a consensus protocol (PBFT or Raft) on top of the shared core.
+"""The interface that PBFT and Raft each implement. An implementation is called a *driver*.
 
 A driver decides who leads, which messages carry entries and votes, and when a timeout has passed.
-Everything else is shared: the chain, certificates, the counting of votes, evidence, checkpoints,
-catch-up and the records on disk. Both protocols thus give the same guarantees with the same code.
+Everything else is shared, including the log, the counting of votes, checkpoints and the records on
+disk. Both protocols thus give the same guarantees with the same code.
+
+A driver works on a `Core`, which holds a replica's consensus state for one epoch. An *epoch* is a
+period with fixed members and one protocol.
 """
 
 from __future__ import annotations
@@ -22,18 +25,20 @@ Handler = Callable[[Core, int, Any], None]
 
 @dataclass(frozen=True, slots=True)
 class ProtocolDriver(Generic[CoreT]):
-    """A protocol, as functions on the core.
+    """The functions that make up a protocol.
 
-    - `create`: make the core of an epoch, with the protocol's own state
-    - `handlers`: by message class
-    - `resume`: restore the view after a restart. The argument is the view that was entered last.
-    - `begin`: called at the first tick
-    - `on_tick`: do what is due
-    - `deadline_ms`: when the next tick is needed, in core time
-    - `restored`: a missing state has been fetched
-    - `read`: a ReadIndex has arrived
-    - `hand_over`: give up the lead, to a certain member or to any
-    - `follow_up`: called after every event, for everything that it may have made possible
+    - `create` makes the core for an epoch, including the protocol's own state.
+    - `handlers` maps each message class to its handler.
+    - `resume` restores the view after a restart. It gets the number of the last entered view.
+    - `begin` is called at the first clock tick, and when a new epoch begins.
+    - `on_tick` handles the timers that have expired.
+    - `deadline_ms` returns the time at which the next tick is needed, on the scale of
+      `Core.now_ms`.
+    - `restored` is called when a state transfer from other members is complete.
+    - `read` handles a `ReadIndex` request.
+    - `hand_over` passes the leadership to the given member. With None, any member will do.
+    - `follow_up` is called after every event. It does any work that has become possible, such as
+      proposing the next entry.
     """
 
     create: Callable[[Setup, Draw | None], CoreT]

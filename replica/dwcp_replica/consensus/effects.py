@@ -1,7 +1,19 @@
-"""The inputs and outputs of the engine.
+"""The inputs and outputs of the consensus engine, including the records that it keeps on disk.
 
-The engine processes one input at a time and returns a `Ready`. The shell stores everything in
-`persist` on disk, in order. Only then does it send messages, execute entries and report events.
+The engine does no I/O. The code that runs the engine and does the I/O is called the *shell*. In
+each *step*, the engine processes one input and returns a `Ready`. The shell first writes the
+records in `Ready.persist` to disk. Only then does it send messages, execute entries and report
+events.
+
+Terms used here:
+
+- An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
+- An entry is *final* when it can never be undone and may be executed.
+- An *election certificate* proves that a quorum let a term (a view, in PBFT) start after a certain
+  entry.
+- A *PANIC* is a member's signed request to end the epoch and continue with PBFT.
+- A *SEAL* is the signed description of its log that a member sends when an epoch ends.
+- The *slot* is the single instance of PBFT that decides the next epoch record.
 
 Inputs and outputs are Structs, because creating a frozen dataclass takes several times as long.
 """
@@ -46,7 +58,7 @@ class ViewChangeReason(StrEnum):
 
 
 class PanicReason(StrEnum):
-    """Why a replica asks to end the epoch in PBFT (epochs.md, PANIC).
+    """Why a replica has sent a PANIC (epochs.md, PANIC).
 
     Also used as a metric label.
     """
@@ -71,13 +83,19 @@ class CertificateRecord(Struct, frozen=True, array_like=True, tag="certificate")
 
 
 class BranchRecord(Struct, frozen=True, array_like=True, tag="branch"):
-    """The chain of the highest prepared certificate, which a new view is about to replace."""
+    """The entries that lead up to the highest prepared certificate.
+
+    They are saved separately because a new view is about to replace them in the log.
+    """
 
     entries: tuple[Entry, ...]
 
 
 class ViewChangeRecord(Struct, frozen=True, array_like=True, tag="view-change"):
-    """This replica's VIEW-CHANGE. It signs nothing below this view, and repeats the same bytes."""
+    """This replica's VIEW-CHANGE.
+
+    After a restart, the replica resends the same message, and signs nothing in a lower view.
+    """
 
     change: ViewChange
 
@@ -92,9 +110,10 @@ class ElectionRecord(Struct, frozen=True, array_like=True, tag="election"):
 
 
 class EnteredRecord(Struct, frozen=True, array_like=True, tag="entered"):
-    """This replica has entered the view of this election certificate. Its entries follow.
+    """This replica has entered `view`. The view's entries are stored after this record.
 
-    `first` is the view's first entry, if the log begins after it.
+    `election` is the digest of the view's election certificate. `first` keeps the view's first
+    entry, in case the log no longer contains that entry.
     """
 
     view: View
@@ -103,9 +122,10 @@ class EnteredRecord(Struct, frozen=True, array_like=True, tag="entered"):
 
 
 class TermRecord(Struct, frozen=True, array_like=True, tag="term"):
-    """Raft: the current term, below which this replica signs nothing, and its vote in it, if any.
+    """The current Raft term, and this replica's vote in that term, if it has voted.
 
-    For term 1, only the leader writes this record, before it starts to lead.
+    The replica signs nothing in a lower term. For term 1, only the leader writes this record,
+    before it starts to lead.
     """
 
     term: View
@@ -119,12 +139,10 @@ class EvidenceRecord(Struct, frozen=True, array_like=True, tag="evidence"):
 
 
 class BaseRecord(Struct, frozen=True, array_like=True, tag="base"):
-    """The log begins after this entry, which a stable checkpoint proves.
+    """The log begins after the entry at `index`. A stable checkpoint covers the deleted entries.
 
-    Earlier entries are deleted.
-
-    `certificate` and `body` are those of this entry, if they are known. They are sent to members
-    that are behind. `stamp_ms` is the agreed time of the entry.
+    The other fields describe the entry at `index`, and `stamp_ms` is its timestamp. `certificate`
+    and `body` may be unknown. They are kept for members that need to catch up.
     """
 
     index: Count
@@ -136,15 +154,15 @@ class BaseRecord(Struct, frozen=True, array_like=True, tag="base"):
 
 
 class SealedRecord(Struct, frozen=True, array_like=True, tag="sealed"):
-    """This replica has ended an epoch with this SEAL. It signs nothing more in its log."""
+    """This replica has sent its SEAL, and votes for no more entries in the epoch."""
 
     seal: Seal
 
 
 class SlotVoteRecord(Struct, frozen=True, array_like=True, tag="slot-vote"):
-    """This replica has accepted a value in this view of the slot.
+    """This replica has accepted a proposed value in one view of the slot.
 
-    `proposed` is its own proposal, if it made one.
+    If this replica made the proposal itself, `proposed` holds the proposal.
     """
 
     view: Count
@@ -159,19 +177,19 @@ class SlotPreparedRecord(Struct, frozen=True, array_like=True, tag="slot-prepare
 
 
 class SlotChangeRecord(Struct, frozen=True, array_like=True, tag="slot-change"):
-    """This replica has asked for this view of the slot. It signs nothing below it."""
+    """This replica has asked for a new view of the slot, and signs nothing in a lower view."""
 
     change: SlotChange
 
 
 class EpochBegun(Struct, frozen=True, array_like=True, tag="epoch"):
-    """The next epoch's record is decided. The following records belong to that epoch."""
+    """The next epoch has been decided. All later records on disk belong to that epoch."""
 
     certified: CertifiedRecord
 
 
 class EpochsRepeated(Struct, frozen=True, array_like=True, tag="epochs"):
-    """Stands for an EpochBegun of each kept epoch record, when a new log file repeats them."""
+    """A series of `EpochBegun` records in compact form, written at the start of a new log file."""
 
     records: PackedRecords
 
@@ -196,7 +214,7 @@ Record = (
 
 
 def expanded(records: Iterable[Record]) -> Iterator[Record]:
-    """The records of a log, with each EpochsRepeated replaced by what it stands for."""
+    """Yield the records, but unpack each `EpochsRepeated` into its `EpochBegun` records."""
     for record in records:
         if isinstance(record, EpochsRepeated):
             yield from map(EpochBegun, record.records.unpacked())
@@ -233,7 +251,7 @@ class SteppedDown:
 
 @dataclass(frozen=True, slots=True)
 class Panicked:
-    """This replica asks to end the epoch in PBFT, because Raft makes no progress in `term`."""
+    """This replica has sent a PANIC, because Raft makes no progress in `term`."""
 
     term: int
     reason: PanicReason
@@ -258,7 +276,7 @@ class EvidenceFound:
 
 @dataclass(frozen=True, slots=True)
 class MessageRefused:
-    """A message was dropped and changed nothing. `reason` is a fixed word."""
+    """A message was dropped and changed nothing. `reason` is a short code, such as "signature"."""
 
     sender: int
     kind: str
@@ -276,7 +294,7 @@ class StateDiverged:
 
 @dataclass(frozen=True, slots=True)
 class TransferStarted:
-    """A state transfer has started, because the log no longer leads to this checkpoint."""
+    """This replica cannot reach the checkpoint at `index` by its log, and now fetches the state."""
 
     index: int
     reason: str
@@ -292,7 +310,7 @@ class TransferDone:
 
 @dataclass(frozen=True, slots=True)
 class SourceLied:
-    """`member` sent an invalid part of the state. It will not be asked again."""
+    """`member` sent invalid data during a state transfer, and will not be asked again."""
 
     member: int
     index: int
@@ -309,7 +327,7 @@ class Halted:
 
 @dataclass(frozen=True, slots=True)
 class EpochSealed:
-    """This replica has ended `epoch`. `reason` is the kind of trigger, as a fixed word."""
+    """This replica has sent its SEAL for `epoch`. `reason` is a short code for the cause."""
 
     epoch: int
     reason: str
@@ -335,9 +353,10 @@ class Unmuted:
 
 @dataclass(frozen=True, slots=True)
 class Retired:
-    """A quorum of the members of `epoch`, or of a later one, has the state at its start.
+    """The members of `epoch`, or of a later epoch, no longer need the former members.
 
-    Replicas that are no longer members can stop, and erase their key.
+    A quorum of the new members now holds the state with which their epoch starts. Former members
+    can stop, and erase their signing keys.
     """
 
     epoch: int
@@ -367,7 +386,7 @@ Event = (
 
 
 class Outbound(Struct, frozen=True):
-    """A message to one member, or to all others (EVERYONE). Ready explains `early`."""
+    """A message to one member, or to all others (`EVERYONE`). See `Ready` for `early`."""
 
     to: int
     message: PeerMessage
@@ -375,9 +394,9 @@ class Outbound(Struct, frozen=True):
 
 
 class ReadAnswer(Struct, frozen=True):
-    """The answer to a ReadIndex: read once `index` is executed.
+    """The answer to a `ReadIndex`. The read may run as soon as entry `index` has been executed.
 
-    None: send the read through the log.
+    If `index` is None, the read must go through the log instead.
     """
 
     token: bytes
@@ -385,16 +404,19 @@ class ReadAnswer(Struct, frozen=True):
 
 
 class Ready(Struct):
-    """What the shell must do, in the order of the fields. It must wait until `persist` is on disk.
+    """The work that the shell must do after a step, in the order of the fields.
 
-    - `send`: messages at the front that are marked as early may leave before `persist` is on disk,
-      but not before the `persist` of every earlier Ready is.
-    - `transfer`: after `apply`, prepare the state for a transfer to this checkpoint (index, state
-      digest), and answer with TransferBegun. The engine then writes the parts through the state
-      that it was given.
-    - `transferred`: the transfer is complete. Answer with Restored.
-    - `progress`: the part of this one step's message that was useful; all of it from 1 on. Charge
-      its sender for the rest (net/throttle.py).
+    - `persist`: write these records, and wait until they are on disk.
+    - `send`: send these messages. Messages at the front of the list may be marked `early`. They
+      need not wait for this step's records, but must still wait for the records of all earlier
+      steps.
+    - `apply`: execute these entries.
+    - `transfer`: prepare the local state for a state transfer, and answer with `TransferBegun`. The
+      value is the index and the state digest of the checkpoint to fetch. The engine then writes the
+      fetched data through its `StateTree`.
+    - `transferred`: the transfer is complete. Answer with `Restored`.
+    - `progress`: how useful this step's incoming message was. 0 means useless, and 1 or more means
+      fully useful. The shell throttles peers that cause much useless work (net/throttle.py).
     """
 
     persist: list[Record] = field(default_factory=list)
@@ -413,7 +435,8 @@ class Ready(Struct):
         self.apply += later.apply
         self.events += later.events
         self.reads += later.reads
-        if later.transfer is not None:  # it replaces an older transfer, even a complete one
+        # A new transfer replaces an older transfer, even if the older one is complete.
+        if later.transfer is not None:
             self.transfer = later.transfer
             self.transferred = False
         self.transferred = self.transferred or later.transferred
@@ -446,20 +469,23 @@ class Ready(Struct):
 class Tick(Struct, frozen=True):
     """The current time.
 
-    `now_ms` has any starting point and never goes back. `wall_ms` is Unix time. It may jump, and
-    decides nothing.
+    `now_ms` is monotonic, with an arbitrary starting point. `wall_ms` is Unix time. Unix time may
+    jump, so no decision depends on it.
     """
 
     now_ms: int
     wall_ms: int
     delay_ms: int = 0
-    """The longest recent delay of this process, by its own work, its disk or other processes."""
+    """The longest recent delay of this process, caused by its work, its disk or other processes."""
     connected: frozenset[int] = frozenset()
-    """The peers with an open connection, as in `FromPeer`. That of a dead process is closed."""
+    """The peers with an open connection, numbered as in `FromPeer`.
+
+    When a peer's process dies, its connection closes.
+    """
     arriving: frozenset[int] = frozenset()
-    """The peers whose large messages are arriving, at least at the slowest supported rate."""
+    """The peers from which a large message is arriving at the minimum supported rate or faster."""
     leaving: frozenset[int] = frozenset()
-    """The peers that have not yet confirmed all large messages to them (limits/channel.py)."""
+    """The peers that have yet to acknowledge a large message from us (limits/channel.py)."""
     round_trip_ms: int = 0
     """The measured round trip to a quorum, or 0 if it is unknown."""
 
@@ -472,7 +498,7 @@ class FromPeer(Struct, frozen=True):
 
 
 class Timing(Struct, frozen=True):
-    """When something happened, for state/judge.py. The time of a `Tick` is too coarse for that."""
+    """A precise time for measuring the leader's speed (state/judge.py). A `Tick` is too coarse."""
 
     now_ms: float
     own_ms: float
@@ -484,15 +510,20 @@ class Submit(Struct, frozen=True):
 
     envelope: Envelope
     timing: Timing | None = None
-    """Set only if it came over its client's own connection. A slow leader could otherwise send
-    requests to the backups just before it orders them, and so look fast."""
+    """The time of arrival. It is set only if the request came directly from its client.
+
+    If relayed requests were timed too, a slow leader could look fast. It would pass each request to
+    the other members just before proposing it.
+    """
 
 
 class Applied(Struct, frozen=True):
-    """The state machine has executed entries up to `index`. `state` is its digest at a checkpoint.
+    """The state machine has executed the entries up to `index`.
 
-    A restart would continue from `saved`, so earlier entries are no longer needed for it. With
-    `has_garbage`, it needs more entries to complete a compaction, even without client requests.
+    - `state` is the digest of the state if `index` is a checkpoint.
+    - `saved` is the index of the state on disk. A restart needs only the entries after that index.
+    - `has_garbage` is True while a compaction is incomplete. Each entry does a part of that work,
+      so more entries are needed even if no client sends requests.
     """
 
     index: int
@@ -502,66 +533,76 @@ class Applied(Struct, frozen=True):
 
 
 class Saved(Struct, frozen=True):
-    """A restart would continue from the state at `index`."""
+    """The state at `index` has been saved, so a restart would continue from there."""
 
     index: int
 
 
 class TransferBegun(Struct, frozen=True):
-    """The state is ready for the transfer of the checkpoint at `index`. Nothing is executed now."""
+    """The shell has stopped executing entries, and is ready to receive the state at `index`."""
 
     index: int
 
 
 class Restored(Struct, frozen=True):
-    """The state is now that of the checkpoint at `index`, and it is saved."""
+    """The state transfer to the checkpoint at `index` is complete, and the state has been saved."""
 
     index: int
 
 
 class HandOver(Struct, frozen=True):
-    """Give up the lead: this replica is about to stop, or `to` would be faster."""
+    """Give up the leadership, because this replica will stop or member `to` should lead."""
 
     to: int | None = None
 
 
 class Stopping(Struct, frozen=True):
-    """This replica is about to stop. Its log must prove all that it has executed, for a backup."""
+    """This replica is about to stop, and must store the proof that its executed entries are final.
+
+    A backup that is made from its disk contains only proven entries.
+    """
 
 
 class Refresh(Struct, frozen=True):
-    """The evidence of `epoch` takes too much disk space, and only the epoch's end frees it."""
+    """The shell asks to end `epoch` in order to free disk space.
+
+    Old signed headers are kept until their epoch ends, as evidence in case a leader has lied.
+    """
 
     epoch: int
 
 
 class Executed(Struct, frozen=True):
-    """The requests of one entry were executed. Needed only while `Replica.is_timing`."""
+    """The requests of one entry were executed. Needed only while `Replica.is_timing` is True."""
 
     envelopes: tuple[Envelope, ...]
     timing: Timing
     rtts_ms: dict[bytes, float]
-    """The measured round trips to the other members, by key."""
+    """The measured round trip to each other member, by the member's public key."""
 
 
 class ReadIndex(Struct, frozen=True):
-    """A read that does not go through the log (Raft under Crash trust; Ongaro 2014, section 6.4).
+    """A read that does not go through the log (Ongaro 2014, section 6.4).
 
-    `token` identifies it in the ReadAnswer. The answer comes when this replica has proven that it
-    leads.
+    Only Raft supports this, and only in clusters that assume that no member lies (Crash trust). The
+    engine first confirms that this replica still leads. It then returns a `ReadAnswer` with the
+    same `token`.
     """
 
     token: bytes
 
 
 class Order(Struct, frozen=True):
-    """An order of the admin or of sites for the next epoch, not checked yet."""
+    """A signed instruction to change the cluster in the next epoch. It has not been verified yet.
+
+    It comes from the administrator, or from the independent hosts (*sites*) that share the cluster.
+    """
 
     switch: AdminOrder | SitesOrder
 
 
 class Alarm(Struct, frozen=True):
-    """The shell asks to end the epoch (PANIC)."""
+    """The shell asks the engine to send a PANIC."""
 
 
 Input = (

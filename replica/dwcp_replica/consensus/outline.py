@@ -1,8 +1,12 @@
-"""Collects everything for a backup except the records of the state.
+"""Collects the log entries and proofs for a backup. The caller adds the state's data.
 
-The backup starts from a saved state: a stable checkpoint, or the initial state. It continues with
-the final entries after it, of ended epochs and of the current one, as far as a certificate or the
-start of an epoch proves them.
+A backup starts from a saved state, which is either a stable checkpoint or the cluster's initial
+state. The log entries after that state come next. They may span several *epochs*, which are periods
+with fixed members and one protocol.
+
+A restore verifies every entry, so a backup includes only entries with a proof. The signed record
+that starts an epoch proves all entries before that epoch. Entries of the current epoch need a
+*certificate*: the signed votes of a quorum.
 """
 
 from __future__ import annotations
@@ -20,9 +24,11 @@ from dwcp_runtime.wire.log import Entry
 
 @dataclass(frozen=True, slots=True)
 class Outline:
-    """See backup.BackupHead and BackupEnd. `certificate` proves the last of `entries`.
+    """The entries and proofs of a backup. See also `BackupHead` and `BackupEnd`.
 
-    `is_empty` means that the entries start from an empty state.
+    - `is_empty` is True if the entries start from an empty state.
+    - `checkpoint` proves the saved state, and `body` is the body of the checkpoint's entry.
+    - `certificate` proves the last of `entries`. It is None if no entry needs a certificate.
     """
 
     is_empty: bool
@@ -33,9 +39,9 @@ class Outline:
 
 
 def outline(core: Core, past: PastEpochs, saved: int) -> Outline | None:
-    """Collect the entries after the state at `saved`.
+    """Collect the entries after the saved state, whose log index is `saved`.
 
-    Returns None if that state has no proof here.
+    Returns None if this replica cannot prove that state, or lacks entries of an earlier epoch.
     """
     base = _base(core, past, saved)
     if base is None:
@@ -47,8 +53,8 @@ def outline(core: Core, past: PastEpochs, saved: int) -> Outline | None:
     if older is None:
         return None
     is_empty = checkpoint is None and past.chain.genesis.previous == ZERO_HASH
-    # The backup ends at the last entry that a certificate proves. A later one may still be
-    # replaced, and a restore could not verify it.
+    # The backup ends at the last certified entry. Later entries may still be replaced, and a
+    # restore could not verify them.
     certificate = core.certificates.latest_final
     top = 0 if certificate is None else certificate.header.index
     from_present = not core.phase.waiting and start in (core.record.start_index, saved)
@@ -59,9 +65,10 @@ def outline(core: Core, past: PastEpochs, saved: int) -> Outline | None:
 
 
 def _base(core: Core, past: PastEpochs, saved: int) -> tuple[Certificate | None, bytes] | None:
-    """The certificate of the saved state and the body of its entry, or None."""
+    """Return the checkpoint and the entry body at `saved`, or None if either is missing."""
     if saved == past.chain.genesis.start_index:
-        return None, b""  # the genesis describes the initial state
+        # The initial state needs no certificate, because the first epoch's record describes it.
+        return None, b""
     certificate = core.checkpoints.by_index.get(saved) or past.checkpoints.get(saved)
     if (
         certificate is None

@@ -1,8 +1,21 @@
-"""The engine of one replica. All inputs and outputs go through `Replica.step`.
+"""The entry point of the consensus engine. All inputs and outputs go through `Replica.step`.
 
-It has one core at a time, for the newest epoch record that it knows, and uses the driver of the
-record's protocol. While an epoch is sealed, or the start of the next one is missing, no driver
-runs.
+The engine does no I/O. Its caller, the *shell*, passes in one event at a time and carries out the
+result. This module routes each event to its handler, and moves the replica from epoch to epoch.
+
+Terms used here:
+
+- An *epoch* is a period with fixed members and one protocol. The *epoch record* names both. The
+  first epoch record is the *genesis*.
+- The *core* holds the consensus state of the current epoch. The *driver* is the code of the epoch's
+  protocol, PBFT or Raft.
+- An entry is *final* when it can never be undone and may be executed.
+- When an epoch ends, each member stops voting and sends a *SEAL*, a signed description of its log.
+  The epoch is then *sealed* at that member.
+- A member's number can change with each epoch. The shell therefore identifies a peer by its
+  *place*, a number that never changes (epochs/directory.py).
+
+No driver runs while the epoch is sealed, or while entries from before the epoch are missing.
 """
 
 from __future__ import annotations
@@ -90,7 +103,7 @@ DRIVERS: Final[dict[str, Callable[[], ProtocolDriver[Any]]]] = {
     "pbft": pbft.driver,
     "raft": raft.driver,
 }
-"""The drivers by the protocol of the epoch record."""
+"""The driver for each protocol name."""
 EPOCHS_AT_ONCE_MAX: Final = 8
 _VOTING: Final = frozenset((Append, PrePrepare, Prepare, Commit))
 
@@ -99,17 +112,18 @@ class Replica:
     """The engine of one replica through all epochs.
 
     - `me`: the replica's number in genesis, or None if it joins later
-    - `records`: everything that it has stored on disk, in order
-    - `mute`: why it must not sign, because it has lost the end of its log. It then only learns and
-      executes, and counts as one of f, until an epoch in which it cannot have voted.
-      `mute_for_good` means that its log cannot be written either.
-    - `own`: the state that was found on disk. `state` gives access to it. Without them, all entries
-      are executed again, and no state is sent or fetched.
-    - `keys`: all keys of the replica (default: only `signer`). The shell can add the next one.
+    - `records`: everything that the replica has stored on disk, in order
+    - `mute`: if the replica has lost the end of its log, the reason. A mute replica may have
+      forgotten a vote, so it executes entries but signs nothing. It counts as a faulty member until
+      a new epoch makes voting safe. `mute_for_good` means that the log cannot be written either.
+    - `own` describes the state that was found on disk, and `state` gives access to its data.
+      Without these two arguments, all entries are executed again, and state transfers are disabled.
+    - `keys`: all signing keys of the replica (default: only `signer`). The shell can add a new key.
     - `draw(bound)`: returns random numbers below `bound`. Raft and mute replicas need it.
-    - `is_settled(envelope)`: whether the state makes it useless to order a request
-      (`Store.is_settled`). Without it, only recently executed requests are recognized.
-    - `supported`: the highest cluster version that it takes part in
+    - `is_settled(envelope)`: returns True if a request was already answered or can never be
+      executed (`Store.is_settled`). Without this function, only recently executed requests are
+      recognized.
+    - `supported`: the highest cluster version that this replica can run
     """
 
     def __init__(
@@ -146,7 +160,11 @@ class Replica:
             self._drop_old_commands(own.applied)
 
     def _drop_old_commands(self, saved: int) -> None:
-        """Stop serving old epochs' entries: whoever fetches them needs the machine of that time."""
+        """Drop the entries of old epochs if the cluster runs a user-defined state machine.
+
+        A peer that fetched those entries would need an old version of the user's code to execute
+        them.
+        """
         core = self._core
         if core.record.settings.machine is not None:
             self._manager.past.collect(
@@ -176,8 +194,8 @@ class Replica:
         """
         core = self._core
         assert self._started or isinstance(event, Tick), "the first event is a Tick"
-        # A halted replica has seen a guarantee break. Anything that it signed now could spread the
-        # damage (epochs.md, Execution).
+        # A replica halts when it finds that a safety guarantee is broken. Any further signature
+        # could spread the damage (epochs.md, Execution).
         if core.phase.halted is None:
             self._dispatch(event)
             self._follow_up()
@@ -185,7 +203,7 @@ class Replica:
         return self._addressed(ready) if ready.send else ready
 
     def _addressed(self, ready: Ready) -> Ready:
-        """Convert the receivers' numbers into places of the directory."""
+        """Address the outgoing messages by place instead of by member number."""
         directory = self._manager.directory
         if directory.is_plain:
             return ready
@@ -197,7 +215,10 @@ class Replica:
         return structs.replace(ready, send=addressed)
 
     def durable(self, saved: int = 0) -> list[Record]:
-        """All records that a restart from the state at `saved` needs, to begin a new log file."""
+        """The records with which a new log file begins.
+
+        They are enough to restart from the saved state, whose log index is `saved`.
+        """
         return resume.durable(self._core, self._manager.past, saved)
 
     @property
@@ -205,7 +226,7 @@ class Replica:
         return self._manager.directory.number_of(self._core.signer.public_key)
 
     def deadline_ms(self) -> int | None:
-        """The core time in ms at which the next Tick is needed, or None after a halt."""
+        """The `now_ms` at which the next `Tick` is needed, or None after a halt."""
         core = self._core
         if core.phase.halted is not None:
             return None
@@ -213,10 +234,11 @@ class Replica:
         return max(core.now_ms, due)
 
     def quiet_ms(self) -> int:
-        """For how long ticks before `deadline_ms` would find nothing to do.
+        """Return how long the shell may skip its regular ticks. `deadline_ms` still applies.
 
-        Some timeouts have no deadline, and are checked at each tick. None of them is near while
-        nothing waits, and the leader and a quorum have missed at most one heartbeat.
+        `deadline_ms` does not cover all timeouts: some are simply checked at each tick. These
+        timeouts cannot expire soon if there is no pending work and heartbeats are arriving. That
+        means that the leader and a quorum have each missed at most one heartbeat.
         """
         core = self._core
         if not core.is_quiet:
@@ -232,24 +254,24 @@ class Replica:
 
     @property
     def learners(self) -> dict[bytes, bool]:
-        """The keys that orders of this epoch have admitted, and whether they may still learn."""
+        """The learners of this epoch, by public key. False means that the admission expired."""
         admitted = self._manager.directory.learners
         return {key: self._core.stamp_ms <= until_ms for key, until_ms in admitted.items()}
 
     @property
     def certified(self) -> tuple[CertifiedRecord, ...]:
-        """The epoch records after genesis that are kept, each with its certificate."""
+        """The retained epoch records after the genesis, each with its certificate."""
         return tuple(self._manager.past.chain.certified)
 
     def record_of(self, epoch: int) -> EpochRecord:
-        """The record of an epoch whose entries were passed on for execution."""
+        """Return the record of an epoch. The shell needs it to execute that epoch's entries."""
         record = self._manager.past.chain.record(epoch)
         assert record is not None, f"the record of epoch {epoch} stays until its entries have run"
         return record
 
     @property
     def chain(self) -> RecordChain:
-        """The epoch records that are kept. Only the engine may change them."""
+        """The retained epoch records. Only the engine may change them."""
         return self._manager.past.chain
 
     def proof_of(self, index: int) -> tuple[tuple[EntryHeader, ...], Certificate | None] | None:
@@ -257,7 +279,7 @@ class Replica:
         return catchup.proof_of(self._core, index)
 
     def outline(self, saved: int) -> Outline | None:
-        """The proof of the state saved at this index, and the final entries after it."""
+        """Collect the proof of the state at `saved` and the later final entries, for a backup."""
         return outline(self._core, self._manager.past, saved)
 
     @property
@@ -283,17 +305,17 @@ class Replica:
 
     @property
     def followed(self) -> int | None:
-        """The leader that this replica follows, or None if it leads or takes no part in a view."""
+        """The leader's number if this replica is an active follower, and None otherwise."""
         core = self._core
         return core.view.primary if core.phase.active and core.view.primary != core.me else None
 
     def has_room(self, envelope: Envelope, spare: int) -> bool:
-        """True if a request may wait for the log (RequestPool.has_room)."""
+        """True if the pool of waiting requests has room for this one (`RequestPool.has_room`)."""
         return self._core.pool.has_room(envelope, spare)
 
     @property
     def is_timing(self) -> bool:
-        """True while this replica times requests, and so needs `Executed` for each entry."""
+        """True while this replica measures the leader's speed. It then needs `Executed` events."""
         return bool(self._judge.waits)
 
     def unordered(self) -> list[Envelope]:
@@ -302,7 +324,7 @@ class Replica:
 
     @property
     def quorum_silent_ms(self) -> int:
-        """For how long this replica has not heard from a quorum (peers.quorum_silent_ms)."""
+        """The time since this replica last heard from a quorum (`peers.quorum_silent_ms`)."""
         return peers.quorum_silent_ms(self._core)
 
     @property
@@ -312,7 +334,7 @@ class Replica:
 
     @property
     def clock_skew_ms(self) -> int | None:
-        """How far this replica's wall clock is ahead of most members' (`ClusterClock.skew_ms`)."""
+        """How far this wall clock is ahead of most members' clocks (`ClusterClock.skew_ms`)."""
         return self._core.clock.skew_ms(self._core.n, self._core.now_ms)
 
     @property
@@ -369,7 +391,8 @@ class Replica:
 
     def _dispatch(self, event: Input | Preference) -> None:
         core = self._core
-        if type(event) is FromPeer:  # the most frequent event, and patterns are slow
+        # This is the most frequent event, so it bypasses the slow `match` statement.
+        if type(event) is FromPeer:
             self._receive(event.sender, event.message)
             return
         match event:
@@ -377,8 +400,9 @@ class Replica:
                 self._note_time(event)
                 self._tick()
             case Submit(envelope, timing) if core.execution.has_state:
-                # Without the state, this replica cannot tell whether the request was executed long
-                # ago. It would time it, and blame a leader that rightly ignores it.
+                # A replica without a usable state ignores requests, because it cannot tell whether
+                # they were executed long ago. It would wait for an old request, and blame the
+                # leader for not proposing it.
                 self._submit(envelope, timing)
             case Applied(index, state, saved, has_garbage):
                 core.execution.note_garbage(is_left=has_garbage)
@@ -402,10 +426,12 @@ class Replica:
     def _submit(self, envelope: Envelope, timing: Timing | None) -> None:
         core = self._core
         must_send = core.pool.add(envelope, core.now_ms)
-        # The leader ignores a request that it remembers as executed, so that must not be timed.
+        # Measure the leader's speed only with requests that are still waiting. An honest leader
+        # ignores a request that has already been executed.
         if timing is not None and core.f and core.pool.is_waiting(envelope.digest()):
-            # A liar can put a request into the pool before its client sends it. The leader is
-            # judged from now on, so it must get the request now.
+            # The request may already have been in the pool, because a liar can relay it before the
+            # client's own copy arrives. Forward it anyway: the measurement starts now, so the
+            # leader must have the request now.
             self._judge.follow(core.record, self.followed)
             backlog = core.log.last - core.execution.applied
             is_timed = self._judge.start(envelope, timing, backlog)
@@ -470,7 +496,7 @@ class Replica:
         """A state transfer is complete. Execution continues after `index`."""
         core = self._core
         manager = self._manager
-        # The shell may report a transfer that a newer one has replaced in the meantime.
+        # Ignore the report if a newer transfer has replaced this one in the meantime.
         if core.execution.transfer is None or core.execution.transfer.index != index:
             return
         manager.resume_at(index)
@@ -524,9 +550,10 @@ class Replica:
     def _receive(self, place: int, message: PeerMessage) -> None:
         core = self._core
         sender = self._manager.directory.position_of(place)
-        # The connection tells who sent a message, but not whether that replica is a member of this
-        # epoch. Former members keep their connections for a while, and must have no say any more.
-        # They may only ask for data, or send data that proves itself (epochs.md, Changing members).
+        # The connection tells who sent a message, but not whether the sender is a member of this
+        # epoch. Former members keep their connections for a while, and must no longer influence
+        # decisions. They may only ask for data, or send data that can be verified
+        # (epochs.md, Changing members).
         if sender is None or sender == core.me:
             core.out.refuse(place, message, "stranger")
             return
@@ -540,14 +567,14 @@ class Replica:
             if self._manager.on_status(core, sender, message):
                 self._handle(sender, message)
         elif epoch is not None and epoch > core.record.epoch:
-            # Its signature covers a record that this replica does not have yet, so it cannot be
-            # checked.
+            # The message cannot be verified yet, because its signature covers an epoch record that
+            # this replica does not have.
             self._manager.keep_early(core, sender, message, epoch)
         elif isinstance(message, StableCheckpoint) and epoch != core.record.epoch:
             self._manager.on_old_checkpoint(core, sender, message)
         elif epoch is not None and epoch < core.record.epoch:
-            # Nothing of an ended epoch counts any more. But its sender may have missed the
-            # decision, and would wait forever for members that have moved on.
+            # Messages of an ended epoch are refused. But the sender may not know that the next
+            # epoch has begun. Send it the newer epoch records, so that it does not wait forever.
             if isinstance(message, SENT_BY_MEMBERS_BEHIND):
                 self._manager.send_records(core, sender, epoch)
             core.out.refuse(sender, message, "epoch")
@@ -555,13 +582,14 @@ class Replica:
             self._handle(sender, message)
 
     def _handle(self, sender: int, message: PeerMessage) -> None:
-        """Pass a message of the current epoch, or of no epoch, to its handler."""
+        """Pass a message to its handler. Messages of other epochs have been filtered out."""
         core = self._core
         manager = self._manager
         kind = type(message)
         phase = core.phase
         if kind in _VOTING and not (phase.sealed or phase.waiting) and kind in self._handlers:
-            self._handlers[kind](core, sender, message)  # the same as below, without the search
+            # This is a shortcut for the most frequent messages. The last branch would do the same.
+            self._handlers[kind](core, sender, message)
         elif isinstance(message, RecordsPage):
             self._take_records(sender, message)
         elif isinstance(message, EpochBound):
@@ -579,10 +607,11 @@ class Replica:
         elif kind in ENDINGS:
             ENDINGS[kind](core, sender, message)
         else:
-            # After the SEAL no driver gets messages. One more vote could make an entry final that
-            # the next epoch starts without (epochs.md, Switching, step 2). Nor does a replica vote
-            # before it has the start of its epoch: its vote would vouch for a log and a state that
-            # it does not have (epochs.md, Changing members).
+            # The driver gets no messages after the SEAL. One more vote could make an entry final
+            # although no SEAL proves that entry, and the next epoch could lose it
+            # (epochs.md, Switching, step 2). The driver also gets no messages while data from
+            # before the epoch is missing. A vote would claim that this replica holds that data
+            # (epochs.md, Changing members).
             is_idle = self._is_idle
             table = WAITING if phase.waiting else IDLE if is_idle else self._handlers
             handler = table.get(kind)
@@ -594,7 +623,7 @@ class Replica:
     def _take_records(self, sender: int, message: RecordsPage) -> None:
         """Process epoch records that another replica sent.
 
-        Each is checked against the newest one before it.
+        Each record is verified against the closest earlier record that this replica knows.
         """
         for certified in message.records:
             core = self._core
@@ -605,9 +634,9 @@ class Replica:
                     continue
                 core.out.refuse(sender, message, "record")
                 return
-            # The sender is not trusted. Only a quorum of the epoch before can name the next
-            # members, or anybody could invent an epoch with members of its own (epochs.md, Changing
-            # members).
+            # The sender is not trusted, so a quorum of the previous members must have signed the
+            # record. Without this check, anybody could invent an epoch and choose its members
+            # (epochs.md, Changing members).
             reason = succession.fault(core, self._manager.past, certified)
             if reason is not None:
                 core.out.refuse(sender, message, "record")
@@ -617,7 +646,7 @@ class Replica:
     # --- epochs --------------------------------------------------------------------------------
 
     def _follow_up(self) -> None:
-        """After each event, do everything that it has made possible."""
+        """Do the work that the last event has made possible, such as proposing an entry."""
         manager = self._manager
         for _ in range(EPOCHS_AT_ONCE_MAX):
             core = self._core
@@ -635,12 +664,13 @@ class Replica:
         self._begin_when_complete()
         if self._core.phase.halted is None:
             manager.send_ready(self._core)
-        # This step writes to disk anyway, so the final certificate costs no extra sync.
+        # This event causes a disk write anyway, so saving the latest proof of finality costs no
+        # extra sync.
         if self._core.out.records:
             self._core.save_final()
 
     def _begin_epoch(self, certified: CertifiedRecord) -> None:
-        """Leave the current epoch and enter the one of this record."""
+        """Leave the current epoch, and enter the epoch that `certified` describes."""
         core = self._core
         if problem := version_problem(certified.record.version, self._manager.versions.supported):
             core.halt(problem, is_outdated=True)
@@ -662,7 +692,7 @@ class Replica:
         self._use_driver()
 
     def _begin_when_complete(self) -> None:
-        """Execute the entries of ended epochs. Once all are here, take part in the new epoch."""
+        """Execute the entries of ended epochs. If none is missing, take part in the new epoch."""
         core = self._core
         manager = self._manager
         manager.emit_history(core)
@@ -671,7 +701,7 @@ class Replica:
         manager.emit_history(core)
         self._driver.resume(core, 1)
         self._driver.begin(core)
-        # requests that were dropped with the old log, or arrived in the meantime
+        # Some requests were dropped with the end of the old log, or arrived between the epochs.
         peers.forward_waiting(core)
         for place, message in manager.take_early():
             self._receive(place, message)
@@ -679,10 +709,11 @@ class Replica:
     # --- after a restart -----------------------------------------------------------------------
 
     def _replay(self, records: Iterable[Record], own: OwnState | None) -> None:
-        """Restore all epochs from the records. The only output is the entries to execute again.
+        """Restore all epochs from the disk records. The only output is entries to execute again.
 
-        When a new log file begins, it repeats the kept epoch records. A crash may have cut off
-        what follows them, so they add to the earlier records and do not replace them.
+        Each new log file begins with a copy of the retained epoch records. A crash may have cut off
+        the rest of that file. So a repeated epoch record must not discard what was read from the
+        older files.
         """
         segment: list[Record] = []
         for record in expanded(records):
@@ -695,7 +726,8 @@ class Replica:
                 resume.replay_epoch(self._core, self._manager.past, segment, self._driver.resume)
                 # Replaying must not write or send anything again.
                 self._core.out.take()
-                self._core.execution.regain_state()  # only the last epoch looks for the state
+                # Whether the saved state is usable is decided only when the last epoch is replayed.
+                self._core.execution.regain_state()
                 self._replace_core(record.certified)
                 segment = []
             else:

@@ -1,8 +1,13 @@
-"""Restores the engine from its records on disk after a restart.
+"""Rebuilds the consensus engine from its records on disk after a restart.
 
-The driver decides how the replica takes part again. In any case, it never continues to lead a view
-or term in which it has proposed entries (epochs.md, Restart). If it had forgotten one of them, it
-could sign another entry at the same index, and would be convicted.
+This module restores what PBFT and Raft share: the log, the certificates and the progress of
+execution. An entry is *final* when it can never be undone and may be executed. The log's *base* is
+the position just before the oldest entry that is still kept.
+
+The protocol's own code (its *driver*) then decides how the replica takes part again. In both
+protocols, a restarted leader never continues a term in which it has proposed entries
+(epochs.md, Restart). It may have forgotten one of those entries. If it signed another entry at the
+same index, the two signatures would prove that it is a liar.
 """
 
 from __future__ import annotations
@@ -31,9 +36,10 @@ from dwcp_runtime.wire.log import Entry
 
 @dataclass(frozen=True, slots=True)
 class OwnState:
-    """The state found on disk at the start, with its digest.
+    """Describes the state machine's data that was found on disk at startup.
 
-    `applied` is None if the state is incomplete because of an unfinished transfer.
+    `applied` is the index of the last executed entry. It is None if a state transfer was
+    interrupted, so that the data is incomplete.
     """
 
     applied: int | None
@@ -41,7 +47,7 @@ class OwnState:
 
 
 STARTING_TIMEOUTS = 2
-"""After its own start, a replica waits this many timeouts longer for a primary."""
+"""After startup, a replica gives the primary this many extra timeouts to connect."""
 
 
 def replay(
@@ -52,8 +58,8 @@ def replay(
 ) -> None:
     """Restore the engine. The only output is the entries that must be executed again.
 
-    `resume` is the function of the driver, and is called with the view that was entered last. `own`
-    is the state that was found. Without it, all entries of the log are executed again.
+    `resume` is a function of the driver. It is called with the number of the last entered view. If
+    `own` is None, all entries of the log are executed again.
     """
     entered = 1
     applied = core.record.start_index if own is None else own.applied
@@ -89,8 +95,9 @@ def replay(
 def replay_entry(core: Core, entry: Entry) -> None:
     """Restore an entry. Ignore it if it is below the base or already in the log.
 
-    A new log file repeats the entries. If a crash cut off some of them, the later entries from the
-    old file must stay.
+    A new log file begins with copies of the old file's entries, and a crash may have interrupted
+    the copying. So a repeated entry must not truncate the log: the entries after it may exist only
+    in the old file.
     """
     index = entry.header.index
     is_in_log = core.log.hash_at(index) == entry.header.hash()
@@ -102,10 +109,10 @@ def replay_entry(core: Core, entry: Entry) -> None:
 def replay_base(
     core: Core, record: BaseRecord, finals: list[Certificate], applied: int | None
 ) -> None:
-    """Restore the base of the log. Later entries stay if they are on the same chain.
+    """Restore the base of the log. Later entries are kept if they continue from this base.
 
-    So do the entries that the state at `applied` still needs. After a power failure, the snapshot
-    that belongs to this base may be missing.
+    After a power failure, the saved state at `applied` may be older than the base. The entries
+    below the base are then kept too, because they must be executed again.
     """
     point = Point(record.index, record.hash, record.term)
     if core.log.hash_at(point.index) == point.hash:
@@ -130,11 +137,11 @@ def replay_certificate(core: Core, certificate: Certificate, finals: list[Certif
 
 
 def resume_state(core: Core, own: OwnState | None) -> None:
-    """Continue execution from the state that was found, if the log continues from there."""
+    """Continue execution from the saved state, if the log has the entries after that state."""
     base = core.log.base.index
     applied = core.record.start_index if own is None else own.applied
-    # A half-transferred state is unusable, and so is one from which entries are missing up to the
-    # log's base. Executing on it would diverge from the other members, so a new one is fetched.
+    # The state is unusable if its transfer was interrupted, or if there is a gap between the state
+    # and the log. Executing entries on it would give wrong results, so a new state is fetched.
     if applied is None or not base <= applied <= core.log.last:
         core.execution.lose_state()
         applied = base
@@ -147,29 +154,29 @@ def resume_state(core: Core, own: OwnState | None) -> None:
 
 
 def resume_log(core: Core, finals: list[Certificate]) -> None:
-    """Restore what is known to be final, and execute it again in order."""
+    """Mark the certified entries as final, and execute those that the saved state lacks."""
     # These requests are in the log, and must not be proposed a second time.
     for logged in core.log.after(core.certificates.final):
         core.pool.proposed(logged.requests)
     for certificate in finals:
         header = certificate.header
-        # A certificate proves a hash, and not an index. It must not make another entry final that
-        # the log has at the same place.
+        # The log may hold a different entry at the certificate's index. That entry must not become
+        # final, so compare the hashes.
         if core.log.hash_at(header.index) != header.hash():
             continue
         if header.index > core.certificates.final:
             core.set_final(certificate)
         elif certificate.kind == "commit" and header.index == core.certificates.final:
-            # it was executed before, and is still needed for members that are behind
+            # The entry is already executed, but members that are behind still need its certificate.
             core.certificates.restore_latest_final(certificate)
     core.emit_final()
     core.end_replay()
 
 
 def begin(core: Core) -> None:
-    """Start all timers at the first tick."""
+    """Start all timers. This is called at the first clock tick after the restart."""
     core.timers.start(core.now_ms)
-    # It takes a while to connect to new processes, so don't count them as silent yet.
+    # Connecting takes a while after a start, so don't treat the peers as silent yet.
     patience_ms = STARTING_TIMEOUTS * core.record.settings.request_timeout_ms
     core.peers.expect_all(core.now_ms + patience_ms)
     if (
@@ -179,5 +186,6 @@ def begin(core: Core) -> None:
     ):
         state_transfer.begin_at_stable(core)
     elif (state := core.checkpoints.my_states.get(core.execution.applied)) is not None:
-        # The vote may not have been sent before the restart, and the others may need it.
+        # This checkpoint vote may not have been sent before the restart, and other members may need
+        # it.
         checkpoints.vote(core, core.execution.applied, state)

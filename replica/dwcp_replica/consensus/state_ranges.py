@@ -1,4 +1,7 @@
-"""The hashes behind the state's digest: a Merkle tree of fixed height, ordered by key.
+"""Defines the digest of the replicated state, as a Merkle tree of fixed height.
+
+The state consists of key-value pairs, called *records*. They are sorted by key and divided into
+*ranges*. Each level of the tree contains the following:
 
     digest      the hash of the root
     root        the hashes of all pages
@@ -6,8 +9,8 @@
     range       its bounds, its size, and the hash of its listing (StateRange)
     listing     the hashes of the range's records, in ascending order of the hashes
 
-store/digest.py maintains the ranges. This module has what a replica needs to check the parts that
-another one sends.
+With this tree, a replica can fetch the state in parts from peers that may lie, and verify each part
+separately. This module has the hash functions. store/digest.py keeps the ranges up to date.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ def record_hash(key: bytes, value: bytes) -> bytes:
 
 
 def record_size(key: bytes, value: bytes) -> int:
-    """What a record adds to the size of its range, in bytes."""
+    """The number of bytes that a record adds to the size of its range."""
     return len(key) + len(value) + RECORD_EXTRA_BYTES
 
 
@@ -51,7 +54,7 @@ def listing_hash(listing: bytes) -> bytes:
 
 
 def hashes_in(data: bytes) -> list[bytes]:
-    """Split a listing or a root into its hashes. An incomplete one at the end is left out."""
+    """Split a listing or a root into its hashes. An incomplete hash at the end is ignored."""
     blocks, rest = divmod(len(data) // HASH_BYTES, _BLOCK)
     hashes: list[bytes] = []
     block = _HASHES[_BLOCK]  # several times faster than a slice for each hash
@@ -72,7 +75,7 @@ def page_hash(range_hashes: Iterable[bytes]) -> bytes:
 
 
 def state_digest(root: bytes) -> bytes:
-    """The digest that checkpoints sign."""
+    """The digest of the whole state. Members sign it in their checkpoint votes."""
     return digest("state", root)
 
 

@@ -1,6 +1,11 @@
-"""The engine's access to the replicated state, as ranges of records (state_ranges.py).
+"""The interface through which the consensus engine reads and writes the replicated state.
 
-The shell owns the state (store/, durable/) and passes it to the engine.
+The engine needs this access for *state transfers*, in which a replica that is far behind copies the
+state from its peers. The engine does no I/O itself, so its caller passes in an implementation
+(store/, durable/).
+
+The state consists of key-value pairs, called *records*. They are sorted by key and divided into
+*ranges*. Replicas compare the hashes of their ranges, and copy only what differs (state_ranges.py).
 """
 
 from __future__ import annotations
@@ -20,11 +25,11 @@ class RangeReader(Protocol):
         ...
 
     def listing(self, range_: StateRange) -> bytes:
-        """Return the listing of the range with these bounds."""
+        """Return the sorted hashes of the records within the bounds of `range_`."""
         ...
 
     def records_in(self, range_: StateRange) -> Iterator[tuple[bytes, bytes]]:
-        """Iterate over the records within these bounds, in ascending order."""
+        """Iterate over the records within the bounds of `range_`, in ascending order."""
         ...
 
 
@@ -32,15 +37,18 @@ class StateTree(Protocol):
     """The replicated state. During a transfer, the engine also writes to it."""
 
     def own(self) -> RangeReader:
-        """Return this replica's own state. Call it again after a change."""
+        """Return a reader for this replica's current state. Get a new reader after each change."""
         ...
 
     def align(self, ranges: Sequence[StateRange]) -> list[StateRange]:
-        """Give this replica's ranges the bounds of these consecutive ones, and return them."""
+        """Divide the local state at the same bounds as a peer's consecutive `ranges`.
+
+        Returns the resulting local ranges, which can then be compared with the peer's ranges.
+        """
         ...
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Set or remove (None) records."""
+        """Write records. A value of None removes the record."""
         ...
 
     def save(self) -> None:
@@ -52,5 +60,5 @@ class StateTree(Protocol):
         ...
 
     def shown(self, index: int) -> RangeReader:
-        """Return the state at a checkpoint that this replica `holds`."""
+        """Return a reader for the state at a checkpoint. `holds(index)` must be True."""
         ...

@@ -1,4 +1,8 @@
-"""The status of a replica, for its shell."""
+"""A snapshot of the consensus engine's state, for the rest of the replica process.
+
+Status pages and metrics show this snapshot, and reads use it to decide whether they may be
+answered. An *epoch* is a period with fixed members and one protocol. The *epoch record* names both.
+"""
 
 from __future__ import annotations
 
@@ -10,15 +14,17 @@ from dwcp_runtime.wire.peer import Status
 
 
 class EngineStatus(Struct, frozen=True, kw_only=True):
-    """The status of a replica, for status pages and metrics. Indexes are log indexes.
+    """The status of a replica. Fields such as `last`, `final` and `applied` are log indexes.
 
-    - `record` is the newest epoch record, and `me` is this replica's number in it, or None.
-    - `peers` use the numbers of the record. `outsiders` (learners and former members) use the
-      directory's.
+    - `record` is the newest epoch record. `me` is this replica's member number in that record, or
+      None if it is not a member.
+    - `peers` has the last heartbeat of each member, by member number. `outsiders` has the same for
+      learners and former members, which get their numbers from epochs/directory.py.
     - `history_base`: the entries of ended epochs above this index are still kept.
     - `read_index`: a linearizable read that arrives now waits until this entry is executed.
-    - `sealed`: this epoch has ended here, and the next one is being decided.
-    - `waits_since_ms`: since when a request has been its signer's oldest (core time).
+    - `sealed` is True if this replica has stopped voting in the epoch, and waits for the next
+      epoch.
+    - `waits_since_ms` is the start of the longest-running request timer, on the engine's clock.
     - `unchecked_bytes`: the size of messages that are stored until they can be checked.
     """
 
@@ -56,8 +62,8 @@ class EngineStatus(Struct, frozen=True, kw_only=True):
     def shows_newest(self, applied: int) -> bool:
         """True if the state at `applied` may answer a linearizable read.
 
-        If the epoch is sealed here, the other members may already be in the next one and have
-        confirmed writes there. If entries from before the epoch are missing, this replica has not
-        seen all writes either.
+        The state may be outdated in two cases. If `sealed` is True, the other members may already
+        have confirmed writes in the next epoch. And if `applied` is below the start of this epoch,
+        the state lacks writes of earlier epochs.
         """
         return not self.sealed and applied >= self.record.start_index

@@ -1,4 +1,9 @@
-"""Tables of message handlers, for each phase of an epoch."""
+"""The tables in which `Replica` looks up the handler for a peer's message.
+
+An *epoch* is a period with fixed members and one protocol, PBFT or Raft. Each protocol has its own
+handlers for proposals and votes. The tables here cover the other messages, and the time between two
+epochs, when neither protocol runs.
+"""
 
 from __future__ import annotations
 
@@ -56,12 +61,16 @@ SHARED: Final[dict[type[Any], Handler]] = {
     StateChunk: state_transfer.on_state_chunk,
     FetchElections: election_store.on_fetch_elections,
 }
-"""Handlers for both drivers, and for a replica without a driver."""
+"""The handlers that PBFT and Raft share. They are also used while neither protocol runs."""
 IDLE: Final[dict[type[Any], Handler]] = {**SHARED, **idle.HANDLERS}
+"""The handlers for a replica that has stopped voting because its epoch is ending."""
 WAITING: Final[dict[type[Any], Handler]] = {
     kind: handler for kind, handler in IDLE.items() if kind is not Entries
 }
-"""While earlier entries are missing, later ones are refused: they could be executed first."""
+"""The handlers for a replica that still lacks entries from before its epoch.
+
+It ignores entries of the current epoch, because they must not be executed before the missing ones.
+"""
 ENDINGS: Final[dict[type[Any], Handler]] = {
     Panic: epoch_switch.on_panic,
     Panics: epoch_switch.consider,
@@ -98,6 +107,12 @@ OUTSIDERS_MAY_SEND: Final = (
     StableCheckpoint,
     StateChunk,
 )
-"""Accepted from learners and former members: requests, and answers that prove themselves."""
+"""The messages that are accepted from learners and former members.
+
+These senders may report their status, ask for data, and send data that the receiver can verify.
+"""
 SENT_BY_MEMBERS_BEHIND: Final = (Seal, SlotProposal, SlotVote, SlotChange, ViewChange)
-"""If one of these is of an ended epoch, its sender is stuck there and gets the newer records."""
+"""If such a message belongs to an ended epoch, its sender is stuck in that epoch.
+
+The receiver answers with the signed records that describe the newer epochs.
+"""
