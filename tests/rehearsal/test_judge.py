@@ -20,7 +20,7 @@ from support.rehearsal.recorder import METRICS, Recorder
 from support.rehearsal.timeline import SERVICES, Event, Timeline
 from support.sandbox.cluster import Sandbox
 
-WORDS = ("finishes", "lost", "pause", "accused", "limit", "Available")
+WORDS = ("finishes", "lost", "pause", "rollout", "accused", "limit", "Available")
 
 
 def run(*more: Event, without: str = "", **paused: range) -> Timeline:
@@ -40,6 +40,7 @@ def available(*changes: tuple[int, str]) -> list[Event]:
     return [Event(time_s, "status", "Available", value) for time_s, value in changes]
 
 
+VAULT_ROLLOUT = (Event(115, "rollout-began", "vault"), Event(140, "rollout-ended", "vault"))
 CASES = {
     "a good run": (run(), ""),
     "a failed step": (run(Event(120, "failed", "upgrade")), "finishes"),
@@ -49,6 +50,10 @@ CASES = {
     "torture did not finish": (run(without="201 torture"), "lost"),
     "5 s without a write": (run(vault=range(121, 125)), ""),
     "6 s without a write": (run(vault=range(121, 126)), "pause"),
+    "a pause in its own rollout": (run(*VAULT_ROLLOUT, vault=range(121, 128)), ""),
+    "a long pause in it": (run(*VAULT_ROLLOUT, vault=range(121, 132)), "rollout"),
+    "a pause that began before it": (run(*VAULT_ROLLOUT, vault=range(113, 120)), "pause"),
+    "a pause in another's rollout": (run(*VAULT_ROLLOUT, shop=range(121, 128)), "pause"),
     "a pause in the overload": (run(shop=range(152, 159)), "pause"),
     "a pause that never ends": (run(shop=range(190, 200)), "pause"),
     "no write at all": (run(shop=range(200)), "lost pause"),

@@ -18,7 +18,7 @@ from support.rehearsal.plot import Plot
 from support.rehearsal.provider import Provider
 from support.rehearsal.recorder import Recorder
 from support.rehearsal.steps import RESTORE, STEPS
-from support.rehearsal.timeline import SERVICES, Timeline
+from support.rehearsal.timeline import SERVICES, Period, Timeline
 from support.sandbox.host import packages
 
 FOLDER: Final = product.ROOT / "build" / "rehearsal"
@@ -78,14 +78,26 @@ def run(chosen: Collection[str]) -> None:
             product.down(sandbox)
 
 
+def _longest(timeline: Timeline, pauses: list[Period]) -> str:
+    if not pauses:
+        return "none"
+    longest = max(pauses, key=lambda pause: pause.length_s)
+    return f"{longest.length_s:.1f} s {timeline.when(longest.start_s)}"
+
+
 def report(path: Path) -> bool:
     """Print the verdict, and draw the plot beside the timeline. True if the rehearsal passed."""
     timeline = Timeline.read(path)
     for service in SERVICES:
-        gap = max(timeline.gaps("acknowledged", service), key=lambda one: one.length_s)
-        writes, retries = (len(timeline.of(kind, service)) for kind in ("acknowledged", "retried"))
-        pause = f"longest pause {gap.length_s:.1f} s {timeline.when(gap.start_s)}"
-        print(f"{service}: {writes:,} writes, {retries} retries, {pause}")
+        writes = len(timeline.of("acknowledged", service))
+        retries = len(timeline.of("retried", service))
+        pauses = timeline.pauses(service)
+        print(f"{service}: {writes:,} writes, {retries} retries")
+        print(f"    longest pause: {_longest(timeline, pauses.ours)}")
+        if rollouts := timeline.rollouts(service):
+            print(
+                f"    in its own {len(rollouts)} rollouts: {_longest(timeline, pauses.in_rollouts)}"
+            )
     verdict = judge(timeline)
     for requirement, violations in verdict.items():
         print(f"FAILED {len(violations)} times:" if violations else "passed:", requirement)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from support.rehearsal import manifests
-from support.rehearsal.manifests import NAME, Object
+from support.rehearsal.manifests import ARCHIVE, AUDITOR, NAME, Object
 from support.rehearsal.provider import IMAGE, Provider
 from support.rehearsal.recorder import Recorder
 from support.sandbox.shell import CommandError, wait_until
@@ -63,8 +63,9 @@ class Customer:
         self.until("the end of the old Pods", old_pods_are_gone)
 
     def roll_out(self, name: str) -> None:
-        self.kubectl("rollout", "restart", f"deployment/{name}")
-        self.wait_for_rollout(name)
+        with self.recorder.rollout(name):
+            self.kubectl("rollout", "restart", f"deployment/{name}")
+            self.wait_for_rollout(name)
 
     def install_operator(self, image: str) -> None:
         self.apply(*manifests.operator(image))
@@ -76,12 +77,23 @@ class Customer:
 
     def schedule_backups(self, name: str) -> None:
         """Back up every five minutes, with a new key and to a new claim."""
-        keygen = f"dwcp backup keygen /tmp/{name} >&2 && cat /tmp/{name}"
-        self._secret(
-            name, {"backup.key": self.kubectl("exec", "checker", "--", "sh", "-c", keygen)}
-        )
+        self._new_backup_key(name)
         self.apply(*manifests.backup(name, name, schedule="*/5 * * * *", incremental=2, keep=2))
         self.backups = name
+
+    def _schedule_archive(self) -> None:
+        self._new_backup_key(ARCHIVE)
+        self.apply(*manifests.backup(ARCHIVE, ARCHIVE, schedule="*/2 * * * *", auditClient=AUDITOR))
+        self.kubectl("wait", f"dwcpbackup/{ARCHIVE}", "--for=condition=Ready", TIMEOUT)
+
+    def _new_backup_key(self, name: str) -> None:
+        keygen = f"dwcp backup keygen /tmp/{name} >&2 && cat /tmp/{name}"
+        key = self.kubectl("exec", "checker", "--", "sh", "-c", keygen)
+        self._secret(name, {"backup.key": key})
+
+    def dwcp(self, client: str, *words: str) -> str:
+        """Run a command in the Pod that `start_shell` has started for this client."""
+        return self.kubectl("exec", client, "--", "dwcp", *words, "--data=/etc/dwcp")
 
     def wait_for_backup(self, name: str) -> Object:
         self.kubectl("wait", f"dwcpbackup/{name}", "--for=condition=Complete", TIMEOUT)
@@ -102,6 +114,8 @@ class Customer:
         self._secret("unseal", {"key": keys["unseal_keys_hex"][0], "token": keys["root_token"]})
         self.start_shell("checker")
         self.schedule_backups(self.backups)
+        self._schedule_archive()
+        self.start_shell(AUDITOR)
         self.wait_for_applications()
         self._once_vault_answers(
             "checker", "/app/vault secrets enable -address=http://vault:8200 kv"

@@ -9,16 +9,26 @@ from typing import Final
 from support.rehearsal.timeline import OVERLOAD, SERVICES, Event, Period, Timeline
 
 PAUSE_S_MAX: Final = 5.0
+ROLLOUT_PAUSE_S_MAX: Final = 10.0
+"""An application pauses while it hands over to its new Pods. Still, those pauses need a limit.
+
+Without one, we would overlook a lock that DWCP failed to release. Vault's lock expires after 15 s.
+"""
 WRONG_S_MAX: Final = 10.0
 UNSCRAPED_S_MAX: Final = 60.0
 
 
 def judge(timeline: Timeline) -> dict[str, list[str]]:
     """Each requirement, with its violations."""
+    ours = [gap for service in SERVICES for gap in timeline.pauses(service).ours]
+    in_rollouts = [gap for service in SERVICES for gap in timeline.pauses(service).in_rollouts]
     return {
         "every step finishes, and nothing crashes": _describe(timeline, timeline.of("failed")),
         "nothing acknowledged is lost": [*_losses(timeline)],
-        f"no pause exceeds {PAUSE_S_MAX:g} s": [*_pauses(timeline)],
+        f"DWCP causes no pause over {PAUSE_S_MAX:g} s": _too_long(timeline, ours, PAUSE_S_MAX),
+        f"no application stops for over {ROLLOUT_PAUSE_S_MAX:g} s in its own rollout": _too_long(
+            timeline, in_rollouts, ROLLOUT_PAUSE_S_MAX
+        ),
         "nobody is accused": [*_describe(timeline, timeline.of("accused")), *_unscraped(timeline)],
         "no limit refuses a caller outside the overload": [*_refusals(timeline)],
         f"Available is never wrong for more than {WRONG_S_MAX:g} s": [*_wrong_status(timeline)],
@@ -41,11 +51,12 @@ def _losses(timeline: Timeline) -> Iterator[str]:
             yield f"{service}: its {count} acknowledged writes were not read back at the end"
 
 
-def _pauses(timeline: Timeline) -> Iterator[str]:
-    for service in SERVICES:
-        for gap in timeline.gaps("acknowledged", service):
-            if gap.length_s > PAUSE_S_MAX:
-                yield f"{timeline.when(gap.start_s)}: {service} paused for {gap.length_s:.1f} s"
+def _too_long(timeline: Timeline, pauses: list[Period], limit_s: float) -> list[str]:
+    return [
+        f"{timeline.when(pause.start_s)}: {pause.name} paused for {pause.length_s:.1f} s"
+        for pause in pauses
+        if pause.length_s > limit_s
+    ]
 
 
 def _refusals(timeline: Timeline) -> Iterator[str]:

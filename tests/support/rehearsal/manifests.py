@@ -16,6 +16,10 @@ from tools.release import project_version
 Object = dict[str, Any]
 
 NAME: Final = "production"
+ARCHIVE: Final = "trail"
+"""The name of the audit archive's DWCPBackup, of its claim and of its key."""
+AUDITOR: Final = "auditor"
+"""The client that writes and reads the archive. It may not read any value."""
 PREFIXES: Final = {
     "shop": ["config/", "invoices/", "locks/", "documents/sales"],
     "batch": ["dwcp-bench/"],
@@ -67,6 +71,7 @@ def cluster() -> Object:
     _, web = spec["clients"]
     web["read"] = web["write"] = ["/vault/"]
     spec["clients"] += [{"name": c, "read": keys, "write": keys} for c, keys in PREFIXES.items()]
+    spec["clients"].append({"name": AUDITOR, "audit": True})
     return resource
 
 
@@ -115,6 +120,15 @@ def _pod(programs: Path, secret: str, *command: str) -> Object:
 def shell(programs: Path, client: str) -> Object:
     """A Pod that has a client's name and key, and waits for commands."""
     pod = _pod(programs, f"client-{client}", "sleep", "infinity")
+    if client == AUDITOR:
+        pod["volumes"] += [
+            {"name": "archive", "persistentVolumeClaim": {"claimName": ARCHIVE}},
+            {"name": "archive-key", "secret": {"secretName": ARCHIVE}},
+        ]
+        pod["containers"][0]["volumeMounts"] += [
+            {"name": name, "mountPath": f"/{name}", "readOnly": True}
+            for name in ("archive", "archive-key")
+        ]
     return _object("v1", "Pod", client, terminationGracePeriodSeconds=1, **pod)
 
 

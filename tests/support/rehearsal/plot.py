@@ -23,7 +23,10 @@ class Plot:
         self._whole = Period(timeline.load.start_s, timeline.end_s + 1)
 
     def svg(self) -> str:
-        title = f"Time between acknowledged writes. The dashed line is {PAUSE_S_MAX:g} s."
+        title = (
+            f"Time between acknowledged writes. The dashed line is {PAUSE_S_MAX:g} s. "
+            "Yellow bars are within the application's own rollouts."
+        )
         parts = [
             (
                 f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" '
@@ -56,22 +59,19 @@ class Plot:
 
     def _pauses(self, service: str, y: int) -> Iterator[str]:
         """Each pixel shows the longest pause that began in it."""
-        longest: dict[int, float] = {}
-        for gap in self._timeline.gaps("acknowledged", service):
-            x = self._x(gap.start_s)
-            longest[x] = max(longest.get(x, 0), gap.length_s)
-        scale = (PANEL - 15) / max(PAUSE_S_MAX, *longest.values())
-        for color, is_long in ((BLUE, False), (RED, True)):
-            bars = (
-                f"M{x} {y}v-{s * scale:.0f}"
-                for x, s in longest.items()
-                if (s > PAUSE_S_MAX) == is_long
-            )
-            yield f'<path d="{"".join(bars)}" stroke="{color}" stroke-width="1.5"/>'
+        ours, in_rollouts = self._timeline.pauses(service)
+        longest_s = max(pause.length_s for pause in ours + in_rollouts)
+        scale = (PANEL - 15) / max(PAUSE_S_MAX, longest_s)
+        too_long = [pause for pause in ours if pause.length_s > PAUSE_S_MAX]
+        for color, pauses in ((AMBER, in_rollouts), (BLUE, ours), (RED, too_long)):
+            ascending = sorted(pauses, key=lambda pause: pause.length_s)
+            heights = {self._x(pause.start_s): pause.length_s * scale for pause in ascending}
+            bars = "".join(f"M{x} {y}v-{height:.0f}" for x, height in heights.items())
+            yield f'<path d="{bars}" stroke="{color}" stroke-width="1.5"/>'
         limit = f"M{LEFT} {y - PAUSE_S_MAX * scale:.0f}H{RIGHT}"
         yield f'<path d="{limit}" stroke="{RED}" stroke-dasharray="3 4" stroke-width="0.6"/>'
         yield _text(10, y - 36, LABELS[service])
-        yield _text(10, y - 20, f"at most {max(longest.values()):.1f} s")
+        yield _text(10, y - 20, f"at most {longest_s:.1f} s")
 
     def _status(self, y: int) -> Iterator[str]:
         for field, label in FIELDS.items():

@@ -79,6 +79,18 @@ class Recorder:
             yield
         self.add("ended", name)
 
+    @contextmanager
+    def rollout(self, service: str) -> Iterator[None]:
+        self.add("rollout-began", service)
+        try:
+            yield
+        finally:
+            self.add("rollout-ended", service)
+
+    def timeline(self) -> Timeline:
+        """The events so far."""
+        return Timeline.read(self._path)
+
     def _kubectl(self, *words: str) -> subprocess.Popen[str]:
         return subprocess.Popen(
             [*self._sandbox.enter, self._sandbox.programs / "kubectl", *words],
@@ -116,7 +128,7 @@ class Recorder:
         """Run the callers and torture's clients."""
 
         def silent() -> str:
-            timeline = Timeline.read(self._path)
+            timeline = self.timeline()
             return ", ".join(s for s in SERVICES if not timeline.of("acknowledged", s))
 
         torture = (*_PYTHON, "dwcp_torture.load", "/etc/dwcp", "1", str(TORTURE_PAUSE_S))
@@ -141,7 +153,7 @@ class Recorder:
 
     def read_back(self) -> None:
         """Let a new client read all that was acknowledged."""
-        events = Timeline.read(self._path).of("acknowledged")
+        events = self.timeline().of("acknowledged")
         lines = msgspec.json.Encoder().encode_lines(events).decode()
         with self.errors_of("reading back"):
             self._append(

@@ -14,12 +14,15 @@ from typing import Final, NamedTuple
 
 from support.rehearsal import manifests
 from support.rehearsal.customer import CLUSTER, TIMEOUT, Customer
-from support.rehearsal.manifests import NAME
+from support.rehearsal.manifests import ARCHIVE, AUDITOR, NAME, Object
 from support.rehearsal.provider import HOME_ZONE, NEW_NODES, NEXT_IMAGE, OLD_NODES
 from support.rehearsal.recorder import SERVERS
 from support.rehearsal.timeline import OVERLOAD
 
 RESTORE: Final = "restore"
+WRITTEN: Final = "written/"
+"""The prefix of the keys that the Python client writes (callers.py)."""
+IN_ARCHIVE: Final = (f"/archive/{ARCHIVE}.audit", "--key-file=/archive-key/backup.key")
 
 
 def roll_out(customer: Customer, hold_s: float) -> None:
@@ -65,6 +68,49 @@ def replace_nodes(customer: Customer, hold_s: float) -> None:
     assert places == dict.fromkeys(NEW_NODES, 2), f"Ready with members on {places}"
     _assert_nobody_was_replaced(customer, before)
     customer.roll_out("vault")
+
+
+def _audit(customer: Customer, *options: str) -> tuple[Object, list[Object]]:
+    """Ask who changed the Python client's keys. Returns the summary and the rows."""
+    lines = customer.dwcp(AUDITOR, "audit", *options, f"--prefix={WRITTEN}", "--output=json")
+    covered, *rows = map(json.loads, lines.splitlines())
+    customer.recorder.add("note", "audit", json.dumps(covered))
+    assert covered["verdict"] == "Proven", covered
+    return covered, rows
+
+
+def undo(customer: Customer, hold_s: float) -> None:
+    """Delete all keys of the Python client by mistake. The final check reads them all back."""
+    deleted = int(customer.dwcp("checker", "del", "--prefix", WRITTEN))
+    assert deleted, "there was nothing to delete"
+    _, rows = _audit(customer, *IN_ARCHIVE)
+    (revision,) = {row["revision"] for row in rows if row["operation"] == "delete"}
+    answer = customer.dwcp("checker", "undo", str(revision), "--yes")
+    customer.recorder.add("note", "undo", answer)
+    assert f"Undone: {deleted:,} key" in answer, f"{deleted} keys were deleted, but: {answer}"
+
+
+def _wait_for_archive(customer: Customer) -> None:
+    """Wait until the schedule has archived all writes so far."""
+    covered, _ = _audit(customer)
+
+    def is_archived() -> bool:
+        last = customer.get(f"dwcpbackup/{ARCHIVE}")["status"]["last"]
+        return last["revision"] >= covered["upTo"]
+
+    customer.until(f"an archive up to revision {covered['upTo']}", is_archived)
+
+
+def _check_archive(customer: Customer) -> None:
+    """The archive must name the author of each key, despite the overload and the restore."""
+    _wait_for_archive(customer)
+    verdict = customer.dwcp(AUDITOR, "archive", "verify", *IN_ARCHIVE)
+    customer.recorder.add("note", "archive", verdict)
+    _, rows = _audit(customer, *IN_ARCHIVE, "--client=checker")
+    recorded = {row["key"] for row in rows if row["operation"] == "put"}
+    for event in customer.recorder.timeline().of("acknowledged", "keys"):
+        name, _, _ = event.text.partition("=")
+        assert WRITTEN + name in recorded, f"the archive lacks the write of {name}"
 
 
 def _leaders_zone(customer: Customer) -> str:
@@ -124,7 +170,7 @@ def overload(customer: Customer, hold_s: float) -> None:
 
 
 def rotate_keys(customer: Customer, hold_s: float) -> None:
-    """Every key changes, except that of the rehearsal's own client."""
+    """Every key changes, except those of the auditor, the archive and the rehearsal's client."""
     _rotate_members_and_admin(customer)
     _rotate_clients(customer)
     _rotate_authority(customer)
@@ -162,8 +208,9 @@ def _rotate_clients(customer: Customer) -> None:
         assert "web-2" in str(gateways["spec"]), "Ready before the gateways were changed"
         counts = gateways["status"]
         assert counts.get("updatedReplicas") == counts["replicas"], "Ready with old gateways"
-    customer.apply(*manifests.shop(customer.provider.programs, "shop-2"))
-    customer.wait_for_rollout("shop")
+    with customer.recorder.rollout("shop"):
+        customer.apply(*manifests.shop(customer.provider.programs, "shop-2"))
+        customer.wait_for_rollout("shop")
     spec["clients"] = [client for client in spec["clients"] if client["name"] not in busy]
     customer.apply_cluster()
     for name, secret in (("default", "client"), ("batch", "client-batch")):
@@ -190,13 +237,14 @@ def _replace_file(customer: Customer, secret: str, file: str, *command: str) -> 
 def restore(customer: Customer, hold_s: float) -> None:
     """Take a last backup, delete the cluster with its volumes and keys, and restore it."""
     store, old = customer.backups, customer.status()
+    _wait_for_archive(customer)
     customer.wait_for_backup(store)
     customer.kubectl("delete", "dwcpbackup", store)
     customer.apply(*manifests.backup("last", store))
     file = customer.wait_for_backup("last")["file"]
     customer.kubectl("scale", "deployment", "shop", "vault", "--replicas=0")
     customer.kubectl("delete", "pods", "--selector=app")
-    customer.kubectl("delete", "pod/checker", CLUSTER)
+    customer.kubectl("delete", "pod/checker", f"pod/{AUDITOR}", CLUSTER)
     customer.kubectl(
         "delete", "pvc,secret,configmap", f"--selector=dwcp.dev/cluster-id={old['clusterId']}"
     )
@@ -212,6 +260,8 @@ def restore(customer: Customer, hold_s: float) -> None:
     customer.kubectl("scale", "deployment", "shop", "vault", "--replicas=2")
     customer.start_shell("checker")
     customer.wait_for_applications()
+    customer.start_shell(AUDITOR)
+    _check_archive(customer)
 
 
 class Step(NamedTuple):
@@ -225,6 +275,7 @@ STEPS: Final = {
     "roll-out": Step(2, roll_out),
     "upgrade": Step(8, upgrade),
     "replace-nodes": Step(16, replace_nodes),
+    "undo": Step(24, undo),
     "lose-zone": Step(28, lose_zone),
     "slow-link": Step(36, slow_link),
     OVERLOAD: Step(43, overload),

@@ -18,6 +18,8 @@ OVERLOAD: Final = "overload"
 Kind = Literal[
     "began",  # subject: a period
     "ended",
+    "rollout-began",  # subject: a service that gets new Pods
+    "rollout-ended",
     "note",  # what the customer or the provider did
     "acknowledged",  # subject: a service; text: NAME=VALUE
     "retried",  # subject: a service; text: the error
@@ -54,6 +56,13 @@ class Period(NamedTuple):
         return Period(max(self.start_s, other.start_s), min(self.end_s, other.end_s), self.name)
 
 
+class Pauses(NamedTuple):
+    """A pause counts as DWCP's, unless all of it lies within a rollout of the paused service."""
+
+    ours: list[Period]
+    in_rollouts: list[Period]
+
+
 class Timeline:
     """A rehearsal's events, in order."""
 
@@ -79,6 +88,23 @@ class Timeline:
         start_s, end_s, _ = self.load
         times = [e.time_s for e in self.of(kind, subject) if start_s < e.time_s < end_s]
         return [Period(*pair, subject) for pair in pairwise([start_s, *times, end_s])]
+
+    def rollouts(self, service: str) -> list[Period]:
+        """The periods in which a service was getting new Pods."""
+        starts = self.of("rollout-began", service)
+        ends = self.of("rollout-ended", service)
+        return [Period(start.time_s, end.time_s) for start, end in zip(starts, ends, strict=False)]
+
+    def pauses(self, service: str) -> Pauses:
+        """The times between a service's acknowledged writes, by cause."""
+        rollouts = self.rollouts(service)
+        pauses = Pauses([], [])
+        for gap in self.gaps("acknowledged", service):
+            if any(gap.within(rollout) == gap for rollout in rollouts):
+                pauses.in_rollouts.append(gap)
+            else:
+                pauses.ours.append(gap)
+        return pauses
 
     def values(self, field: str) -> list[Period]:
         """The values of a field of the status. It is empty until it was first seen."""
