@@ -19,10 +19,10 @@ from typing import Final, TypeVar
 
 import grpc
 
-from compare import loads, regions, results, targets
+from compare import goal, loads, regions, results, targets
 from compare.everyday import LOADS
 from compare.large import DELETES, LISTS, Cost, Store
-from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET, PYTHON_PUTS
+from compare.page import COMET, DATACENTER, ETCD, GATEWAY, INTERNET
 from compare.rates import Rates
 from compare.systems import Comet, Dwcp, Etcd, System
 
@@ -73,8 +73,6 @@ def measure(cases: Sequence[str], options: argparse.Namespace) -> Iterator[Cost]
         for ordered in interleaved(stores, options.rounds):
             for case, store in product(cases, ordered):
                 cost = Cost(store.system.name, case)
-                if (case, cost.system) == (PYTHON_PUTS, ETCD):
-                    continue
                 try:
                     CASES[case].run(store, cost)
                 except (grpc.RpcError, AssertionError, TimeoutError) as error:
@@ -99,6 +97,8 @@ def run(part: str, groups: Sequence[Sequence[str]], options: argparse.Namespace)
         reached = list(targets.of_cases(figures, CASES))
         cases = {cost.case: CASES[cost.case] for cost in figures}
         about = {"cases": {name: [one.words, one.ratio_max] for name, one in cases.items()}}
+        if part == "etcd":
+            about["goal"] = goal.measure(options.rounds, options.place)
     else:
         figures = rates(part, options)
         reached, about = list(targets.of_loads(figures, part)), {"keys": loads.KEYS}

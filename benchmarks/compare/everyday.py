@@ -5,7 +5,6 @@ A Cost's `cpu_s` is that of one operation here, or of one second for the idle cl
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import subprocess
@@ -13,7 +12,6 @@ import time
 from functools import partial
 from typing import Final
 
-from compare import loads
 from compare.large import SMALL_BYTES, Case, Cost, Store
 from support.peers.build import ensure
 
@@ -58,12 +56,6 @@ def _idle(store: Store, cost: Cost) -> None:
     cost.seconds, cost.cpu_s = PERIODIC_S, round(cost.cpu_s / PERIODIC_S, 5)
 
 
-def _python_puts(store: Store, cost: Cost) -> None:
-    ran = asyncio.run(loads.dwcp(store.system.directory, MANY, store.load_s, keys=KEYS))
-    cost.seconds, cost.per_second, cost.failed = store.load_s, ran.ops_per_second, ran.errors
-    cost.p50_ms, cost.p99_ms = ran.p50_ms or 0, ran.p99_ms or 0
-
-
 def _case(words: str, load: str, callers: int, connections: int, ratio_max: float | None) -> Case:
     run = partial(_send, load=load, callers=callers, connections=connections)
     return Case(words.format(f"{callers:,}"), run, ratio_max)
@@ -72,7 +64,6 @@ def _case(words: str, load: str, callers: int, connections: int, ratio_max: floa
 LOADS: Final = {
     "lone": _case("puts, {} caller", "put", 1, 1, None),
     "puts": _case("puts, {} callers", "put", MANY, 8, 1),
-    "python-puts": Case(f"the Python client's puts, {MANY} callers", _python_puts, None),
     "compare": _case("compare-and-put, {} callers", "compare", MANY, 8, 1.5),
     "gets": _case("90% gets, {} callers", "mixed", 64, 8, 2),
     "ranges": _case("transactions with a range of limit 10, {} callers", "range", 64, 8, 1.3),

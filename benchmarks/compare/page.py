@@ -19,7 +19,6 @@ COMET: Final = "CometBFT"
 REPLICAS: Final = 4
 PERFORMANCE: Final = "docs/reference/performance.md"
 NOT_MEASURED: Final = "Not measured yet."
-PYTHON_PUTS: Final = "python-puts"
 LARGE: Final = ("pages", "delete", "revoke", "compact")
 GOAL_PER_SECOND: Final = 10_000
 GOAL_P99_MS: Final = 100
@@ -106,25 +105,36 @@ def _expect(run: Run) -> Iterator[str]:
         f"- **Our goal in one data center** is {GOAL_PER_SECOND:,} operations a second, "
         f"99% of them under {GOAL_P99_MS} ms."
     )
-    for case, way in (("puts", "through the gateway"), (PYTHON_PUTS, "with the Python client")):
-        rate, ms = (
-            _median(run, one, system=GATEWAY, case=case) for one in ("per_second", "p99_ms")
-        )
-        failed = ", and calls failed" if _has_failed(run, case) else ""
-        is_reached = rate >= GOAL_PER_SECOND and ms < GOAL_P99_MS and not failed
-        yield (
-            f"  It was {'reached' if is_reached else 'not reached'} {way}: "
-            f"{rate:,.0f} puts a second, 99% of them within {ms:.0f} ms{failed}."
-        )
+    yield ""
+    yield from head("members", "client", "puts/s", "median, ms", "p99, ms", "goal")
+    goal = run["goal"]
+    bench = f"`dwcp bench`, {goal['callers']} callers for {goal['seconds']} s"
+    for trust, members in goal["members"].items():
+        yield row(f"{members}, {trust} trust", bench, *_goal_cells(goal, trust=trust))
+    cells = _goal_cells(run, system=GATEWAY, case="puts")
+    yield row(f"{REPLICAS}, Byzantine trust", "etcd's Go client, through the gateway", *cells)
     yield ""
     yield f"All figures on this page are from one run: {source(run)}."
     yield f"The stores took turns. Each figure and ratio is the median of {run['rounds']} rounds."
 
 
+def _goal_cells(run: Run, **where: object) -> list[str]:
+    rate = _median(run, "per_second", **where)
+    p50_ms = _median(run, "p50_ms", **where)
+    p99_ms = _median(run, "p99_ms", **where)
+    if any(values(run, "failed", **where)):
+        verdict = "not reached: calls failed"
+    elif rate >= GOAL_PER_SECOND and p99_ms < GOAL_P99_MS:
+        verdict = "reached"
+    else:
+        verdict = "not reached"
+    return [f"{rate:,.0f}", f"{p50_ms:.0f}", f"{p99_ms:.0f}", verdict]
+
+
 def _loads(run: Run) -> Iterator[str]:
     yield from head("load", "processor time", "ratio", "operations/s", "p99 latency, ms")
     for case, (words, _) in run["cases"].items():
-        if case not in (*LARGE, PYTHON_PUTS):
+        if case not in LARGE:
             form, factor, unit = (".3f", 1, "cores") if case == "idle" else (",.0f", 1e6, "µs")
             cost = f"{_both(run, case, 'cpu_s', form, factor)} {unit}"
             speed = _both(run, case, "per_second", ",.0f"), _both(run, case, "p99_ms", ",.1f")

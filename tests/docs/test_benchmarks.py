@@ -74,14 +74,16 @@ def invented(results: ModuleType, **ours: float) -> dict[str, Any]:
     """A run in which all of etcd's figures are 1, and all targets are 2."""
     page = results.page
     fields = ("seconds", "cpu_s", "per_second", "p50_ms", "p99_ms", "slowest_write_s")
-    cases = {name: [name, 2] for name in ("lone", "puts", page.PYTHON_PUTS, *page.LARGE)}
+    cases = {name: [name, 2] for name in ("lone", "puts", *page.LARGE)}
     figures = [
         {"system": system, "case": case, "failed": 0, **dict.fromkeys(fields, 1), **changed}
         for system, changed in ((page.GATEWAY, ours), (page.ETCD, {}))
         for case in cases
     ]
     source = {"commit": "0123abcd", "date": "today", "cores": 1, "python": "3", "rounds": 1}
-    return {**source, "cases": cases, "figures": figures, "targets": []}
+    crash = figures[0] | {"trust": "Crash"}
+    goal = {"members": {"Crash": 3}, "callers": 1, "seconds": 1, "figures": [crash]}
+    return {**source, "goal": goal, "cases": cases, "figures": figures, "targets": []}
 
 
 def performance_page(results: ModuleType, runs: dict[str, Any]) -> str:
@@ -139,7 +141,7 @@ def test_the_page_says_what_was_reached(
     results: ModuleType, ours: dict[str, float], goal: str, ratio: str
 ) -> None:
     page = performance_page(results, results.load() | {"etcd": invented(results, **ours)})
-    assert page.count(f"It was {goal} ") == 2
+    assert page.count(f"| {goal}") == 2
     assert set(re.findall(r"^\| \w+ \| \d[^|]+ \| ([^|]+) \|", page, re.MULTILINE)) == {ratio}
 
 
@@ -152,7 +154,7 @@ def test_the_page_says_what_was_reached(
         (None, "at most", "no"),
     ],
 )
-def test_a_mark_is_reached_only_within_its_bound(
+def test_a_target_is_reached_only_within_its_bound(
     results: ModuleType, measured: float | None, bound: str, reached: str
 ) -> None:
     assert results.TargetResult("work", measured, bound, 2).row().endswith(f"| {reached} |")
