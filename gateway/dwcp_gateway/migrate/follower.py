@@ -79,8 +79,8 @@ async def prepare(leader: EtcdApi, follower: EtcdApi) -> None:
     if stored.kvs:
         if msgspec.json.decode(stored.kvs[0].value, type=Position).cluster != cluster:
             raise MigrationError(
-                f"{follower.name} has keys from another migration. Use an empty cluster, or delete "
-                f"all its keys."
+                f"{follower.name} has keys from another migration. Check the addresses of both "
+                "stores. A new migration needs an empty cluster."
             )
         return
     if not await key_copy.is_empty(follower):
@@ -193,10 +193,9 @@ class Follower:
     async def _resume(self) -> bool:
         """Load the stored position. Returns False if all keys have to be compared first."""
         self._cluster = (await header_of(self._leader)).cluster_id
+        # The proxy skips this check at its start if the follower is unreachable then.
+        await prepare(self._leader, self._follower)
         stored = await self._follower.call("KV.Range", pb.RangeRequest(key=POSITION))
-        if not stored.kvs:
-            await prepare(self._leader, self._follower)
-            stored = await self._follower.call("KV.Range", pb.RangeRequest(key=POSITION))
         position = msgspec.json.decode(stored.kvs[0].value, type=Position)
         self._written_at = stored.kvs[0].mod_revision
         was_changed_by_others = stored.header.revision > self._written_at

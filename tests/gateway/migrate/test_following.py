@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dwcp.wire.constants import MAX_KEY_BYTES
-from dwcp_gateway.migrate.follower import Follower, prepare
+from dwcp_gateway.migrate.follower import Follower, Position, prepare
 from dwcp_gateway.migrate.key_copy import digest
 from dwcp_gateway.migrate.stores import EtcdApi, MigrationError, first, header_of
 from dwcp_gateway.proto import rpc_pb2 as pb
@@ -137,4 +137,14 @@ async def test_a_target_with_keys_is_refused(tmp_path: Path) -> None:
         await write(stores.dwcp, [("precious", "x")])
         with pytest.raises(MigrationError, match="already has keys"):
             await prepare(stores.etcd, stores.dwcp)
+        assert await read(stores.dwcp, "precious") == "x"
+
+
+async def test_the_copy_of_another_store_is_not_overwritten(tmp_path: Path) -> None:
+    """A proxy that could not reach DWCP at its start runs the follower without `prepare`."""
+    async with both(tmp_path) as stores:
+        await write(stores.dwcp, [("precious", "x")])
+        await stores.dwcp.call("KV.Txn", pb.TxnRequest(success=[Position(1234).operation()]))
+        with pytest.raises(MigrationError, match="another migration"):
+            await asyncio.wait_for(Follower(stores.etcd, stores.dwcp).run(), WAIT_S)
         assert await read(stores.dwcp, "precious") == "x"
