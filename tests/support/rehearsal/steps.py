@@ -75,7 +75,7 @@ def _audit(customer: Customer, *options: str) -> tuple[Object, list[Object]]:
     lines = customer.dwcp(AUDITOR, "audit", *options, f"--prefix={WRITTEN}", "--output=json")
     covered, *rows = map(json.loads, lines.splitlines())
     customer.recorder.add("note", "audit", json.dumps(covered))
-    assert covered["verdict"] == "Proven", covered
+    assert covered["verdict"] == "proven", covered
     return covered, rows
 
 
