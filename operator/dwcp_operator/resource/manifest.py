@@ -232,7 +232,7 @@ _SENTENCES: Final = {
     "string_too_short": "is too short: give at least {min_length} characters",
     "too_long": "is too long: give at most {max_length}",
     "string_too_long": "is too long: give at most {max_length} characters",
-    "string_pattern_mismatch": "does not match {pattern}: copy it from the old cluster's status",
+    "string_pattern_mismatch": "does not match {pattern}: look up its format in the reference",
 }
 """Messages by pydantic's error type. The placeholders come from the error's context."""
 
