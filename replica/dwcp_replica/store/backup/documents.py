@@ -1,20 +1,28 @@
 """Writes the documents into a backup, and verifies them in a restore.
 
-Documents are CRDTs that members exchange outside the log, so the state's certificate does not cover
-them. A document consists of an *image*, which is a snapshot, and the signed operations after it.
-Its *heads* are the hashes of its newest operations. A *witness* is a member that has signed the
-heads of all its documents for this backup. Up to f members may lie, and up to d may be down.
+A backup contains the cluster's replicated *state*, which a quorum has signed. Documents are not
+part of that state: they are CRDTs, and members exchange most edits outside the log. So the
+documents need a proof of their own. This module uses these terms:
 
-- *Nothing is forged.* Each operation has its author's signature. The backup's state has the digest
-  of each image, in the document's *frontier*. If the members made a newer image while the backup
-  was taken, f+1 witnesses have signed its digest instead.
-- *Nothing is missing.* The backup must contain every head that a witness has signed, and a head's
-  hash covers all operations before it.
-- *Nothing deleted comes back.* The backup's state says which documents exist. A document that is
-  created again gets a new *incarnation* number, and copies with another number are ignored.
+- A document consists of a snapshot, called its *image*, and the signed edits (*operations*) that
+  came after the snapshot.
+- A document's *heads* are the hashes of its newest operations.
+- A document's *frontier* is an item in the state. It holds the digest of the agreed image.
+- A *witness* is a member that has signed the heads of all its documents for this backup.
+- An *epoch* is a period in which the cluster's members and clients stay the same.
 
-An edit is confirmed by d+1 members, so it is in the backup unless more than d members lied or did
-not answer.
+Up to f members may lie, and up to d may be down. A restore checks three things:
+
+- *Nothing is forged.* Each operation must have its author's signature, and each image must match
+  its frontier. The members may have made a newer image while the backup was taken. Such an image is
+  accepted if f+1 witnesses have signed its digest.
+- *Nothing is missing.* The backup must contain every head that a witness has signed. A head's hash
+  covers all earlier operations, so those cannot be missing either.
+- *Deleted documents stay deleted.* The state says which documents exist. If a deleted document is
+  created again, it gets a new *incarnation* number. Copies with a different number are ignored.
+
+An edit counts as confirmed when d+1 members have stored it. So a confirmed edit can be missing from
+the backup only if more than d members lied or did not answer.
 """
 
 from __future__ import annotations
@@ -59,7 +67,10 @@ LOST_DOCUMENTS: Final = "lost-documents"
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """One document: each witness's version, an image, and operations in causal order."""
+    """A copy of one document: its image, and its operations in causal order.
+
+    `versions` tells which version of the document each witness has.
+    """
 
     name: str
     versions: tuple[HeldVersion | None, ...]
@@ -71,9 +82,9 @@ class Holding:
 
 
 def holdings_of(documents: Iterable[Document], known: Versions | None = None) -> list[Holding]:
-    """A copy of these documents for one witness. Any thread may read it.
+    """Copy one witness's documents. Any thread may read the copies.
 
-    It leaves out the images and operations of the `known` versions.
+    The copies omit the images and operations that the `known` versions already contain.
     """
     known = known or {}
     edited = (document for document in documents if len(document.graph))
@@ -96,7 +107,7 @@ def _version_of(document: Document) -> HeldVersion:
 
 
 def inventory_of(versions: Iterable[tuple[str, HeldVersion | None]]) -> bytes:
-    """The digest that a witness signs: 32 bytes, and zeros if it has no documents."""
+    """Compute the 32-byte digest that a witness signs. Without documents, it is all zeros."""
     inventory = ZERO_HASH
     for name, held in versions:
         if held is not None:
@@ -107,7 +118,10 @@ def inventory_of(versions: Iterable[tuple[str, HeldVersion | None]]) -> bytes:
 def witness_of(
     holdings: Sequence[Holding], genesis: bytes, signer: Signer, at_ms: int, state: bytes = b""
 ) -> Witness:
-    """Sign that these are all documents of a member, at a time in Unix milliseconds."""
+    """Sign a statement that `holdings` lists all documents of this member.
+
+    `at_ms` is the time of the statement, in Unix milliseconds.
+    """
     inventory = inventory_of((holding.name, holding.versions[0]) for holding in holdings)
     unsigned = Witness(signer.public_key, at_ms, inventory, bytes(SIGNATURE_BYTES), state)
     return msgspec.structs.replace(unsigned, sig=signer.sign(unsigned.signing_bytes(genesis)))
@@ -140,7 +154,10 @@ def document_parts(
 
 
 def holdings_in(parts: Iterable[BackupPart], witnesses: int) -> Iterator[Holding]:
-    """Join the parts that follow BackupWitnesses, without verifying. Raises BackupFaultError."""
+    """Assemble documents from the parts that come after `BackupWitnesses`.
+
+    This verifies no signatures. Raises BackupFaultError.
+    """
     head: BackupDocument | None = None
     image = bytearray()
     operations = list[Operation]()
@@ -167,7 +184,10 @@ def holdings_in(parts: Iterable[BackupPart], witnesses: int) -> Iterator[Holding
 
 
 def time_of(witnesses: Sequence[Witness]) -> int:
-    """When the documents were read, in Unix milliseconds. The median ignores a wrong clock."""
+    """Return the time at which the documents were read, in Unix milliseconds.
+
+    We take the median, because a witness's clock may be wrong.
+    """
     return median_high([witness.at_ms for witness in witnesses] or [0])
 
 
@@ -181,7 +201,7 @@ def covers(document: Document, held: HeldVersion) -> bool:
 
 
 def is_current(holding: Holding, store: DocumentStore) -> bool:
-    """True if a member's document is one that exists in the store, and was not deleted since."""
+    """True if the store has this document, with the same incarnation number."""
     incarnation = store.find(holding.name).incarnation
     return holding.name in store and all(
         held.incarnation == incarnation for held in holding.versions if held
@@ -199,10 +219,13 @@ def follow_log(store: DocumentStore, frontiers: Mapping[str, Frontier]) -> None:
 class DocumentImporter:
     """Verifies and merges the documents of a chain of backups.
 
-    - `at_ms`: when the members read the newest documents, or None if there were none so far
-    - `losses`: the reasons why confirmed edits may be missing
-    - `witnessed`: by key, the witnesses of the newest documents, and the versions that they signed
-    - `image_signers`: for each image that the state does not name, the witnesses that have it
+    - `at_ms` is the time at which the documents of the newest backup were read. It is None until
+      some documents have been checked.
+    - `losses` lists the reasons why confirmed edits may be missing.
+    - `witnessed` describes the witnesses of the newest backup. It maps each witness's public key to
+      its signed statement and its versions of the documents.
+    - `image_signers` is about images that do not match their frontier. For each such image, it has
+      the set of witnesses that signed the image's digest.
     """
 
     def __init__(self, chain: RecordChain, verifier: Verifier) -> None:
@@ -220,17 +243,18 @@ class DocumentImporter:
         self._logged_hashes: set[bytes] = set()
 
     def follow_epochs(self) -> None:
-        """Accept the authors of all epochs that the backup has so far."""
+        """Update the list of valid authors, after more epochs were read from the backup."""
         for record in self.chain.records:
             self._authors.add(record)
-        # An author can put an edit for a later epoch into the log.
+        # The log can contain an edit that was signed for a later epoch. Such edits were held back,
+        # and their epoch may be known now.
         for document in self.store:
             for epoch in document.held.epochs():
                 document.epoch_known(epoch)
 
     @property
     def is_reading(self) -> bool:
-        """True if parts wait for `check`."""
+        """True if `take` has collected parts that `check` has not verified yet."""
         return bool(self._parts)
 
     def take(self, part: BackupPart) -> None:
@@ -238,17 +262,20 @@ class DocumentImporter:
         self._parts.append(part)
 
     def log(self, requests: Iterable[DocumentChange]) -> None:
-        """Keep edits that came through the log, until the documents before them are known."""
+        """Collect edits that came through the log. `merge_log` applies them later.
+
+        These edits have to wait, because they may build on edits in a later part of the backup.
+        """
         self._logged += (request for request in requests if isinstance(request, DocumentRequest))
 
     def is_attested(self, keys: Iterable[bytes]) -> bool:
-        """True if over f of these keys belong to current members, so that one must be honest."""
+        """True if these public keys include at least f+1 current members, one of whom is honest."""
         record = self.chain.current
         count = len({member.identity for member in record.members}.intersection(keys))
         return count > liars(len(record.members), record.trust)
 
     def is_witness(self, witness: Witness) -> bool:
-        """True if a member of any epoch has signed this."""
+        """True if the statement has a valid signature from a current or former member."""
         signed = witness.signing_bytes(self.rules.genesis)
         is_member = any(
             record.member_with(witness.key) is not None for record in self.chain.records
@@ -256,7 +283,7 @@ class DocumentImporter:
         return is_member and self.rules.verifier.verify(witness.key, signed, witness.sig)
 
     def check(self, frontiers: Mapping[str, Frontier]) -> None:
-        """Verify and merge the parts that were taken. Raises BackupFaultError."""
+        """Verify and merge the parts that `take` has collected. Raises BackupFaultError."""
         first, *parts = self._parts
         self._parts = []
         if not isinstance(first, BackupWitnesses) or not first.sources:
@@ -298,9 +325,10 @@ class DocumentImporter:
         witnesses: Sequence[Witness],
         frontiers: Mapping[str, Frontier],
     ) -> list[Holding]:
-        """Merge the valid images and operations. Drop each witness that has signed more than those.
+        """Merge the valid images and operations, and ignore the invalid ones.
 
-        Returns the holdings with only the versions that the merged documents cover.
+        A witness may have signed a version that cannot be rebuilt from the valid data. We then drop
+        that witness, and omit that version from the returned holdings.
         """
         merged = []
         for holding in holdings:
@@ -336,7 +364,7 @@ class DocumentImporter:
             self.image_signers.add(frozenset(holders))
 
     def _merge(self, holding: Holding, witnesses: Sequence[Witness], frontier: Frontier) -> bool:
-        """Merge one document. Returns whether it starts from a proven image."""
+        """Merge one document. Returns True if its frontier or f+1 witnesses confirm its image."""
         name = holding.name
         document = self.store.find(holding.name)
         image = image_digest(holding.image or document.image or b"")
@@ -345,7 +373,7 @@ class DocumentImporter:
             for witness, held in zip(witnesses, holding.versions, strict=True)
             if held and held.incarnation == document.incarnation
         ]
-        # An image has no signatures of authors. Only its digest proves it.
+        # Authors do not sign images, so an image can be verified only by its digest.
         is_proven = frontier.image == image
         holders = frozenset(key for key, held in versions if held.image == image)
         if not is_proven and self.is_attested(holders):
@@ -364,7 +392,7 @@ class DocumentImporter:
         return is_proven
 
     def merge_log(self, frontiers: Mapping[str, Frontier]) -> None:
-        """Merge the edits that came through the log. Invalid ones are ignored, as by a member."""
+        """Merge the edits that came through the log. Like a member, we ignore invalid edits."""
         follow_log(self.store, frontiers)
         logged = self._logged
         self._logged = []
@@ -379,7 +407,11 @@ class DocumentImporter:
                         self._logged_hashes.add(operation.hash())
 
     def unwitnessed_authors(self) -> set[bytes]:
-        """The authors of edits that neither the newest witnesses nor the log have."""
+        """Return the authors of unwitnessed edits.
+
+        An edit counts as witnessed if it is in the log, or if a witness of the newest backup
+        had it.
+        """
         confirmed = self._witnessed_heads | self._logged_hashes
         authors: set[bytes] = set()
         for document in self.store:
@@ -390,12 +422,16 @@ class DocumentImporter:
         return authors
 
     def lacking(self, holdings: Iterable[Holding]) -> str | None:
-        """Describe the first of these documents that has edits missing here, or return None."""
+        """Check that the backup contains all edits of `holdings`.
+
+        Returns a message about the first incomplete document, or None if nothing is missing.
+        """
         for holding in holdings:
             if not is_current(holding, self.store):
                 continue
             ours = self.store.find(holding.name)
-            # Versions are not enough: a later image need not have all edits of an earlier version.
+            # Check each operation too. `covers` accepts any newer image, but a newer image may lack
+            # some edits of an earlier version.
             has_versions = all(covers(ours, held) for held in holding.versions if held)
             if not (has_versions and all(map(ours.has, holding.operations))):
                 return f"lacks edits of the document {holding.name[:64]!r}"

@@ -1,4 +1,4 @@
-"""The errors of a backup that can be decoded, but does not verify."""
+"""The exceptions that a restore raises if it can decode a backup but cannot verify it."""
 
 from __future__ import annotations
 
@@ -8,4 +8,4 @@ class BackupFaultError(Exception):
 
 
 class UncheckableError(BackupFaultError):
-    """The backup may be genuine, but checking it needs other code or other files."""
+    """The backup may be genuine, but we lack the code or the files that are needed to check it."""

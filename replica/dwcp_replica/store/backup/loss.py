@@ -6,8 +6,8 @@ from typing import NamedTuple
 class Loss(NamedTuple):
     """One kind of missing data, such as documents that no member had.
 
-    `reason` is a fixed word, and `value` is a count or a log index. The restored cluster keeps both
-    in its founding record. `text` explains the loss to people.
+    `reason` is a fixed identifier, and `value` is a count or a log index. Both are stored in the
+    initial configuration of the restored cluster. `text` is the explanation for the user.
     """
 
     reason: str

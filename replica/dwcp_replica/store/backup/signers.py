@@ -1,17 +1,23 @@
-"""Collects who has signed each part of a backup, and decides whether that proves the backup.
+"""Collects the signers of each part of a backup, and decides whether the backup can be trusted.
 
-Valid signatures are not enough, because a thief with former members' keys could forge any part. So
-a restore compares the signers with the *trusted history*: the lists of members that the user
-already trusts. A backup is proven only if all of these parts are:
+Valid signatures are not enough, because a thief with former members' signing keys could forge any
+part. So a restore compares the signers with the *trusted history*. That history consists of the
+cluster configurations that the user already trusts, each with its list of members.
 
-- The log. Its last entry has a certificate, or leads to an entry that the trusted history names.
-- The documents. *Witnesses*, the members that supplied them, sign their list. They also sign any
-  snapshot (*image*) of a document whose digest is not in the state.
-- The state. Its checkpoint has a certificate. Witnesses sign the checkpoint too, because in an idle
-  cluster the newest certificate may still be from former members.
-- The note that commands of a user's state machine were left out, if there is one.
+A backup is *proven* if each of these parts passes the comparison:
 
-A former client's key could forge an edit of a document, so a witness must confirm such edits.
+- The log. A quorum must have signed its last entry. Alternatively, a hash chain can link the last
+  entry to an entry whose hash is in the trusted history.
+- The shared documents. The members that supplied them are called *witnesses*, and sign the list of
+  documents. If the state lacks the digest of a document's snapshot (its *image*), the witnesses'
+  signatures must prove that image too.
+- The state. A quorum has signed it at a checkpoint. In an idle cluster, that checkpoint may be so
+  old that its signers are no longer members. So the witnesses sign the checkpoint too.
+- The note about omitted commands. Users can plug in their own state machine, and a backup may omit
+  commands for that machine. Such a backup has a signed note that says so.
+
+A thief with a former client's signing key could forge an edit of a document. So a witness must
+confirm the edits of former clients.
 """
 
 from __future__ import annotations
@@ -25,7 +31,10 @@ from dwcp.wire.records import EpochRecord
 
 
 def signers_of(certificate: Certificate, record: EpochRecord) -> set[bytes]:
-    """The keys behind a verified certificate of this record's epoch."""
+    """Return the public keys of the members that signed a verified certificate.
+
+    `record` is the configuration that the cluster had when the certificate was made.
+    """
     numbers = {vote.member for vote in certificate.votes}
     if certificate.kind == "prepare":  # the leader votes by signing the header
         numbers.add(record.primary(certificate.header.term))
@@ -34,7 +43,10 @@ def signers_of(certificate: Certificate, record: EpochRecord) -> set[bytes]:
 
 @dataclass(slots=True)
 class BackupSigners:
-    """The keys whose signatures were verified. A set is empty if its part needs none."""
+    """The public keys of each part's verified signers.
+
+    A set is empty if its part needs no signature.
+    """
 
     log: set[bytes] = field(default_factory=set)
     state: set[bytes] = field(default_factory=set)
@@ -44,7 +56,7 @@ class BackupSigners:
     unwitnessed_edits: set[bytes] = field(default_factory=set)
 
     def judge(self, trusted: TrustedHistory) -> Finding:
-        """The finding for the whole backup."""
+        """Decide whether the whole backup is proven."""
         finding = self.judge_members(trusted)
         if trusted.newest is None:
             return finding
@@ -57,7 +69,7 @@ class BackupSigners:
         return weakest([finding, Finding(Verdict.UNPROVEN, reason, needs_consent=True)])
 
     def judge_members(self, trusted: TrustedHistory) -> Finding:
-        """The finding for the parts that members sign."""
+        """Like `judge`, but consider only the signatures of members, not those of clients."""
         if trusted.newest is None:
             return trusted.judge("the backup", ())
         return weakest([trusted.proven("the backup"), *self._findings(trusted)])
@@ -69,8 +81,9 @@ class BackupSigners:
             yield trusted.judge("the backup's state", self.state)
         for keys in self.images:
             yield trusted.judge("a document in the backup", keys)
-        # The next two parts can only leave data out, and the backup warns of that. So one current
-        # member's signature is enough, which lets users back up a failing cluster.
+        # Forging the next two parts can only remove data, and the user is warned when data may be
+        # missing. So one current member's signature is enough for these parts. This lets users back
+        # up a cluster in which most members have failed.
         if trusted.has_former_key(self.document_list):
             yield trusted.judge("the backup's list of documents", self.document_list)
         if trusted.has_former_key(self.skipped_commands):

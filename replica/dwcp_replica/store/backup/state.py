@@ -1,24 +1,28 @@
 """Writes and restores backups of the replicated state. Every part is verified when it is restored.
 
-A backup is a stream of *parts* (dwcp_runtime/wire/backup.py). Only one is in memory at a time while
-it is written. `Importer` checks them in this order:
+A backup is a stream of *parts* (dwcp_runtime/wire/backup.py). The writer keeps only one part in
+memory at a time. `Importer` checks the parts in this order:
 
-1. The head has the cluster's founding record (its *genesis*), and the members of each later
-   *epoch*.
-2. The records of the state must match the digest that a quorum signed at a checkpoint.
-3. The log entries after the checkpoint must form a hash chain. They are executed.
-4. The end must prove that the last entry is final.
+1. The *head* describes the cluster's *epochs*. An epoch is a period with fixed members and
+   settings, which are listed in an `EpochRecord`. The first `EpochRecord` is called the *genesis*.
+2. The state comes next, as key-value pairs called *records*. They must match the digest that a
+   quorum signed at a checkpoint. The digest is computed over ranges of keys, so the backup also has
+   the *bounds* of those ranges.
+3. The log entries after the checkpoint must form a hash chain. The importer executes them.
+4. The closing part must prove that the last entry is *final*, which means that the cluster can
+   never replace it.
 
-Documents have parts of their own, which documents.py checks.
+A backup also has parts for the shared documents (CRDTs). documents.py checks those parts.
 
 A restored state belongs to a new cluster. It equals the state after the last entry, except:
 
 - Sessions are deleted, because signatures for the old cluster are not valid in the new one. For the
-  same reason, each document's signed edits are replaced by a snapshot, called an *image*.
-- The old members' reports, and their votes on documents, are deleted.
-- The audit trail is deleted, because its rows name the old cluster's entries and epochs. The hashes
-  of its archives stay, and each archive notes the restore.
-- The revision jumps ahead, and all earlier ones are compacted.
+  same reason, each document's signed edits are replaced by a snapshot, called an *image*. The state
+  stores the image's digest in the document's *frontier*.
+- The old members' reports are deleted, and so are their votes on frontiers.
+- The audit trail is deleted, because its rows refer to the old cluster's entries and epochs. The
+  hashes of the trail's archives are kept, and the restore is recorded in each archive.
+- The revision jumps ahead, and all earlier revisions are compacted.
 """
 
 from __future__ import annotations
@@ -78,14 +82,18 @@ HEADER_BYTES: Final = 170
 SAVE_BYTES: Final = 4 * 1024 * 1024
 AHEAD_ENTRIES_MAX: Final = 1024
 AHEAD_BYTES_MAX: Final = 64 * 1024 * 1024
-"""How far a restore looks ahead for reports that an operation has failed (failed_steps.py)."""
+"""The limits on how far a restore reads ahead of the entry that it executes.
+
+A later entry may report that an operation failed on the members. The restore must then skip that
+operation (failed_steps.py).
+"""
 SESSIONS: Final = b"\x01"
 SESSIONS_END: Final = b"\x03"
-"""Records of sessions and of their stored answers (see store.py)."""
+"""The key range of the records that hold sessions and their stored answers (see store.py)."""
 
 
 class ViewLostError(Exception):
-    """The view had to be closed while it was being read. Start the backup again."""
+    """The snapshot of the state (a `View`) was closed during the backup. Start the backup again."""
 
 
 # --- writing --------------------------------------------------------------------------------------
@@ -106,7 +114,10 @@ def full_parts(head: BackupHead, outline: Outline, view: View | None) -> Iterato
 def incremental_parts(
     head: BackupEpochs, entries: Iterable[Entry], outline: Outline
 ) -> Iterator[BackupPart]:
-    """Generate the parts of an incremental backup. `entries` end where the outline ends."""
+    """Generate the parts of an incremental backup.
+
+    `outline` supplies the certificate, so `entries` and `outline` must end at the same log index.
+    """
     yield head
     group: list[Entry] = []
     size = 0
@@ -158,21 +169,24 @@ def proves_final(certificate: Certificate, membership: Membership, index: int, t
     """True if the certificate proves that the entry with this index and hash is final."""
     if (certificate.header.index, certificate.header.hash()) != (index, top):
         return False
-    # An entry that is only prepared under Byzantine trust may still be replaced, and restoring it
-    # would invent a write.
+    # If members may lie, a prepared certificate is not enough. The entry could still be replaced,
+    # and we would then restore a write that never took effect.
     return membership.decides(certificate.kind) and membership.is_valid_certificate(certificate)
 
 
 class Importer:
-    """Restores a backup into empty records, part by part. Then `origin` names what was restored.
+    """Restores a backup into `records`, which must be empty at first.
 
-    `jump` returns the new cluster's first revision, given the backup's last one. `images` are the
-    restored documents by name. A restart before `settle` finds an incomplete state, and the restore
-    has to begin again.
+    Pass each part to `take`, and then call `settle`. If the process restarts before `settle`, the
+    state is incomplete, and the restore has to begin again. After the last part, `origin` describes
+    the restored backup, and `images` maps each document's name to its image.
 
-    `trusted` is the history of the cluster that the user already trusts. Parts that contradict it
-    are refused before they are used, and only the state machines that it names are imported.
-    Afterwards, `signers.judge` tells whether that history proves the backup.
+    `jump` computes the new cluster's first revision from the backup's last revision.
+
+    `trusted` holds the epoch records that the user already trusts. A part that contradicts them is
+    refused before it is used. The code of a user-defined state machine is imported only if
+    `trusted` lists that machine. After the last part, call `signers.judge` to learn whether
+    trusted members have signed the backup.
     """
 
     def __init__(
@@ -186,7 +200,7 @@ class Importer:
         self.signers = BackupSigners()
         self.last_header: EntryHeader | None = None
         self._named_index = 0
-        """The highest entry so far whose hash is in a trusted record."""
+        """The index of the newest entry so far whose hash appears in a trusted epoch record."""
         self._jump = jump
         self._documents: DocumentImporter | None = None
         self.images: dict[str, bytes] = {}
@@ -197,19 +211,23 @@ class Importer:
         self._chain: RecordChain | None = None
         self._store: Store | None = None
         self._top = ZERO_HASH
-        """The hash of the newest entry so far, whose index is `_index`."""
+        """The hash of the newest entry so far. `_index` is the index of that entry."""
         self._index = 0
         self._cut: tuple[int, bytes] | None = None
-        """The index and hash of the last entry to restore, if only headers follow it."""
+        """The index and hash of the last entry to restore.
+
+        This is set only if the backup continues with bare headers, which link that entry to a later
+        certificate.
+        """
         self._ahead: deque[Entry] = deque()
         self._ahead_bytes = 0
         self._unsaved_bytes = 0
         self._highest = b""
-        """The highest key or bound so far."""
+        """The highest record key or range bound that has been read so far."""
         self.origin: Origin | None = None
         self.count = 0
         self.used_bytes = 0
-        """The size of the records and entries so far, without their encoding."""
+        """The size of the records and entries so far, not counting the overhead of encoding."""
         self.revision = 0
 
     @property
@@ -219,12 +237,12 @@ class Importer:
 
     @property
     def wall_ms(self) -> int:
-        """The leader's wall clock in that entry, in Unix milliseconds."""
+        """The leader's wall clock in the last executed entry, in Unix milliseconds."""
         return self.flush().wall_ms
 
     @property
     def documents(self) -> DocumentImporter:
-        """The documents so far. Raises BackupFaultError."""
+        """The importer of the backup's documents. Raises BackupFaultError."""
         if self._documents is None:
             raise BackupFaultError("the backup has no head")
         return self._documents
@@ -241,7 +259,7 @@ class Importer:
 
     @property
     def losses(self) -> tuple[Loss, ...]:
-        """What may be missing from the restored data."""
+        """Warnings about data that may be missing after the restore."""
         losses = []
         if (index := self._results.skipped_from) is not None:
             text = f"the machine's commands from entry {index} on are left out"
@@ -257,8 +275,8 @@ class Importer:
     def take(self, part: BackupPart) -> None:
         """Process the next part.
 
-        Raises BackupFaultError, and OSError if the disk is full. Then the restored parts are
-        useless.
+        Raises BackupFaultError if the part is invalid, and OSError if the disk is full. After
+        either error, the data restored so far cannot be used.
         """
         if isinstance(part, BackupWitnesses) or not isinstance(part, DocumentPart):
             self._end_documents()
@@ -291,12 +309,12 @@ class Importer:
                 self.documents.take(part)
 
     def look_ahead(self, entry: Entry) -> None:
-        """Look for failure reports in an entry that `take` gets later. Raises BackupFaultError."""
+        """Look for failure reports in an entry before it is executed. Raises BackupFaultError."""
         batch_of(entry)
         self._checked_store().look_ahead(entry, self.record(entry.header.epoch))
 
     def settle(self, genesis: EpochRecord) -> None:
-        """Make this the initial state of the cluster with this genesis, and save it."""
+        """Save the restored state as the initial state of the new cluster, given by `genesis`."""
         assert self._store is not None, "a whole backup was taken"
         self._rewrite(genesis.hash())
         self._records.set_target(None)
@@ -370,7 +388,8 @@ class Importer:
     def _take_epochs(self, head: BackupHead | BackupEpochs) -> None:
         if self._chain is None:
             raise UncheckableError("this is an incremental backup: use `dwcp backup export` first")
-        # The member that left out commands has not signed the result marks of a later backup.
+        # If a backup omits commands of a user-defined state machine, a member must sign the results
+        # that the restore should expect. That signature does not cover a later backup's results.
         if self._results.skipped_from is not None:
             raise BackupFaultError("nothing can follow a backup that leaves out commands")
         if (problem := self._chain.extend(head.records.unpacked())) is not None:
@@ -406,8 +425,9 @@ class Importer:
         if self._head is None or self._store is not None:
             raise BackupFaultError("the backup's parts are not in order")
         for bound in bounds:
-            # Cutting a range reads the records above the bound. With bounds out of order, a forged
-            # backup could make us read the same records again and again.
+            # `cut` reads the stored records above the bound. In a genuine backup there are none
+            # yet. With bounds out of order, a forger could make us read the same records many
+            # times.
             if bound <= self._highest or len(bound) > KEY_BYTES_MAX:
                 raise BackupFaultError("the backup's state is not the one that was certified")
             self._records.ranges().cut(bound)
@@ -439,7 +459,12 @@ class Importer:
         return self._store
 
     def _check_state(self, head: BackupHead) -> None:
-        """Check the state against the certificate, the genesis' origin, or the empty state."""
+        """Check that the records are the state from which the backup's entries start.
+
+        Usually they must match the checkpoint's certificate. Without a checkpoint, they must be the
+        cluster's initial state. That state is empty, unless the cluster was itself restored from a
+        backup. In that case the genesis has the state's digest.
+        """
         certificate = head.checkpoint
         origin = head.genesis.origin
         if certificate is not None:
@@ -457,7 +482,7 @@ class Importer:
             raise BackupFaultError("the backup's state is not the one that was certified")
 
     def _is_initial_state(self, genesis: bytes) -> bool:
-        """True if this is the initial state of a cluster with this genesis."""
+        """True if the records belong to this genesis, and no entry has been executed on them."""
         data = self._records.get(ROOT)
         try:
             root = None if data is None else msgspec.msgpack.decode(data, type=Root)
@@ -477,8 +502,8 @@ class Importer:
         return self._records.digest()
 
     def _link(self, header: EntryHeader) -> None:
-        # Entries have no certificates of their own. The hash chain up to the final one is all that
-        # keeps an entry from being changed, added or left out.
+        # Only the last entry has a certificate. So we rely on the hash chain to detect an entry
+        # that was changed, added or removed.
         if (header.index, header.prev) != (self._index + 1, self._top):
             raise BackupFaultError(f"entry {header.index} does not follow entry {self._index}")
         self._advance(header)
@@ -524,12 +549,15 @@ class Importer:
             raise UncheckableError(str(error)) from error
         self.documents.log(store.key_store.take_documents())
         if header.index % REBALANCE_EVERY == 0:
-            store.digest()  # this also writes everything to the records that was still in memory
+            store.digest()  # this also flushes the store's cached changes into the records
             self._records.ranges().rebalance()
         self._save_some(len(entry.body) + HEADER_BYTES, store.commit)
 
     def prove(self, end: BackupEnd) -> None:
-        """Check that all entries so far are final. More may follow. Raises BackupFaultError."""
+        """Check that all entries so far are final. Raises BackupFaultError.
+
+        The caller may pass more entries to `take` afterwards.
+        """
         self._end_documents()
         self.flush()
         keys = self._other_signers_of_last_entry()
@@ -542,11 +570,15 @@ class Importer:
             raise BackupFaultError(f"nothing proves that entry {self._index} is final")
         is_named = self.index <= self._named_index
         self.signers.log = set() if is_named else keys
-        # Decide this last: a forger can put the list before the entries that create the documents.
+        # The list of documents needs signers only if documents exist. We check that at the end,
+        # because a forger could put the list before the entries that create the documents.
         self.signers.document_list = set(self.documents.witnessed) if self.frontiers else set()
 
     def _other_signers_of_last_entry(self) -> set[bytes]:
-        """The keys that have certified the last entry as a checkpoint or as an epoch's start."""
+        """Look for other certificates of the last entry, and return the signers' public keys.
+
+        The entry may have been certified as a checkpoint, or as the start of an epoch.
+        """
         keys: set[bytes] = set()
         if (checkpoint := self.checkpoint) is not None and checkpoint.header.hash() == self._top:
             keys |= signers_of(checkpoint, self.record(checkpoint.header.epoch))
@@ -564,7 +596,8 @@ class Importer:
         record = self._chain.current
         index, top = self._cut or (self._index, self._top)
         if pending := store.failed.state.pending:
-            # The operation may have succeeded on the members, and a client may rely on it.
+            # An operation raised an exception during this restore. It may have succeeded on the
+            # members, and a client may rely on its result.
             (failed_index, _, _), _ = pending[0]
             raise UncheckableError(
                 f"a part of entry {failed_index} fails here, and the backup does not show that "
@@ -579,8 +612,8 @@ class Importer:
         keys.disks.clear(keys.keys.head)
         keys.keys.head.jump(max(self._jump(self.revision), self.revision + 1))
         keys.archives.restart(self._chain.genesis.hash(), keys.revision)
-        store.digest()  # this also writes everything to the records that was still in memory
-        # No client can use the old sessions: its requests were signed for the old cluster.
+        store.digest()  # this also flushes the store's cached changes into the records
+        # The old sessions are useless, because their requests were signed for the old cluster.
         for key in [key for key, _ in self._records.scan(SESSIONS, SESSIONS_END)]:
             self._records.remove(key)
         for key in list(self._records.keys(TRAIL, after(TRAIL))):
@@ -589,7 +622,8 @@ class Importer:
         self._records.remove(MODES)
         self._records.ranges().rebalance()
         state = self._rewrite(ZERO_HASH)
-        # Use the append-only prefixes as of the restored entry, even if they were lifted later.
+        # If a key prefix was append-only at the last restored entry, it stays append-only. This
+        # holds even if a later epoch removed that protection.
         started = [epoch for epoch in self._chain.records if epoch.start_index <= index]
         in_force = started[-1]
         machine, _ = store.machine.latest()
@@ -610,7 +644,7 @@ class Importer:
         )
 
     def _restart_documents(self) -> dict[str, Frontier]:
-        """Make the documents' images. Returns frontiers, which put their digests into the state."""
+        """Make an image of each document. Returns new frontiers with the digests of the images."""
         self.documents.merge_log(self.frontiers)
         self.signers.unwitnessed_edits = self.documents.unwitnessed_authors()
         frontiers = {}
@@ -629,10 +663,11 @@ class Importer:
 
 
 class _WithoutTarget:
-    """Records that hide their `target`, so that entries can be executed during a restore.
+    """Wraps the records and hides their `target`, so that entries can be executed during a restore.
 
-    A store refuses to execute while a target marks its records as incomplete. The target stays on
-    disk, so that a crash during the restore does not leave a state that looks complete.
+    A `target` marks the records as incomplete, and a store refuses to execute entries while it sees
+    that mark. We cannot simply remove the mark from the disk: after a crash, a half-restored state
+    would look complete.
     """
 
     target = None
