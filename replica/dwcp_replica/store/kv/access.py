@@ -1,19 +1,26 @@
-"""Checks whether a client may execute an operation. operations.py chooses the rule for each kind.
+"""Checks whether a client may execute an operation.
 
-The rights come from the *epoch record*, the cluster's configuration for one part of the log. It
-lists each client's name, public key and rights. No operation can change them, and unknown keys have
-no rights.
+This module defines the access rules, and operations.py assigns a rule to each kind of operation.
 
-A client that renews a lease, revokes it or attaches a key to it decides how long the lease's keys
-live. So it must meet two conditions:
+An *epoch* is a part of the log in which the cluster's configuration stays the same. Its
+`EpochRecord` lists each client's name, public key and rights. No operation can change that list. A
+client that is not listed has no rights.
 
-- As in etcd, it may write all keys that are attached to the lease.
-- It may act for the client that granted the lease. This is so if it may write every key that this
-  owner may write, or if the owner was removed. Gateways with equal rights thus share their leases.
-  If several organizations (*sites*) run the cluster, it must belong to the owner's site instead.
+Leases need extra rules, because a lease decides how long its attached keys live. To renew a lease,
+revoke it or attach a key to it, a client must meet two conditions:
 
-A lease expires whatever has become of its owner's rights. Otherwise the locks of a revoked client
-would be held forever.
+- As in etcd, the client must have write access to all keys that are attached to the lease.
+- The client must have at least the same write access as the lease's *owner*, the client that
+  created the lease. So clients with equal rights can share their leases. This condition does not
+  apply if the owner has been removed from the cluster.
+
+If several organizations (*sites*) run the cluster, a lease is owned by a site. The second condition
+is then that the client belongs to that site.
+
+No rights are checked when a lease expires. Otherwise a client that has lost its rights would hold
+its locks forever.
+
+Most checks are *metered*: their work is charged to the operation's work budget (meter.py).
 """
 
 from __future__ import annotations
@@ -47,17 +54,17 @@ from dwcp_replica.store.meter import WorkMeter
 
 
 class Caller(KeyRights):
-    """A client of the current epoch, prepared for checks."""
+    """A client of the current epoch, with its rights in a form that is fast to check."""
 
     def __init__(self, name: str, rights: ClientRights, site: str | None = None) -> None:
         super().__init__(grants_of(rights))
         self.name = name
         self.rights = rights
         self.owner = name.encode() if site is None else SITE_OWNER + site.encode()
-        """The owner of the leases that this client grants. It stays the same if the key changes."""
+        """The name under which this client owns leases. A new signing key does not change it."""
         self.has_all_rights = rights == ALL_RIGHTS
         self.check_units = len(self.grants) // GRANTS_PER_UNIT
-        """The work of checking one interval."""
+        """The work that is charged for checking one key range."""
 
 
 _STRANGER: Final = Caller("", NO_RIGHTS)
@@ -67,7 +74,7 @@ AccessRule = Callable[["AccessTable", Caller, Any], bool]
 
 
 class AccessTable:
-    """The clients of the current epoch, by public key (32 bytes). It stores nothing."""
+    """The clients of the current epoch, by public key (32 bytes). The table is only in memory."""
 
     def __init__(self, leases: Leases, meter: WorkMeter) -> None:
         self._meter = meter
@@ -75,7 +82,7 @@ class AccessTable:
         self._callers: dict[bytes, Caller] = {}
         self._by_name: dict[bytes, Caller] = {}
         self._sites: set[bytes] = set()
-        """The sites as owners of leases. Empty if the cluster has a single operator."""
+        """The `Caller.owner` value of each site. Empty if the cluster has no sites."""
         self._founder = b""
 
     def enter(self, record: EpochRecord) -> None:
@@ -95,7 +102,7 @@ class AccessTable:
         self._founder = SITE_OWNER + founder.encode() if founder else b""
 
     def knows(self, client: bytes) -> bool:
-        """True if the key belongs to a client."""
+        """True if this public key belongs to a client."""
         return client in self._callers
 
     def has_client_named(self, name: str) -> bool:
@@ -103,19 +110,28 @@ class AccessTable:
         return name.encode() in self._by_name
 
     def is_outside_sites(self, owner: bytes) -> bool:
-        """True if the cluster has sites, and this `Caller.owner` is none of them."""
+        """True if the cluster has sites, but `owner` is not a current site."""
         return bool(self._sites) and owner not in self._sites
 
     def of(self, client: bytes) -> Caller:
-        """The client with this key, or one without rights. Any thread may use the result."""
+        """Look up a client by its public key. Any thread may use the result.
+
+        An unknown public key gives a `Caller` without rights.
+        """
         return self._callers.get(client, _STRANGER)
 
     def covers(self, client: bytes, key: bytes, range_end: bytes, *, write: bool) -> bool:
-        """True if the client may read or write the whole interval. The check is not metered."""
+        """True if the client may read the whole key range, or write it if `write` is set.
+
+        The check is not metered.
+        """
         return self.of(client).covers(key, range_end, write=write)
 
     def reader(self, client: bytes) -> Callable[[bytes], bool]:
-        """A function that says whether the client may read a key now. Any thread may call it."""
+        """Return a function that tells whether the client may read a given key.
+
+        The function uses the rights that the client has now. Any thread may call it.
+        """
         caller = self.of(client)
         return lambda key: caller.covers(key, b"", write=False)
 
@@ -124,11 +140,15 @@ class AccessTable:
         return self.of(client).rights.admin
 
     def may_command(self, client: bytes) -> bool:
-        """True if the client may send commands to a user's machine."""
+        """True if the client may send commands to a user-defined state machine."""
         return self.covers(client, MACHINE_KEY, b"", write=True)
 
     def document_owner(self, client: bytes) -> tuple[bytes, int]:
-        """Return whose limit this client's documents count towards, and the number of owners."""
+        """Return (owner, number of owners) for a shared document that this client creates.
+
+        The cluster's maximum number of documents is divided equally among the owners. Each site is
+        one owner. Without sites, all documents have the same owner.
+        """
         return (self.of(client).owner, len(self._sites)) if self._sites else (b"", 1)
 
     def may_list(self, client: bytes, document: str) -> bool:
@@ -139,7 +159,10 @@ class AccessTable:
     def allows(
         self, client: bytes, operation: KeyOperation, rule: AccessRule | None = None
     ) -> bool:
-        """True if a rule lets the client execute an operation. The default is `may_use_keys`."""
+        """True if `rule` lets the client execute the operation.
+
+        The default rule is `may_use_keys`.
+        """
         caller = self._callers.get(client)
         if caller is None:
             return False
@@ -154,7 +177,7 @@ class AccessTable:
     # --- rules -----------------------------------------------------------------------------------
 
     def may_use_keys(self, caller: Caller, operation: KeyOperation) -> bool:
-        """The rule for an operation that names its keys, see `intervals_used`."""
+        """True if the client has access to every key range that the operation reads or writes."""
         if type(operation) is PutRequest:
             if operation.lease and not self._may_use(caller, operation.lease):
                 return False
@@ -167,12 +190,12 @@ class AccessTable:
         return all(caller.covers(key, end, write=write) for key, end, write in used)
 
     def may_read_each(self, caller: Caller, request: LastChangesRequest) -> bool:
-        """Like `may_use_keys`, and each key pays for its check."""
+        """Like `may_use_keys`, but charge the meter for each key in the request."""
         self._meter.charge(caller.check_units * len(request.keys))
         return self.may_use_keys(caller, request)
 
     def may_transact(self, caller: Caller, txn: TxnRequest) -> bool:
-        """As in etcd, both branches are checked before the comparisons choose one."""
+        """Check a transaction. As in etcd, the client needs the rights for both branches."""
         if units := caller.check_units:
             self._meter.charge(units * len(txn.compare))
         for comparison in txn.compare:  # a comparison reveals a value, so it counts as a read
@@ -190,11 +213,14 @@ class AccessTable:
         return True
 
     def may_list_leases(self, caller: Caller, _: KeyOperation) -> bool:
-        """The ids of leases belong to no key, so any right but `audit` is enough."""
+        """True if the client is an admin, or has access to at least one key.
+
+        A lease id is not tied to any key, so there is no particular key to check.
+        """
         return bool(caller.grants) or caller.rights.admin
 
     def may_grant(self, caller: Caller, _: KeyOperation) -> bool:
-        """Only a client that may write some key needs leases."""
+        """True if the client may create leases. It must have write access to at least one key."""
         return bool(caller.rights.write)
 
     def may_renew(self, caller: Caller, request: wire.LeaseKeepAliveRequest) -> bool:
@@ -206,19 +232,22 @@ class AccessTable:
         if not self.may_grant(caller, request):
             return False
         lease = self._leases.get(request.id)
-        # An evicted site may have left leases that last for years, so others can revoke those.
+        # The leases of a removed site could last for years, so the other sites may revoke them.
         if self._sites and lease is not None and self._site_of(lease.owner) not in self._sites:
             return self._covers_keys(caller, request.id, write=True)
         return self._may_use(caller, request.id)
 
     def may_see_lease(self, caller: Caller, request: wire.LeaseTimeToLiveRequest) -> bool:
-        """True if the client may see the lease, and may read its keys if it asks for them."""
+        """True if the client may look up the lease.
+
+        If the request asks for the attached keys, the client needs read access to all of them.
+        """
         if not self.may_list_leases(caller, request):
             return False
         return not request.keys or self._covers_keys(caller, request.id, write=False)
 
     def _may_use(self, caller: Caller, id_: int) -> bool:
-        """True if a client may renew, revoke or attach to a lease, if it exists."""
+        """Check the two conditions in the module docstring. An unknown lease passes the check."""
         lease = self._leases.get(id_)
         return lease is None or (
             self._stands_for(caller, lease.owner) and self._covers_keys(caller, id_, write=True)
@@ -231,19 +260,24 @@ class AccessTable:
         owning = self._by_name.get(owner)
         if owning is None or owning is caller:
             return True
-        # An owner that has lost its rights may still have keys anywhere.
+        # If the owner has lost all write access, we cannot tell where its keys are. The caller then
+        # needs write access to every key.
         written = owning.rights.write or ("",)
         self._meter.charge(len(written) * len(caller.rights.write) // GRANTS_PER_UNIT)
         return are_within(written, caller.rights.write)
 
     def _site_of(self, owner: bytes) -> bytes:
-        """The site of a lease's owner. Leases older than the sites belong to the founding site."""
+        """Return the site of a lease's owner.
+
+        If the lease was created before the cluster had sites, it belongs to the founding site.
+        """
         return owner if owner.startswith(SITE_OWNER) else self._founder
 
     def _covers_keys(self, caller: Caller, id_: int, *, write: bool) -> bool:
-        """True if the client may read or write all keys of a lease.
+        """True if the client may read all keys of a lease, or write them if `write` is set.
 
-        This skips to the end of each permitted range, so a large lease is as cheap as a small one.
+        When a key is permitted, we skip to the end of the permitted range that contains it. So a
+        lease with many keys is as cheap to check as a lease with few.
         """
         start: bytes | None = b""
         while start is not None and (keys := self._leases.attached(id_, 1, start)):

@@ -1,7 +1,7 @@
 """Stores the users and roles of the gateways, which serve etcd's API in front of the cluster.
 
-They are replicated so that all gateways see the same accounts. The store keeps them as one opaque
-value with a version number. The messages are in dwcp.wire.accounts.
+These accounts are replicated, so that all gateways see the same users and roles. The store keeps
+them as one opaque value with a version number. dwcp.wire.accounts defines the requests.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from dwcp_replica.store.layout import ACCOUNTS, decoder, encode
 from dwcp_replica.store.undo import UndoRecords
 
 _DATA: Final = ACCOUNTS + b"d"
-"""The data has its own record, because gateways read the version much more often than the data."""
+"""The data is stored apart from the version, because gateways usually read only the version."""
 _decode = decoder(AccountsResponse)
 
 
 class AccountTable:
-    """The accounts, as of the last executed entry."""
+    """The accounts, as of the last executed log entry."""
 
     def __init__(self, records: UndoRecords) -> None:
         self._records = records
@@ -29,7 +29,7 @@ class AccountTable:
     def get(self, request: AccountsGetRequest, *, is_admin: bool) -> AccountsResponse:
         """Return the version. An administrator whose copy is outdated also gets the data."""
         head = self._head()
-        # The data contains password hashes, which others could try to crack offline.
+        # Only administrators get the data, because its password hashes could be cracked offline.
         if not is_admin or request.version == head.version:
             return head
         return AccountsResponse(head.version, head.enabled, self._records.get(_DATA) or b"")
@@ -38,7 +38,7 @@ class AccountTable:
         """Replace the accounts, unless they have changed since the client read them."""
         if len(request.data) > ACCOUNTS_BYTES_MAX:
             return failures.ACCOUNTS_TOO_LARGE
-        # Two gateways may edit the same version. The second must not undo the first's change.
+        # If two gateways edit the same version, the later edit must not overwrite the earlier edit.
         if request.version != self._head().version:
             return failures.ACCOUNTS_CHANGED
         head = AccountsResponse(request.version + 1, request.enabled)

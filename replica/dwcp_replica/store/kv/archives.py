@@ -1,13 +1,16 @@
-"""The hashes of the audit trail's archives, as replicated state. See dwcp.wire.audit.
+"""Keeps the hashes of archived audit rows in the replicated state. See dwcp.wire.audit.
 
-The audit trail records who changed what, and drops old rows when it is full. An auditor keeps them
-in an *archive* outside the cluster, one *part* at a time. `prepare` builds the next part, the
-auditor stores it, and `commit` adds its hash here. The hashes later prove that the archive is
-unchanged.
+The audit trail is a list of rows that say who changed what. When the trail is full, its oldest rows
+are dropped. To keep them, an auditor copies the rows to an *archive* outside the cluster, one
+*part* at a time:
 
-Only an archive's owner can add to it. Otherwise another auditor could commit a part that the owner
-has never stored. These records do not count towards the quota, so a full store can still be
-archived.
+1. `prepare` builds the next part.
+2. The auditor stores the part.
+3. `commit` adds the part's hash to the state. The hashes later prove that the archive is unchanged.
+
+Only an archive's owner can add parts. Otherwise another auditor could commit a part that the owner
+has never stored. The hashes do not count towards the store's quota, so archiving still works when
+the store is full.
 """
 
 from __future__ import annotations
@@ -43,7 +46,7 @@ _decode = decoder(Archive)
 
 
 class ArchiveTable:
-    """The archives, as of the last executed entry."""
+    """The archives, as of the last executed log entry."""
 
     def __init__(self, records: UndoRecords, access: AccessTable, meter: WorkMeter) -> None:
         self._records = records
@@ -52,11 +55,11 @@ class ArchiveTable:
         self.pages = TrailPages(records, meter)
 
     def all(self) -> Iterator[Archive]:
-        """All archives, by id. This is not metered."""
+        """Iterate over all archives, sorted by id. This is not charged to any work budget."""
         return (_decode(data) for _, data in self._records.scan(ARCHIVE, after(ARCHIVE)))
 
     def find(self, request: audit.ArchiveListRequest) -> audit.ArchiveList:
-        """Answer with one archive, or with all."""
+        """Return the requested archive, or all archives if the request has no id."""
         if request.id is not None:
             archive = self._get(ARCHIVE + request.id)
             return audit.ArchiveList((archive,) if archive else ())
@@ -71,7 +74,7 @@ class ArchiveTable:
     def prepare(
         self, request: audit.ArchivePrepareRequest, client: bytes
     ) -> audit.ArchivePrepared | Failure:
-        """Build the next part. It replaces one that was prepared and not committed."""
+        """Build the next part. If an earlier part is still uncommitted, it is discarded."""
         archive = self._owned(request.id, client)
         if archive is UNKNOWN:
             archive = self._create(request.id, client)
@@ -82,8 +85,8 @@ class ArchiveTable:
             archive = replace(archive, is_new=False)
             self._set(ARCHIVE, archive)
             return audit.ArchivePrepared(b"", archive, is_last=True)
-        # If the two newest hash trees have the same size, the new part becomes their parent. This
-        # keeps the number of stored hashes logarithmic.
+        # The parts form hash trees, and we store only the roots. If the two newest trees have the
+        # same size, the new part becomes their parent. So n parts need only O(log n) roots.
         trees = archive.trees
         has_twins = len(trees) >= 2 and trees[-1].parts == trees[-2].parts
         children = trees[-2:] if has_twins else ()
@@ -108,14 +111,15 @@ class ArchiveTable:
     def commit(
         self, request: audit.ArchiveCommitRequest, client: bytes
     ) -> audit.ArchiveCommitted | Failure:
-        """Add the prepared part. Committing the current state changes nothing."""
+        """Add the prepared part to the archive. Repeating the last commit changes nothing."""
         archive = self._owned(request.id, client)
         if isinstance(archive, Failure):
             return archive
         if archive.hash() == request.hash:
             return audit.ArchiveCommitted(archive)
         prepared = self._get(PREPARED + request.id)
-        # Another process has prepared a longer part since, and may never store it.
+        # Another process may have called `prepare` in the meantime. We must not commit its part,
+        # because that part may never be stored.
         if prepared is None or prepared.hash() != request.hash:
             return OVERTAKEN
         self._set(ARCHIVE, prepared)
@@ -136,7 +140,10 @@ class ArchiveTable:
         return audit.ArchiveList((archive,))
 
     def restart(self, genesis: bytes, revision: int) -> None:
-        """Go on with an empty trail at `revision`, after a restore of the cluster `genesis`."""
+        """Let each archive continue after the cluster was restored from a backup.
+
+        `genesis` identifies the old cluster. The new trail is empty, and begins at `revision`.
+        """
         for archive in list(self.all()):
             restore = audit.Restore(genesis, archive.position.revision, revision)
             position = TrailPosition((), revision, archive.position.wall_ms)
@@ -148,9 +155,10 @@ class ArchiveTable:
         if self._access.has_client_named(archive.owner):
             return caller.name == archive.owner
         if self._access.is_outside_sites(archive.holder):
-            # The organization (site) that held this archive is gone, and a cluster of sites has no
-            # admin. Any auditor may delete the archive, but only if no place is left for a new one,
-            # because the proof of its rows is lost with it.
+            # Several organizations (sites) run this cluster, and the archive's site has left. Such
+            # a cluster has no admin who could clean up, so any auditor may delete the archive. But
+            # a deleted archive can no longer be verified, so we allow this only when the cluster
+            # has reached its maximum number of archives.
             return len(self.find(audit.ArchiveListRequest()).archives) >= ARCHIVES_MAX
         return caller.rights.admin or caller.owner == archive.holder
 

@@ -1,8 +1,9 @@
-"""Read operations for browsing the store: folders, the history of a key, and lists of changes.
+"""The operations for browsing the store: they list folders, a key's history, and recent changes.
 
-The work for one answer is limited, and does not grow with the number of keys or revisions. With
-etcd's operations, a folder would need one round trip for each subfolder, and a history would need a
-watch that reads the events of all keys.
+A *folder* is a key prefix that ends in a slash. Browsing with etcd's operations would be slow.
+Listing a folder would take one round trip for each subfolder. Reading a key's history would take a
+watch that scans the events of all keys. In this module, the work for one answer is limited, and
+does not grow with the number of keys or revisions.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ def list_keys(keys: Mvcc, request: ListRequest) -> ListResponse:
 
 
 def _first_keys(keys: Mvcc, request: ListRequest) -> Iterator[tuple[KeyValue, bytes]]:
-    """Yield (key, folder) for the first key of each folder, and (key, b"") for keys outside any."""
+    """Yield one pair for each item of the listing.
+
+    For a subfolder, the pair is (its first key, its prefix). For a plain key, it is (key, b"").
+    """
     start = max(request.start, request.prefix)
     end = prefix_end(request.prefix)
     while True:
@@ -105,7 +109,7 @@ def last_changes(keys: Mvcc, request: LastChangesRequest) -> LastChangesResponse
         elif kv.version == 0:
             changes.append(LastChange(kv.mod_revision))
         else:
-            keys.meter.charge(0, written_bytes=len(kv.value))  # the price of hashing
+            keys.meter.charge(0, written_bytes=len(kv.value))  # hashing is charged like writing
             changes.append(LastChange(kv.mod_revision, sha256(kv.value).digest(), kv.lease))
             read_bytes += len(kv.value)
         if read_bytes >= keys.limits.browse_bytes_max:
@@ -114,7 +118,10 @@ def last_changes(keys: Mvcc, request: LastChangesRequest) -> LastChangesResponse
 
 
 def list_changes(keys: Mvcc, request: ChangesRequest) -> ChangesResponse | Failure:
-    """List a page of changes. Later writes don't affect it, so the members' answers agree."""
+    """List a page of the changes between two revisions.
+
+    Later writes do not affect the page. So members give the same answer even if some are ahead.
+    """
     if max(request.revision, request.last_revision) > keys.revision:
         return failures.FUTURE_REVISION
     if request.revision <= keys.head.compacted:
@@ -146,18 +153,18 @@ def _change_of(event: Event, revision: int) -> KeyChange:
 
 
 def change_bytes(change: KeyChange) -> int:
-    """The size of a change, as it counts towards the limit of an answer."""
+    """Measure a change, for the size limit on answers."""
     return len(change.key) + len(change.old_value or b"") + VERSION_OVERHEAD_BYTES
 
 
 def history_bytes(response: HistoryResponse) -> int:
-    """The size of a history, as it counts towards the limit of an answer."""
+    """Measure a key's history, for the size limit on answers."""
     whole = 0 if response.kv is None else stored_bytes(response.kv)
     return whole + sum(stored_bytes(change.kv) for change in response.changes)
 
 
 def list_bytes(response: ListResponse) -> int:
-    """The size of a list, as it counts towards the limit of an answer."""
+    """Measure a folder listing, for the size limit on answers."""
     size_bytes = 0
     for entry in response.entries:
         if isinstance(entry, Preview):

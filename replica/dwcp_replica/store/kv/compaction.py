@@ -1,21 +1,27 @@
 """Deletes old versions of keys automatically, on a schedule or when they take too much space.
 
-A *compaction* forbids reads below a revision at once. The history is then deleted in *slices*, so
-that no log entry takes long. Compactions follow only from the state, the settings and the time in
-the log, so all members compact at the same entry. There are three triggers:
+The old versions are called the *history*, and are stored as one *event* for each change. A
+*compaction* immediately forbids reads below some revision. The events below that revision are then
+deleted in small portions (*slices*), so that no single log entry takes long to execute.
 
-- *Age.* The store notes its revision sixteen times per retention period (`KeyHead.marks`). It
-  compacts up to the newest mark that is a whole period old.
-- *Number of revisions.* The store compacts in steps of a sixteenth of the revisions that it keeps.
-- *Space.* If a request leaves too much history (quota.py), the store deletes at least as many bytes
-  as the request has added. So compaction keeps up with any rate of writes. If the history is too
-  large for another reason, such as a smaller quota, each entry deletes one slice.
+The decision to compact depends only on the state, the settings and the timestamps in the log. So
+all members compact at the same entry. There are three triggers:
 
-The first two are checked at the start of an entry, so an idle store waits for its next one. If the
-user has chosen how much history to keep, a lack of space only speeds up the deletion of compacted
-history.
+- *Age.* Sixteen times per retention period, the store saves a *mark* with the time and its current
+  revision. When a mark is a whole period old, the store compacts up to that mark's revision.
+- *Number of revisions.* The store compacts when the number of revisions exceeds the configured
+  limit by a sixteenth.
+- *Space.* If the history is too large after a request (quota.py), the store deletes at least as
+  many bytes as the request has added. So compaction keeps up with any rate of writes. The history
+  can also be too large for another reason, such as a reduced quota. Each entry then deletes one
+  slice.
 
-Each entry also measures, or *weighs*, some keys of a large delete (pending_deletes.py).
+The first two triggers are checked at the start of an entry, so an idle store compacts only when the
+next entry arrives. If the user has chosen how much history to keep, the third trigger starts no
+compaction. It only speeds up the deletion of events that are already compacted.
+
+This module also drives the background work after a large delete. Each entry measures the size of
+some of the deleted keys (pending_deletes.py).
 """
 
 from __future__ import annotations
@@ -45,7 +51,7 @@ class Compactor:
 
     @property
     def has_work(self) -> bool:
-        """True if there is something to delete, whether or not clients send requests."""
+        """True if background work remains, which should go on even if no client sends requests."""
         keys = self._keys
         return keys.has_garbage or keys.records.has_work or self._needs_room
 
@@ -55,7 +61,10 @@ class Compactor:
         return is_scheduled or self._needs_mark(now_ms) or self.has_work
 
     def advance(self, now_ms: int, *, is_idle: bool) -> None:
-        """Begin an entry: follow the schedule, weigh a slice of deleted keys, and delete events."""
+        """Do the background work at the start of an entry.
+
+        This continues large deletes, compacts if a trigger applies, and deletes a slice of events.
+        """
         keys = self._keys
         head = self._keys.head
         for _ in range(URGENT_SLICES_MAX):
@@ -67,8 +76,9 @@ class Compactor:
         if self._needs_mark(now_ms):
             head.add_mark(now_ms)
         if self._needs_room and not keys.has_garbage:
-            # A compaction keeps the events of its own revision, and one delete can have very many.
-            # Freeing them needs a later revision. A full store refuses puts, so add an empty one.
+            # A compaction at revision r keeps the events of r itself. After a large delete, those
+            # events can take much space, and only a compaction at r + 1 frees them. A full store
+            # refuses puts, so r + 1 might never come. We therefore create it as an empty revision.
             if head.compacted == head.revision:
                 head.end_revision()
             head.compact(keys.revision_that_frees(self._excess_bytes, EVENTS_PER_SLICE))
@@ -89,8 +99,9 @@ class Compactor:
             if not keys.has_garbage:
                 if quota.counts_history:
                     return
-                # Unlike `advance`, do not add an empty revision. Clients compute the revision of
-                # each operation by counting the request's writes.
+                # Unlike `advance`, we must not add an empty revision here. A client computes each
+                # operation's revision by counting the writes in its request. An extra revision
+                # would make that computation wrong.
                 if keys.head.compacted == keys.head.revision:
                     return
                 keys.head.compact(keys.revision_that_frees(left_bytes, EVENTS_PER_SLICE))
@@ -108,7 +119,7 @@ class Compactor:
         return self._quota.history_bytes - self._quota.history_bytes_max
 
     def _scheduled(self, now_ms: int) -> int:
-        """The revision up to which the schedule compacts now, or -1."""
+        """Return the revision up to which the first two triggers would compact now, or -1."""
         head = self._keys.head
         revision = -1
         if keep_ms := self._settings.keep_ms:

@@ -1,10 +1,13 @@
-"""Decides two things from the reports that members send through the log about their disks.
+"""Tracks the members' disks, to stop writes when space is low and to schedule defragmentation.
 
-*Low space.* The store raises the alarm NOSPACE, and refuses new data, when fewer than a quorum of
-members have enough space. So neither a few lying members nor one full disk can stop writes.
+Each member sends reports about its disk through the log, so all members reach the same decisions.
 
-*Turns.* Members defragment one at a time, in the order in which they asked. A turn ends when its
-member says so, or when its time is over. A liar can therefore delay each other member by one turn.
+*Low space.* When fewer than a quorum of members have enough space, the store raises the NOSPACE
+alarm and refuses new data. One full disk or a few lying members are not enough to stop writes.
+
+*Defragmentation.* Members take turns to defragment, in the order in which they asked. A turn ends
+when the member reports that it is done, or after a timeout. So a lying member can delay the other
+members by at most one turn.
 """
 
 from __future__ import annotations
@@ -31,11 +34,13 @@ _STALE: Final = Failure(Code.FAILED_PRECONDITION, Reason.STALE_DISK_REPORT)
 
 
 class Disks(Struct, frozen=True, array_like=True):
-    """The members' reports, by their keys.
+    """The members' reports, and the values that are derived from them.
 
-    - `queue`: the members that want to defragment. The first has had its turn since `turn_ms`.
-    - `file_bytes`: the size of the state's file. Liars cannot move it outside the honest reports.
-    - `defragmented`: the number of the last DefragmentRequest that a quorum has dealt with.
+    - `reports`: each member's public key and newest report.
+    - `queue`: the members that want to defragment. The first member's turn began at `turn_ms`.
+    - `file_bytes`: the size of the database file. It always lies between the smallest and the
+      largest size that honest members have reported.
+    - `defragmented`: the number of the last DefragmentRequest that a quorum has handled.
     """
 
     reports: tuple[tuple[bytes, DiskReport], ...] = ()
@@ -55,7 +60,7 @@ class Disks(Struct, frozen=True, array_like=True):
 
 
 class DiskTable:
-    """The record with the members' reports."""
+    """Reads and updates the `Disks` value in the replicated state."""
 
     def __init__(self, records: WritableRecords) -> None:
         self._records = records
@@ -67,12 +72,15 @@ class DiskTable:
         return Disks() if data is None else _decoder.decode(data)
 
     def clear(self, head: KeyHead) -> None:
-        """Forget all reports, because a restored cluster has other disks."""
+        """Forget all reports after a restore from a backup. The new cluster has different disks."""
         self._records.remove(DISKS)
         head.set_disks_low(is_low=False)
 
     def stale(self, member: bytes, report: DiskReport) -> Failure | None:
-        """Refuse a report that a leader orders again. Returns None if it is new."""
+        """Refuse an old report that a leader has put into the log again.
+
+        Returns None if the report is new.
+        """
         return None if report.sequence > self.state.report_of(member).sequence else _STALE
 
     def take(
@@ -107,7 +115,7 @@ class DiskTable:
 
 
 def is_news(stored: DiskReport, now: DiskReport) -> bool:
-    """True if a member's disk has changed enough for a log entry."""
+    """True if a member's disk has changed so much that the member should send a new report."""
     if abs(now.file_bytes - stored.file_bytes) > max(MIB, stored.file_bytes // 16):
         return True
     same = msgspec.structs.replace(now, sequence=stored.sequence, file_bytes=stored.file_bytes)

@@ -3,19 +3,21 @@
 An *event* is one change of one key. Its position is (revision, sub), where `sub` numbers the
 changes within the revision from 0.
 
-Each stored record costs a hash in the state's digest and a write to LMDB, which is a large part of
-a put's cost. So up to 32 events share one record, called a *block*:
+The state is stored as key-value pairs, called *records*. Each record must be hashed and written to
+LMDB, and that work is a large part of a put's cost. So up to 32 events share one record, called a
+*block*:
 
     33 offsets of 2 bytes | the events, one after the other
 
-Event i lies between the offsets i and i + 1. The two are equal if the event is not in the block.
+Event i lies between offset i and offset i + 1. Equal offsets mean that the event is not in the
+block.
 
 An event is stored in one of three places:
 
-- The first events of 32 consecutive revisions share a block.
-- The further events of a large transaction or delete share blocks that belong to their revision.
-- A large event has its own record. So do the first few further events, since a block would save
-  nothing for a small transaction.
+- The first event of a revision (`sub` = 0) goes into a block that serves 32 consecutive revisions.
+- A large transaction or delete has many events in one revision. That revision gets its own blocks.
+- A large event gets a record of its own. Events with 0 < `sub` < BLOCK_PLACE_MIN also get their own
+  records, because a block would save nothing for a small transaction.
 """
 
 from __future__ import annotations
@@ -74,13 +76,17 @@ class EventLog:
         self._write(events, lambda _, event: len(event) <= BLOCK_EVENT_BYTES_MAX)
 
     def replace(self, changes: Mapping[Position, bytes]) -> None:
-        """Replace existing events by smaller ones. Empty bytes delete an event."""
+        """Replace existing events with smaller ones. A value of b"" deletes the event."""
         self._write(changes, lambda in_block, _: bool(in_block))
 
     def _write(
         self, changes: Mapping[Position, bytes], is_for_block: Callable[[bytes, bytes], bool]
     ) -> None:
-        """Write events. `is_for_block(old_in_block, new)` chooses a block or a separate record."""
+        """Write each event to its block, or to a record of its own.
+
+        `is_for_block(old, new)` returns True to choose the block. `old` is the event that the block
+        now has at this position, or b"".
+        """
         blocks: dict[bytes, list[bytes]] = {}
         for position, event in changes.items():
             key, index = _slot(*position)
@@ -94,7 +100,7 @@ class EventLog:
             self._store(key, _block_of(events) if any(events) else b"")
 
     def _in_blocks(self, start: int, end: int) -> Iterator[tuple[Position, bytes]]:
-        """The events in blocks, for the revisions in [start, end)."""
+        """Yield the first event of each revision in [start, end), if that event is in a block."""
         low = block_key(start // BLOCK_REVISIONS)
         high = block_key(end // BLOCK_REVISIONS + 1)
         for key, block in self._records.scan(low, high):
@@ -140,10 +146,15 @@ def _extended(block: bytes, index: int, events: Sequence[bytes]) -> bytes:
 def jumps(
     tip: Tip, event_at: Callable[[int, int], bytes | None]
 ) -> tuple[Place | None, Place | None]:
-    """Compute the two jump pointers of a key's next event. `tip` describes its newest event.
+    """Compute the jump pointer for a key's next event. `tip` describes the key's newest event.
 
-    Jumps let a search reach any older event of the key in O(log n) steps (Myers 1983). If the last
-    two jumps have the same length, the new one spans both. Otherwise it goes back one event.
+    Each event has a *jump pointer* to an older event of the same key. These pointers let a search
+    reach any older event in O(log n) steps (Myers 1983).
+
+    Consider two jumps in a row, starting at the newest event. If they have the same length, the new
+    pointer leads to where the second jump ends. Otherwise it leads to the newest event.
+
+    Returns (target of the new pointer, that target's own jump pointer).
     """
     near = tip.jump
     far = tip.further
@@ -154,7 +165,7 @@ def jumps(
 
 
 def _slot(revision: int, sub: int) -> tuple[bytes, int]:
-    """The record key of the block that can hold an event, and the event's index in it."""
+    """Return the record key of the block for this position, and the index within that block."""
     if sub:
         return revision_block_key(revision, sub // BLOCK_REVISIONS), sub % BLOCK_REVISIONS
     return block_key(revision // BLOCK_REVISIONS), revision % BLOCK_REVISIONS

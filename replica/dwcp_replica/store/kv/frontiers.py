@@ -1,15 +1,17 @@
-"""Records which documents exist, and up to where their old edits may be deleted.
+"""Tracks which shared documents exist, and which of their old edits may be deleted.
 
-Documents are CRDTs, whose edits travel outside the log. To delete old edits, all members must
-replace them by the same snapshot, called an *image*. A *frontier* names such a version and its
-image's digest.
+Documents are CRDTs, and members exchange their edits outside the log. To delete old edits, all
+members must replace those edits with the same snapshot, called an *image*. A *frontier* describes
+such an image: it holds the version of the document and the image's digest. A document's frontiers
+are numbered consecutively.
 
-Members vote for frontiers through the log, and may vote for several. The first frontier with a
-quorum becomes the document's next one. Only each member's latest FRONTIER_VOTES_MAX votes are kept,
-which limits the space that a lying member can use.
+Members vote for frontiers through the log. A member may vote for several candidates, and the first
+candidate that gets a quorum of votes wins. Only each member's latest FRONTIER_VOTES_MAX votes are
+kept, so that a lying member cannot fill the store.
 
-Each new document gets an *incarnation* number that is never used again, and edits are signed for
-that number. So a deleted document needs no record: its edits cannot come back.
+Each new document gets an *incarnation* number that is never used again, and each edit is signed
+together with that number. If a deleted document is created again, the old edits are not valid for
+it. So we need no tombstones for deleted documents.
 """
 
 from __future__ import annotations
@@ -42,21 +44,24 @@ def documents_max(quota_bytes: int) -> int:
 
 
 class Registry(Struct, array_like=True):
-    """The last incarnation that a document got, and the number of documents by owner."""
+    """The last incarnation number that was assigned, and how many documents each owner has."""
 
     incarnation: int = 0
     counts: dict[bytes, int] = {}
 
 
 class Agreed(Struct, frozen=True, array_like=True):
-    """The frontier on which a quorum has agreed, and the site that created the document."""
+    """A document's owner and its agreed frontier.
+
+    If several organizations run the cluster, the owner is the one that created the document.
+    """
 
     owner: bytes
     frontier: Frontier
 
 
 class Votes(Struct, frozen=True, array_like=True):
-    """A member's votes, the newest last, and the stamp of its last vote."""
+    """A member's votes, oldest first, and the timestamp of its newest vote."""
 
     stamp_ms: int
     votes: tuple[tuple[str, Frontier], ...]
@@ -74,7 +79,7 @@ class FrontierTable:
         self._records = records
 
     def agreed(self, document: str) -> Frontier | None:
-        """Return the agreed frontier of a document, or None if it does not exist."""
+        """Return the agreed frontier of a document, or None if the document does not exist."""
         data = self._records.get(_record_key(document))
         return None if data is None else _decode_agreed(data).frontier
 
@@ -102,7 +107,7 @@ class FrontierTable:
         return self.get(document)
 
     def delete(self, document: str) -> DocumentNames:
-        """Delete a document. Votes for it no longer count, and newer ones push them out."""
+        """Delete a document. Its votes stay until newer votes replace them, but have no effect."""
         if (data := self._records.get(_record_key(document))) is None:
             return DocumentNames(())
         registry = self.registry()
@@ -130,9 +135,9 @@ class FrontierTable:
         return {key[len(VOTES) :]: _decode_votes(data) for key, data in records}
 
     def stale(self, member: bytes, vote: FrontierVote) -> Failure | None:
-        """Check whether the member has sent a newer vote. Returns None if this vote may count."""
+        """Refuse a vote that is not newer than the member's last one. Otherwise return None."""
         data = self._records.get(VOTES + member)
-        # A leader can order a vote again, and must not bring back one that was replaced.
+        # A lying leader could put an old vote into the log again, after newer votes replaced it.
         if data is None or vote.stamp_ms > _decode_votes(data).stamp_ms:
             return None
         return STALE_VOTE
@@ -143,7 +148,8 @@ class FrontierTable:
         """Count a member's vote."""
         if (failure := self.stale(member, vote)) is not None:
             return failure
-        # Votes are compared as they are, so each frontier must have only one form.
+        # Votes are compared field by field. With its `heads` in another order, the same frontier
+        # would look like a different candidate.
         if list(vote.frontier.heads) != sorted(set(vote.frontier.heads)):
             return Failure(Code.INVALID_ARGUMENT, Reason.HEADS_NOT_SORTED)
         self._forget_former_members(record)
@@ -151,7 +157,7 @@ class FrontierTable:
         before = () if data is None else _decode_votes(data).votes
         cast = vote.document, vote.frontier
         kept = [earlier for earlier in before if earlier != cast]
-        # An image is made from the one before it, so only the next number can be agreed.
+        # Each image is built from the previous image, so a frontier must not skip a number.
         last = self.agreed(vote.document)
         new = vote.frontier
         is_next = last and (new.incarnation, new.number) == (last.incarnation, last.number + 1)
@@ -160,11 +166,12 @@ class FrontierTable:
         updated = Votes(vote.stamp_ms, tuple(kept[-FRONTIER_VOTES_MAX:]))
         self._records.set(VOTES + member, encode(updated))
         supporters = sum(cast in stored.votes for stored in self.votes().values())
-        # Replicas accept an image by this digest alone, and delete operations for it. So honest
-        # members must be among the voters (documents.md, Deleting old edits).
+        # Replicas trust any image that has the agreed digest, and delete the edits that it
+        # replaces. So the voters must include honest members (documents.md, Deleting old edits).
         size = len(record.members)
-        # An image that forgets editing sessions needs all votes, because any member may be the only
-        # honest one that has confirmed an edit in them.
+        # An image can also drop old editing sessions (`forgets`). Every member must vote for such
+        # an image, because a confirmed edit from those sessions may exist on only one honest
+        # member.
         needed = size if new.forgets else quorum(size, record.trust)
         if is_next and supporters >= needed:
             self._agree(vote.document, vote.frontier)
@@ -172,7 +179,7 @@ class FrontierTable:
         return FrontierVoted()
 
     def restart(self, frontiers: Mapping[str, Frontier]) -> None:
-        """Replace all frontiers and votes, in a state that is restored from a backup."""
+        """Set new frontiers and delete all votes, after a restore from a backup."""
         for member in self.votes():
             self._records.remove(VOTES + member)
         for document, frontier in frontiers.items():

@@ -1,7 +1,8 @@
 """The key-value store's counters and alarms, such as its revision and its size.
 
-They are replicated, and stored together in one record (layout.KEY_HEAD). As in etcd, the alarm
-NOSPACE makes the store refuse new data, and a *compaction* discards the history before a revision.
+These values are replicated, and are stored together in one record (layout.KEY_HEAD). Two terms come
+from etcd. The NOSPACE alarm makes the store refuse new data. A *compaction* discards the history
+before a revision. That history consists of one *event* for each change of a key.
 """
 
 from __future__ import annotations
@@ -12,20 +13,25 @@ from msgspec import Struct
 
 
 class KeyHead(Struct, array_like=True, gc=False):
-    """The counters and alarms of the key space. Only its own methods change them.
+    """The counters and alarms of the key space. Change them only through the methods below.
 
     `revision`, `compacted`, `leases_granted` and `renewals` only increase. To undo changes, the
-    store goes back to a copy.
+    store replaces this object with an earlier copy.
 
-    - `compacted` is the last compacted revision, or -1. Events below `collected` have been deleted.
-    - `marks` are pairs of an agreed time and the revision at that time, see compaction.py.
-    - `size_bytes` and `history_bytes` are the size of the records when the head was last saved.
-    - `machine_bytes` is the size of the data of a user's own state machine.
+    - `compacted` is the last compacted revision, or -1.
+    - `collected` is a position in the history: (revision, number of the change in that revision).
+      The compacted events before this position have been deleted.
+    - `marks` holds pairs of (time, revision at that time). compaction.py uses them to compact by
+      age.
+    - `size_bytes` is the size of the stored data when this object was last saved. `history_bytes`
+      tells how much of that data is history.
+    - `machine_bytes` is the size of the data in a user-defined state machine.
     - `history` is the hash of all changes so far.
-    - `full` means that the store raised NOSPACE itself. `raised` lists alarms that an administrator
-      raised.
+    - `full` means that the store has raised NOSPACE because it reached its quota.
+    - `disks_low` means that the store has raised NOSPACE because of low disk space (disks.py).
+    - `raised` lists the alarms that an administrator has raised.
     - `leases_granted` counts the ids that the store has chosen for leases.
-    - `disks_low` raises NOSPACE too (disks.py). `defragments` counts the DefragmentRequests.
+    - `defragments` counts the DefragmentRequests.
     - `renewals` counts the grants and renewals of leases.
     - `longest_key_bytes` is the length of the longest key that was ever written.
     """
@@ -62,22 +68,22 @@ class KeyHead(Struct, array_like=True, gc=False):
         self.revision += 1
 
     def set_sizes(self, size_bytes: int, history_bytes: int) -> None:
-        """Note the size of the records, and its part that is history."""
+        """Note the size of the stored data, and how much of it is history."""
         self.size_bytes = size_bytes
         self.history_bytes = history_bytes
 
     def set_machine_size(self, machine_bytes: int) -> None:
-        """Note the size of a user's machine."""
+        """Note the size of the data in a user-defined state machine."""
         self.machine_bytes = machine_bytes
 
     def add_mark(self, stamp_ms: int) -> None:
-        """Note that the current revision existed at this agreed time."""
+        """Note that the current revision existed at the time `stamp_ms`."""
         self.marks += ((stamp_ms, self.revision),)
 
     def compact(self, revision: int) -> None:
         """Forbid reads below a revision."""
-        # The events of the last compacted revision were kept for watches. Move `collected` back, so
-        # that they are deleted now.
+        # The previous compaction kept the events of its own revision, because a watch could still
+        # start there. Move `collected` back, so that those events are deleted now.
         collected_revision, _ = self.collected
         self.collected = (min(collected_revision, max(0, self.compacted)), 0)
         self.compacted = revision
@@ -87,8 +93,8 @@ class KeyHead(Struct, array_like=True, gc=False):
         """Continue at a later revision after a restore, as if all history was compacted."""
         self.revision = revision
         self.compact(revision)
-        # Avoid the ids of leases that the old cluster granted after the backup. Clients may still
-        # use them.
+        # Lease ids are derived from this counter, so let it jump too. Clients may still use ids
+        # that the old cluster granted after the backup, and we must not grant those ids again.
         self.leases_granted = max(self.leases_granted, revision)
 
     def collect_to(self, position: tuple[int, int]) -> None:
@@ -110,7 +116,7 @@ class KeyHead(Struct, array_like=True, gc=False):
         return self.full or self.disks_low or "NOSPACE" in self.raised
 
     def set_full(self, *, full: bool) -> None:
-        """Raise or clear the store's own NOSPACE alarm."""
+        """Raise or clear NOSPACE because of the quota."""
         self.full = full
 
     def set_disks_low(self, *, is_low: bool) -> None:
@@ -122,7 +128,7 @@ class KeyHead(Struct, array_like=True, gc=False):
         self.defragments += 1
 
     def raise_alarm(self, alarm: str) -> None:
-        """Raise an alarm for an administrator. Only `clear_alarm` ends it."""
+        """Raise an alarm at an administrator's request. Only `clear_alarm` ends it."""
         self.raised = tuple(sorted({*self.raised, alarm}))
 
     def clear_alarm(self, alarm: str) -> None:
@@ -133,7 +139,7 @@ class KeyHead(Struct, array_like=True, gc=False):
     # --- leases ------------------------------------------------------------------------------
 
     def add_leases(self, count: int) -> None:
-        """Count new leases. A negative number counts leases that ended."""
+        """Add `count` to the number of leases. `count` is negative when leases have ended."""
         self.leases += count
 
     def next_grant(self) -> int:
@@ -142,6 +148,6 @@ class KeyHead(Struct, array_like=True, gc=False):
         return self.leases_granted
 
     def next_renewal(self) -> int:
-        """Return the number of a new grant or renewal."""
+        """Return the next serial number for a grant or a renewal."""
         self.renewals += 1
         return self.renewals

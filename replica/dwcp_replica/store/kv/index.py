@@ -1,14 +1,16 @@
 """Counts the keys in a range without reading all of them, for the `count` of range requests.
 
-The index cuts the keys into short *blocks*, and knows how many keys each block has. To count a
-range, it adds up the blocks inside, and reads only the keys at both ends.
+The index divides the sorted keys into short *blocks*, and knows how many keys each block has. To
+count a range, it adds up the blocks that lie completely inside the range. Only the remaining keys
+at both ends have to be read.
 
-A block is *stale* if it has grown too large or its changes were undone. Its keys must then be
-counted again. After a start, one stale block holds all keys. A member counts stale blocks in the
-background, so a request rarely has to. A request counts only the stale blocks in its own range.
+A block is *stale* if it has grown too large, or if changes to its keys were undone. Its keys must
+then be counted again. When the process starts, all keys are in one stale block. Stale blocks are
+normally recounted in the background. If a request finds stale blocks in its range, it recounts them
+itself.
 
-The index is a cache, and not part of the replicated state. It changes no result and no charged
-cost.
+The index is a cache, and not part of the replicated state. It affects neither the result of a
+request nor the work that is charged to the request's budget.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ _END: Final = after(LIVE)
 
 
 class KeyIndex:
-    """Counts the record keys of existing keys. Change the records first, then the index."""
+    """Counts the existing keys. Update the index after each change to `records`.
+
+    All methods take keys in their stored form, which begins with the prefix LIVE.
+    """
 
     def __init__(self, records: ReadableRecords, block_weight: int) -> None:
         self._block_weight = block_weight
@@ -44,7 +49,8 @@ class KeyIndex:
         """Count the keys in [low, high)."""
         at = bisect_right(self._bounds, low) - 1
         if low < high and self._bounds[at] in self._stale:
-            # After a restart, this block can have millions of keys before the range.
+            # After a restart, this block may have millions of keys below `low`. Split those off, so
+            # that this request need not count them.
             key = next(self._records.keys(low, high), _END)
             if self._bounds[at] < key < self._bounds[at + 1]:
                 self._split(at, key)
@@ -58,7 +64,11 @@ class KeyIndex:
         return edges + sum(self._counts[first:last])
 
     def refresh(self, start: bytes = LIVE, end: bytes = _END) -> bool:
-        """Count one block's worth of stale keys in [start, end). Returns False if none is left."""
+        """Recount the first stale block that begins in [start, end).
+
+        An oversized block is split, and only its first part is counted. Returns False if no stale
+        block was found.
+        """
         low = next(self._stale.irange(start), end)
         if low >= end:
             return False
@@ -98,7 +108,11 @@ class KeyIndex:
             start = end
 
     def restored(self, keys: Iterable[bytes]) -> None:
-        """Mark the blocks of undone records as stale. The index may have seen only some changes."""
+        """Mark the blocks of these keys as stale, after changes to the keys were undone.
+
+        We cannot simply reverse the counts, because the index may have seen only some of the
+        changes.
+        """
         for key in keys:
             if key.startswith(LIVE):
                 self._stale.add(self._bounds[bisect_right(self._bounds, key) - 1])

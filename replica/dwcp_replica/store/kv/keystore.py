@@ -3,13 +3,14 @@
 Each operation passes through these layers, from the outside in:
 
 1. Undo all changes if the operation fails.
-2. Enforce the quotas of sites, if several organizations run the cluster.
+2. If several organizations (*sites*) run the cluster, enforce the quota of each site.
 3. Enforce the store's quota.
 4. Check the request and the client's rights.
 5. Execute the operation, and count its work.
 
-As with etcd's appliers, a layer has no code for particular operations. It looks them up in the
-table in operations.py. The layers are put together at import time, and reads get only the last two.
+Like etcd's appliers, each layer wraps the next. A layer has no code for particular operations.
+Instead, it looks up the operation's rules in operations.py. The layers are assembled at import
+time. Read-only operations pass through layers 4 and 5 only.
 """
 
 from __future__ import annotations
@@ -43,10 +44,10 @@ class KeyStore(Tables):
     ) -> _Answer:
         """Execute one operation completely. After a Failure or an exception, nothing has changed.
 
-        Returns its result, and the result's size within the envelope's answer: at most `bytes_max`.
+        Returns (result, size of the result in bytes). The size is at most `bytes_max`.
 
-        Without a `client`, permissions are not checked. `budget` replaces the usual budget, and
-        also applies to deletions.
+        Without a `client`, permissions are not checked. `budget` overrides the default limit on the
+        operation's work. Deleting keys is exempt from the default limit, but not from `budget`.
         """
         has_default_budget = budget is None
         if budget is None:
@@ -75,7 +76,10 @@ def _layered(kind: type, *, has_sites: bool) -> _Applier:
 
 
 def _all_or_nothing(inner: _Applier) -> _Applier:
-    """Undo an operation that fails, so that the other layers can refuse it after it has run."""
+    """Undo an operation that fails.
+
+    This lets the inner layers run an operation first, and refuse it afterwards.
+    """
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
         store.mark()
@@ -90,7 +94,7 @@ def _all_or_nothing(inner: _Applier) -> _Applier:
             raise
         full = store.keys.head.full
         store.undo()
-        if result is failures.NO_SPACE:  # the undo has also cleared the alarm, so raise it again
+        if result is failures.NO_SPACE:  # the undo has cleared the NOSPACE alarm, so raise it again
             store.quota.refuse(full=full)
         return result, 0
 
@@ -98,7 +102,11 @@ def _all_or_nothing(inner: _Applier) -> _Applier:
 
 
 def _with_sites(inner: _Applier) -> _Applier:
-    """Refuse a write beyond its prefix's quota, and defer one beyond its site's rate."""
+    """Enforce the limits of sites.
+
+    A write is refused if it exceeds the quota of its key prefix. If a site writes too fast, the
+    write is deferred, which means that the client must send it again later.
+    """
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
         usage = store.usage.state
@@ -114,15 +122,16 @@ def _with_sites(inner: _Applier) -> _Applier:
 
 
 def _with_quota(rules: OperationRules[Any, Result], inner: _Applier) -> _Applier:
-    """Refuse new data beyond the quota, and end the alarm when the data has shrunk."""
+    """Refuse new data beyond the quota. Clear the NOSPACE alarm when enough data is deleted."""
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
         weighed_bytes = store.keys.records.weighed_bytes
         answer = inner(store, operation, bytes_max, client)
         if store.quota.is_far_away() or type(answer[0]) is Failure:
             return answer
-        # Touch the alarm only if a size has changed. A transaction that only reads can run outside
-        # the log, and must not change the state.
+        # Update the alarm only if a size has changed. The alarm is replicated state, and a
+        # read-only transaction must not change it, because such a transaction may run outside the
+        # log.
         added_bytes, history_bytes = store.records.added_bytes
         history_bytes += store.keys.records.weighed_bytes - weighed_bytes
         has_data_shrunk = added_bytes < history_bytes
@@ -136,7 +145,7 @@ def _with_quota(rules: OperationRules[Any, Result], inner: _Applier) -> _Applier
 
 
 def _with_checks(rules: OperationRules[Any, Result], inner: _Applier) -> _Applier:
-    """Refuse an operation that is invalid, that its client may not send, or that CORRUPT stops."""
+    """Refuse invalid and unauthorized operations. During a CORRUPT alarm, refuse most writes."""
 
     def apply(store: Tables, operation: Any, bytes_max: int, client: bytes) -> _Answer:
         failure = None if rules.check is None else rules.check(operation, store.meter)
@@ -151,7 +160,7 @@ def _with_checks(rules: OperationRules[Any, Result], inner: _Applier) -> _Applie
 
 
 def _metered(rules: OperationRules[Any, Result]) -> _Applier:
-    """Execute an operation, and limit and charge its answer."""
+    """Execute an operation. Check the size of its answer, and count that size as work."""
     execute = rules.execute
     assert execute is not None, "the key-value store executes this operation"
 

@@ -1,26 +1,35 @@
-"""Leases: when a lease ends, the keys attached to it are deleted.
+"""Implements etcd's leases: when a lease ends, the keys attached to it are deleted.
 
-*Expiry.* Up to f members may lie. A lease ends when f+1 members have voted that its time has passed
-since its latest renewal (lease_voter.py decides when to vote). At least one of them is honest, so
-liars cannot end a lease early. The honest members have enough votes alone, so liars cannot keep a
-lease alive either. The lease stores one vote for each member, and a renewal deletes the votes.
+*Expiry.* Up to f members may lie, so no single member's clock decides when a lease expires. Each
+member measures the time since the lease's latest renewal. When the TTL has passed, the member votes
+"expired" through the log (lease_voter.py). The lease ends when it has f+1 such votes. At least one
+of those voters is honest, so liars cannot end a lease early. There are at least f+1 honest members,
+so liars cannot keep a lease alive either. A renewal deletes all votes on the lease.
 
-*The remaining time.* All members must give the same answer, so none can read its clock. The answer
-is estimated from the entries' timestamps, which a leader can shift. Members therefore also vote
-when half of the time has passed, and the estimate must lie in the half that their votes show.
+*Outages.* Clients cannot renew their leases while the cluster is down. So after an outage, a member
+cancels its earlier votes and measures the time again.
 
-*The cost of votes.* One vote can name many leases, and each costs the member a *credit*. When it
-has no credits left, the rest of its vote is ignored. An honest member names a renewal once as
-halfway and once as expired, and again after an outage. Members earn credits when clients renew
-leases, so a liar can only add work in proportion to the clients' work. Credits do not grow with
-time, because a leader could hold the time back.
+*The remaining time.* A client can ask how long a lease will last. All members must give the same
+answer, so they estimate it from the timestamps in the log, not from their clocks. But a lying
+leader can shift those timestamps. To limit the error, members also vote "halfway" when half of the
+TTL has passed. The estimate is at least half of the TTL before those votes, and at most half
+afterwards.
 
-*Append-only keys.* A key may have had a lease before its prefix became append-only. Such a key
-outlives the lease. It even stays attached, because rewriting many keys would stall the members.
+*The cost of votes.* One vote can list many leases, and each listed lease costs the member one
+*credit*. When the member runs out of credits, the rest of its vote is ignored. Members earn credits
+whenever clients renew leases. So the work that a liar can cause is proportional to the clients'
+work. An honest member needs few credits: for each renewal, it votes "halfway" once and "expired"
+once, and it repeats these votes only after an outage. Credits are not earned over time, because a
+lying leader could then block votes by holding back the timestamps.
 
-*Fair share.* An eighth of all leases is reserved, in equal parts for each client. If several
-organizations (*sites*) run the cluster, each gets an equal part of all leases instead. Together,
-their leases take at most a sixteenth of the quota.
+*Append-only keys.* Keys under an append-only prefix cannot be deleted. But a key may have been
+attached to a lease before its prefix became append-only. Such a key outlives the lease. It even
+keeps the lease's id, because rewriting many keys would stall the members.
+
+*Fair share.* The number of leases is limited. An eighth of that limit is divided equally among the
+clients as their reserves, and any client can use the rest. If several organizations (*sites*) run
+the cluster, the whole limit is divided equally among the sites instead. The leases of all sites
+together take at most a sixteenth of the store's quota.
 """
 
 from __future__ import annotations
@@ -80,40 +89,46 @@ from dwcp_replica.store.layout import (
 from dwcp_replica.store.refusals import STALE_VOTE
 
 Voters = dict[bytes, Voter]
-"""By the members' public keys."""
+"""Maps each member's public key to the state of its voting."""
 
 _decode_lease = decoder(StoredLease)
 _decode_voters = decoder(Voters)
 
 
 def vote_of(member: bytes, lease: StoredLease, voters: Voters) -> bool | None:
-    """A member's vote on a lease: True if expired, False if halfway, None if no vote counts."""
+    """Return a member's vote on a lease: True for "expired", and False for "halfway".
+
+    Returns None if the member has not voted, or has canceled its vote.
+    """
     sequence, expired = lease.votes.get(member, (0, False))
     voter = voters.get(member)
     return expired if voter is not None and sequence >= max(voter.first, 1) else None
 
 
 class Leases:
-    """All leases. The caller ends the revision that a revocation creates."""
+    """The table of all leases, and the operations on them."""
 
     def __init__(self, keys: Mvcc, leases_max: int) -> None:
         self._keys = keys
         self._records = keys.records
         self._leases_max = leases_max
         self.stamp_ms = 0
-        """The agreed time. It only serves to estimate the remaining time."""
+        """The time according to the log. It is used only to estimate the remaining time."""
         self._members: tuple[bytes, ...] = (b"",)
         self._needed = 1
         """The number of votes that end a lease."""
         self._clients = 1
         self._per_site: int | None = None
         self._renewed: dict[int, None] | None = None
-        """The ids for `take_renewed`, or None for all. They are not part of the state."""
+        """The ids that `take_renewed` has yet to return. None stands for all leases.
+
+        This is not part of the replicated state.
+        """
 
     def enter(self, record: EpochRecord) -> None:
-        """Start an epoch: from now on, only the votes of its members count."""
+        """Switch to a new cluster configuration. Votes from former members no longer count."""
         self._members = tuple(member.identity for member in record.members)
-        # With f+1 votes, at least one honest member has seen the whole time pass.
+        # With f+1 votes, at least one honest member has waited for the whole TTL.
         self._needed = liars(len(record.members), record.trust) + 1
         self._clients = max(1, len(record.clients))
         sites = sites_of(record)
@@ -121,7 +136,7 @@ class Leases:
         self._per_site = None if sites is None else most // len(sites.lists)
 
     def set_time(self, stamp_ms: int) -> None:
-        """Set the agreed time, at the start of each entry."""
+        """Set the time according to the log. Call this at the start of each log entry."""
         self.stamp_ms = stamp_ms
 
     # --- operations of clients ----------------------------------------------------------------
@@ -159,7 +174,7 @@ class Leases:
             return LeaseRevokeResponse(self._end(request.id, lease, "lease_revoke"))
 
     def keep_alive(self, request: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
-        """Renew a lease for its full time."""
+        """Renew a lease for its full TTL."""
         self._keys.meter.charge(WRITE_UNITS)
         lease = self.get(request.id)
         if lease is None:
@@ -176,7 +191,8 @@ class Leases:
         keys = self.attached(request.id, request.limit) if request.keys else ()
         voters = self.voters()
         left_ms = sorted(self._left_ms(member, lease, voters) for member in self._members)
-        # The lease ends with the vote that completes f+1, so that member's estimate counts.
+        # The lease ends when f+1 members have voted. For example, with f = 1, the second smallest
+        # estimate applies.
         left_s = left_ms[self._needed - 1] // 1000
         return LeaseTimeToLiveResponse(request.id, left_s, lease.ttl, keys)
 
@@ -190,13 +206,16 @@ class Leases:
     # --- votes of members ---------------------------------------------------------------------
 
     def stale(self, member: bytes, vote: LeaseVote) -> Failure | None:
-        """Check whether the member has sent a newer vote. Returns None if this vote may count."""
+        """Refuse a vote that is not newer than the member's last one. Otherwise return None."""
         voter = self.voters().get(member)
-        # A leader can order a vote again, and must not bring back one that an outage has voided.
+        # A lying leader could put an old vote into the log again, after its member canceled it.
         return STALE_VOTE if vote.sequence <= (voter.sequence if voter else 0) else None
 
     def vote(self, member: bytes, vote: LeaseVote) -> LeaseVoted | Failure:
-        """Count a member's vote, and end the leases that have enough votes, one per revision."""
+        """Count a member's vote, and end the leases that now have enough votes.
+
+        The keys of each lease are deleted in a separate revision.
+        """
         if (failure := self.stale(member, vote)) is not None:
             return failure
         voters = {key: voter for key, voter in self.voters().items() if key in self._members}
@@ -244,7 +263,7 @@ class Leases:
         return None if data is None else _decode_lease(data)
 
     def renewed_by(self, renewal: int, id_: int) -> StoredLease | None:
-        """Return a lease if its latest renewal has this number, or None."""
+        """Return the lease if `renewal` is the serial number of its latest renewal, else None."""
         lease = self.get(id_)
         if lease is None or lease.renewal != renewal:
             return None
@@ -256,7 +275,11 @@ class Leases:
             yield decode_signed(key[1:]), _decode_lease(data)
 
     def take_renewed(self, count_max: int) -> tuple[int, ...]:
-        """The ids of leases that may have been granted or renewed since they were last taken."""
+        """Return the ids of up to `count_max` leases that were recently granted or renewed.
+
+        At first, this works through all existing leases. After that, an id is returned again only
+        if its lease may have been renewed.
+        """
         if self._renewed is None:
             keys = self._records.keys(LEASE, after(LEASE))
             self._renewed = dict.fromkeys(decode_signed(key[1:]) for key in keys)
@@ -270,7 +293,7 @@ class Leases:
         self._renewed = None
 
     def attached(self, id_: int, limit: int = 0, start: bytes = b"") -> tuple[bytes, ...]:
-        """The keys that belong to a lease, from `start` on: all, or the first `limit`."""
+        """Return the keys of a lease, beginning at the key `start`. A `limit` of 0 means all."""
         prefix = ATTACHED + signed(id_)
         keys: list[bytes] = []
         self._keys.seek()
@@ -283,18 +306,18 @@ class Leases:
     # --- helpers ------------------------------------------------------------------------------
 
     def _credits(self, voter: Voter) -> dict[bool, int]:
-        """How many renewals a member may now name as expired (True) and as halfway (False)."""
+        """Return a member's credits for "expired" votes (True) and "halfway" votes (False)."""
         head = self._keys.head
         earned = CREDITS_PER_VOTE + CREDITS_PER_RENEWAL * (head.renewals - voter.renewals)
         most = CREDITS_PER_RENEWAL * head.leases + RENEWALS_PER_VOTE
         return {kind: min(voter.credits[kind] + earned, most) for kind in (False, True)}
 
     def _left_ms(self, member: bytes, lease: StoredLease, voters: Voters) -> int:
-        """Estimate in how many milliseconds a member votes that the lease has expired."""
+        """Estimate the time until a member will vote that the lease has expired."""
         ttl_ms = lease.ttl * 1000
         voter = voters.get(member)
         since_ms = max(lease.stamp_ms, voter.since_ms if voter else 0)
-        # The member's vote bounds the estimate: it has not voted, voted halfway, or voted expired.
+        # Keep the estimate within the range that fits the member's vote so far (see `vote_of`).
         windows = {None: (ttl_ms // 2, ttl_ms), False: (1, ttl_ms // 2), True: (1, 1)}
         low, high = windows[vote_of(member, lease, voters)]
         return min(max(since_ms + ttl_ms - self.stamp_ms, low), high)
@@ -336,8 +359,9 @@ class Leases:
         return len(keys)
 
     def _is_taken(self, id_: int) -> bool:
-        # A new lease would inherit the keys that outlived the old one. Once they are no longer
-        # append-only, anybody could delete them by letting it expire.
+        # An id stays taken while append-only keys are attached to it. A new lease with this id
+        # would inherit those keys. If their prefix later stopped being append-only, the new lease's
+        # expiry would delete them, even if its owner had no right to do so.
         has_keys = self._records.get(OUTLIVED) is not None and self.attached(id_, limit=1)
         return bool(has_keys) or self.get(id_) is not None
 

@@ -57,10 +57,10 @@ class KeyLimits:
     slice_bytes_max: int = DELETE_SLICE_BYTES_MAX
     passed_max: int = HIDDEN_PASSED_MAX
 
-    # Caches. These change no result, so they may differ between members.
+    # Caches. These limits do not affect results, so they may differ between members.
     block_weight: int = 16 * KEY_WEIGHT
     """The target size of a block in index.py. A block that grows to twice this size is split."""
     gaps_bytes_min: int = 256 * 1024
-    """The cache of deleted key ranges may always grow to this size (pending_deletes.py)."""
+    """The cache of deleted key ranges may use at least this much memory (pending_deletes.py)."""
     large_value_bytes: int = 32 * 1024
-    """Scans remember deleted values of at least this size, to avoid reading them again."""
+    """If a scan passes a deleted value of at least this size, later scans skip that value."""

@@ -4,14 +4,20 @@ The empty store is at revision 1. Each put creates a new revision. A delete_rang
 revision for all keys that it deletes, or none if it deletes nothing. A transaction creates one
 revision for all its changes.
 
-`create_revision` is the revision in which a key was created, and `version` counts the puts since
-then. Both start again after the key was deleted. Old versions can be read until they are compacted.
+`create_revision` is the revision in which a key was created, and `version` is the number of puts
+since then. Both are reset if the key is deleted and created again. Old versions can be read until
+they are compacted.
 
-An existing key has a *Live record* with its newest version. Each change adds an *event*, which
-holds the replaced version. An event's position is (revision, sub), where `sub` numbers the changes
-within the revision. A deleted key has a *tombstone* that points to its last event. layout.py
-describes these records. All work is charged to a meter, which stops an operation that is too
-expensive.
+The data is stored in *records*, which layout.py describes. A *record key* is the key under which a
+record is stored, as opposed to a client's key.
+
+- Each existing key has a *Live record*, which holds its newest version.
+- Each change adds an *event*, which holds the version that was replaced. An event's position is
+  (revision, sub), where `sub` numbers the changes within the revision.
+- A deleted key has a *tombstone*, which points to the key's last event.
+- The *head* holds counters, such as the current revision.
+
+All work is charged to a *meter*, which stops an operation that exceeds its work budget.
 """
 
 from __future__ import annotations
@@ -77,7 +83,7 @@ from dwcp_replica.store.meter import WorkMeter
 from dwcp_replica.store.undo import UndoRecords
 
 PUT_DONE: Final = PutResponse()
-"""The usual result. It does not count towards the size of an answer."""
+"""The result of a put that returns no previous value. It counts as 0 bytes in an answer."""
 
 _decode_live = decoder(Live)
 _decode_dead = decoder(Tip)
@@ -85,7 +91,7 @@ _decode_event = decoder(Event)
 
 
 class AppendOnlyError(Exception):
-    """The operation would change an append-only key. The caller undoes it."""
+    """The operation would change an append-only key. The caller must undo the operation."""
 
     def __init__(self, prefix: bytes) -> None:
         self.failure = failures.append_only(prefix.decode())
@@ -94,7 +100,7 @@ class AppendOnlyError(Exception):
 def _first_events(
     events: Iterator[tuple[Position, bytes]], events_max: int, bytes_max: int
 ) -> tuple[list[tuple[Position, bytes]], bool]:
-    """Take events until one of the limits is reached. Also returns whether these are all."""
+    """Take events until a limit is reached. The returned flag is True if no limit was reached."""
     taken = []
     for event in events:
         taken.append(event)
@@ -115,7 +121,7 @@ class Mvcc:
         self.limits = limits
         self.head = head
         self.append_only: tuple[bytes, ...] = ()
-        """The epoch's append-only prefixes."""
+        """The append-only prefixes. Keys under them can be created, but not changed or deleted."""
         self.meter = WorkMeter()
         self.records = KeyRecords(records, self.meter, limits)
         self._sub = 0
@@ -127,7 +133,7 @@ class Mvcc:
         self._written: set[bytes] | None = None
         self.recent = RecentWrites(head.revision)
         self.changed: list[TrailChange] = []
-        """What the current operation has changed. The audit trail empties this after each one."""
+        """The changes of the current operation. The audit trail takes them after each operation."""
 
     def take_written(self) -> set[bytes] | None:
         """The keys that may have changed since the last call, or None at the first call."""
@@ -141,7 +147,7 @@ class Mvcc:
 
     @property
     def newest_revision(self) -> int:
-        """Like `revision`, but includes an unfinished revision that already has changes."""
+        """Like `revision`, but count the unfinished revision too if it already has changes."""
         return self.head.revision + min(self._sub, 1)
 
     # --- operations ------------------------------------------------------------------------
@@ -173,7 +179,7 @@ class Mvcc:
     def delete_range(
         self, request: DeleteRangeRequest, answer_bytes_max: int
     ) -> DeleteRangeResponse | Failure:
-        """Delete keys, all in one revision. Their number is not limited by the budget."""
+        """Delete keys, all in one revision. The work budget does not limit the number of keys."""
         self.meter.charge(SEEK_UNITS)
         low, high = bounds(LIVE, request.key, request.range_end)
         prev_kvs: list[KeyValue] = []
@@ -217,8 +223,9 @@ class Mvcc:
     def seek(self, times: int = 1) -> None:
         """Charge for finding the start of a range.
 
-        On disk, the search may pass a long key that it does not return, such as one that was just
-        deleted. That differs between members, so the price is that of the longest key.
+        A search on disk may read a long key that it does not return, such as a key that was just
+        deleted. Whether this happens differs between members, but all members must charge the same
+        amount. So we always charge for the longest key that was ever written.
         """
         key_units = self.head.longest_key_bytes // SCANNED_KEY_BYTES_PER_UNIT
         self.meter.charge(times * (SEEK_UNITS + key_units))
@@ -235,7 +242,7 @@ class Mvcc:
             yield key_value(record_key[1:], _decode_live(data).now)
 
     def changes(self, key: bytes) -> Iterator[KeyValue]:
-        """Return the versions of a key that can be read, newest first. Version 0 is a deletion."""
+        """Yield a key's uncompacted versions, newest first. A deletion has `version` 0."""
         live = self.live(key)
         tip = self._dead(key) if live is None else live.tip
         version = None if live is None else live.now
@@ -269,7 +276,7 @@ class Mvcc:
         return None
 
     def list_keys(self, low: bytes, high: bytes, prefix_bytes: int) -> list[bytes]:
-        """The record keys in [low, high), without their first `prefix_bytes`."""
+        """List the record keys in [low, high). Strip the first `prefix_bytes` bytes from each."""
         self.seek()
         keys: list[bytes] = []
         stored = self.records.keys(low, high)
@@ -281,7 +288,7 @@ class Mvcc:
     def delete(self, keys: list[bytes], gap: tuple[bytes, bytes] | None) -> None:
         """Delete keys in the current revision.
 
-        `gap` is an interval of record keys that is empty afterwards, so that scans can skip it.
+        `gap` is a range of record keys that will be empty after this delete. Later scans skip it.
         """
         for done, key in enumerate(keys):
             are_many = self._sub >= self.limits.at_once_keys_max
@@ -297,13 +304,13 @@ class Mvcc:
             self._deleted_bytes += KEY_BYTE_WEIGHT * len(key) + len(data)
 
     def end_revision(self) -> None:
-        """Complete the current revision. If nothing was written, there is no new one."""
+        """Complete the current revision. If nothing was written, the revision does not increase."""
         if self._sub:
             self.head.end_revision()
         self._sub = self._deleted_bytes = 0
 
     def undone(self, head: KeyHead, restored: Mapping[bytes, bytes | None]) -> None:
-        """Go back to an earlier head. `restored` are the records that the caller has undone."""
+        """Go back to an earlier head after an undo. `restored` has the records that were reset."""
         self.head = head
         self._sub = 0
         self._deleted_bytes = 0
@@ -313,9 +320,9 @@ class Mvcc:
     def collect(self, events_max: int) -> None:
         """Delete at most `events_max` compacted events.
 
-        The events of the compacted revision itself stay, because a watch may start there. The
-        versions that they replaced are deleted, because only a read of an older revision could see
-        them.
+        After a compaction at revision r, the events of r itself are kept, because a watch may start
+        at r. But we strip the replaced versions from those events, because only a read below r
+        could see them.
         """
         compacted = self.head.compacted
         if not self.has_garbage or self.records.drop(compacted, events_max):
@@ -360,9 +367,10 @@ class Mvcc:
     def events(
         self, start: Position, end: int, *, pending: bool = True
     ) -> Iterator[tuple[Position, Event]]:
-        """Return the remaining events from a position on, up to (not including) revision `end`.
+        """Yield the events from position `start` up to (not including) revision `end`.
 
-        Without `pending`, the deletions of pending keys are left out (pending_deletes.py).
+        A large delete does not store its events at once (pending_deletes.py). If `pending` is
+        False, the events that are not stored yet are omitted.
         """
         log = self._event_log if pending else EventLog(self._stored)
         for position, data in log.scan(start, end):
@@ -409,8 +417,8 @@ class Mvcc:
     def _write(
         self, key: bytes, live: Live | None, now: KeyVersion | None, size_bytes: int
     ) -> None:
-        """Add an event to the current revision: the key becomes `now`, or is deleted (None)."""
-        # An append-only key can be created, but not with a lease, whose end would delete it.
+        """Set a key to the version `now`, and add the event. If `now` is None, delete the key."""
+        # A new append-only key must not have a lease, because the lease's expiry would delete it.
         if self.append_only and (live or (now and now.lease)):
             self._require_mutable(key)
         head = self.head

@@ -1,13 +1,15 @@
-"""The table of operations: how each one is checked, executed, charged and audited.
+"""The table of operations: how each one is checked, executed, measured and audited.
 
-Each kind of request, such as a put, has one `OperationRules` row at the end of this module. The
-functions that the rows name come before them. keystore.py reads the table to execute a request, and
-trail.py reads it to describe the request in the audit trail.
+The table is at the end of this module, after the functions that it refers to. It has one
+`OperationRules` row for each kind of request, such as a put. keystore.py uses the table to execute
+a request. trail.py uses it to describe the request in the audit trail, the list of who changed
+what.
 
-A row is generic in its request and its response, so mypy checks that its functions fit together.
+`OperationRules` is a generic class over the request type and the response type. This lets mypy
+check that the functions in a row fit together.
 
-The messages themselves are in dwcp.wire.operations. That module also says which of them only read,
-because clients need to know that too.
+The request and response types are defined in dwcp.wire.operations. That module also says which
+operations are read-only, because clients need to know that too.
 """
 
 from __future__ import annotations
@@ -80,31 +82,36 @@ class OperationRules(Generic[_Request, _Response]):
 
     kind: type[_Request]
     execute: Callable[[Tables, _Request, int, bytes], _Response | Failure] | None
-    """Executes a request. The last arguments are the answer's size limit and the client's key.
+    """Executes a request.
 
-    It is None if store.py or member_operations.py executes the operation. In that case, only
-    `audit` and `since` apply.
+    The last two arguments are the size limit for the answer, and the client's public key.
+
+    This field is None if store.py or member_operations.py executes the operation. In that case,
+    only the fields `audit` and `since` are used.
     """
     who: Callable[[AccessTable, Caller, _Request], bool] = _admins
     """Decides whether a client may send the request."""
     check: Callable[[_Request, WorkMeter], Failure | None] | None = None
-    """Refuses a request that is invalid whatever the store contains."""
+    """Validates the request itself, without looking at the store's content."""
     adds_data: bool = False
-    """True if the quotas can refuse the operation."""
+    """True if the operation can be refused for exceeding a quota."""
     despite_corrupt: bool = False
     """True if the operation is allowed during the CORRUPT alarm. Reads are always allowed."""
     answer_bytes: Callable[[Tables, _Response], int] = _versions_bytes
-    """Measures a response. The default counts the keys that a put, range or delete returns."""
+    """Measures a response. The default adds up the sizes of the returned keys and values."""
     returns_settings: bool = False
     """True if the response is measured by encoding it, which is slower than `answer_bytes`."""
     audit: Callable[[_Request, Result], AuditFields] | None = _no_fields
-    """Describes a write that changed no key. It is None if the trail leaves the operation out.
+    """Describes a write for the audit trail. This field is None if the operation is not audited.
 
-    The fields must not contain values, payloads or passwords. Changed keys need no description,
-    because the trail takes them from `Mvcc.changed`.
+    The function is called only if the write changed no key. Otherwise the trail takes its rows from
+    `Mvcc.changed`. The description must not contain values, payloads or passwords.
     """
     since: int = 1
-    """The cluster version that added the operation. This is not checked inside transactions."""
+    """The cluster version that introduced the operation. Older clusters refuse the operation.
+
+    Operations that are nested in a transaction are not checked against this version.
+    """
 
 
 # --- keys -----------------------------------------------------------------------------------------
@@ -279,7 +286,7 @@ def _alarm(tables: Tables, request: wire.AlarmRequest, *_: object) -> wire.Alarm
         head.raise_alarm(request.alarm)
         return wire.AlarmResponse((request.alarm,))
     head.clear_alarm(request.alarm)
-    # Only the members' reports end an alarm that low disks have raised.
+    # If low disk space caused the alarm, it stays active until the members report enough space.
     is_cleared = request.alarm in active and request.alarm not in head.alarms
     return wire.AlarmResponse((request.alarm,) if is_cleared else ())
 
@@ -341,9 +348,10 @@ def _edit_document(
         try:
             author = decode_operation(data).author
         except msgspec.DecodeError:
-            continue  # it has no author, and the document engine drops it
-        # A retired key can still sign a valid edit for an earlier epoch. No other client may bring
-        # such an edit in. After a rotation, a client sends its own older edits by gossip.
+            continue  # a malformed edit is harmless, because the document engine drops it
+        # A client may submit only edits that are signed with its current signing key. Otherwise it
+        # could submit backdated edits that were forged with a retired signing key. After a key
+        # rotation, a client sends its older edits directly, outside the log.
         if author != client:
             return PERMISSION_DENIED
     tables.note_document(request)
@@ -543,9 +551,9 @@ _KEY_STORE_ROWS: Final = (
         audit.ArchivePrepareRequest,
         _prepare_archive,
         who=_auditors,
-        despite_corrupt=True,  # refused writes go on filling the trail
+        despite_corrupt=True,  # the trail still fills up during the alarm, with refused writes
         returns_settings=True,
-        audit=None,  # if archiving added rows, an archive could never catch up
+        audit=None,  # if archiving were audited, there would always be more to archive
     ),
     OperationRules(
         audit.ArchiveCommitRequest,

@@ -1,24 +1,38 @@
-"""Makes large deletes fast: their keys are only listed as deleted, and are removed later.
+"""Makes large deletes fast: the keys are marked as deleted at once, and are removed later.
 
-A normal delete removes the key's *Live record*, which has its current version. It writes an *event*
-for the history, and a *tombstone* that points to the event (layout.py). For many keys at once, this
-would stop every member for seconds, and keep all their values in memory. So a large delete only
-writes *lists* of its keys. A list is named by the position of its first key's event, and the other
-keys follow in order. The listed keys are *pending*: their Live records are still there.
+The store keeps its data in *records* (layout.py). A *record key* is the key under which a record is
+stored, as opposed to a client's key. A client's key has a *Live record* with its current version.
+If the key belongs to a lease, it also has an *attachment* record.
 
-`KeyRecords` shows the records as if the work were done. It hides the Live and attachment records
-of pending keys, and derives their events and tombstones from the Live records. So reads, watches
-and writes need not know about pending keys. A compaction beyond the delete removes their records,
-and never has to write their events or tombstones.
+A normal delete removes these records. It also writes an *event* for the history, and a *tombstone*
+that points to the event. Doing this for many keys would stall every member for seconds, and would
+keep all the deleted values in memory. So a large delete only writes *lists* of its keys. The listed
+keys are *pending*: they count as deleted, but their Live records still exist.
 
-For the quota, pending keys are history. But their size is unknown until their records are read. So
-each log entry *weighs* a slice of them, and the others still count as data.
+Each event has a *position* in the history. The keys in a list get consecutive positions, and the
+list is stored under the first of these positions.
 
-To *finish* a key is to really write its event and tombstone. This happens before the key is written
-again, in a compaction at exactly its revision, and while too many keys are pending.
+`KeyRecords` makes pending keys look like normally deleted keys. It hides their Live records and
+attachments, and computes their events and tombstones on demand. So the code for reads, watches and
+writes need not know about pending keys. When the history is compacted past the delete, the hidden
+records are simply removed. Their events and tombstones then never have to be written.
 
-All of this follows from the log, and the lists are replicated state. So members have the same
-digest after each entry, and a restart, a state transfer or a restore continues the work.
+Sometimes we must *finish* a pending key, which means doing the work of a normal delete after all.
+This happens in three cases:
+
+- The key is about to be written again.
+- The history is compacted at exactly the revision of the delete.
+- Too many keys are pending.
+
+The quota distinguishes current data from history, and pending keys should count as history. But
+their size is unknown until their records are read. So each log entry measures, or *weighs*, a
+limited number of pending keys (a *slice*). A key counts as current data until it has been weighed.
+
+All this work is driven by the log, and the lists are replicated state. So all members have the same
+state after each entry. The work also continues after a restart, a state transfer or a restore.
+
+Work is *charged* to a meter, which stops an operation that is too expensive. All members must
+charge the same amount, so the amount must not depend on their caches.
 """
 
 from __future__ import annotations
@@ -65,7 +79,7 @@ from dwcp_replica.store.sites.prefix_usage import PrefixUsage
 from dwcp_replica.store.undo import UndoRecords
 
 _KEY_STARTS: Final = {LIVE: 1, DEAD: 1, ATTACHED: 9}
-"""Where the key starts in the record keys that belong to it."""
+"""For each kind of record, the offset of the client's key within the record key."""
 _EVENT_KEY_BYTES: Final = len(event_key(0, 0))
 _Item = TypeVar("_Item", bound=bytes | tuple[bytes, bytes])
 
@@ -73,7 +87,8 @@ _Item = TypeVar("_Item", bound=bytes | tuple[bytes, bytes])
 class _List(Struct, array_like=True, gc=False):
     """Deleted keys in order. A finished key is replaced by b"", so the others keep their places.
 
-    The first `weighed` keys have been weighed, and `size_bytes` is the size of their records.
+    `weighed` tells how many keys at the start of the list have been weighed. `size_bytes` is the
+    size of their records.
     """
 
     keys: list[bytes]
@@ -88,10 +103,11 @@ _decode_list = decoder(_List)
 
 
 class _Gaps:
-    """Intervals of record keys that are known to contain no visible record.
+    """A cache of *gaps*: intervals of record keys that contain no visible record.
 
-    A scan is charged only for the first hidden records of a gap, so it needs to skip the rest fast.
-    This is only a cache: results and their cost are the same without it.
+    A scan is charged only for the first few hidden records of a gap. The budget therefore does not
+    limit the time spent on the rest, so the scan must be able to skip them. The cache affects
+    neither the results nor the charged work.
     """
 
     def __init__(self) -> None:
@@ -103,7 +119,8 @@ class _Gaps:
         """Record whether [low, high) is a gap."""
         start = bisect_left(self._edges, low)
         end = bisect_right(self._edges, high)
-        # An odd position is inside a gap. An end needs an edge only if its outer side differs.
+        # An odd index in `_edges` means "inside a gap". We add an edge at `low` or `high` only if a
+        # gap will start or end there.
         edges = [edge for edge, at in ((low, start), (high, end)) if at % 2 != is_gap]
         self.size_bytes += _size_bytes(edges) - _size_bytes(self._edges[start:end])
         self._edges[start:end] = edges
@@ -113,7 +130,10 @@ class _Gaps:
         return bisect_right(self._edges, key) % 2 == 1
 
     def around(self, key: bytes) -> tuple[bytes, bytes, bool]:
-        """Return (low, high, is_gap) for the gap, or the space between gaps, that has this key."""
+        """Return (low, high, is_gap) for the interval that contains this record key.
+
+        The interval is either a gap or the space between two gaps.
+        """
         at = bisect_right(self._edges, key)
         kind = key[:1]
         low = max([kind, *self._edges[max(0, at - 1) : at]])
@@ -122,9 +142,10 @@ class _Gaps:
 
 
 class KeyRecords:
-    """The records of the key space, as they will be when no key is pending (WritableRecords).
+    """Wraps the stored records, and shows them as if all pending keys were finished.
 
-    A scan must stay within one kind of record. After `records` were undone, call `undone`.
+    This class implements `WritableRecords`. A scan must stay within one kind of record. After an
+    undo in the underlying `records`, call `undone`.
     """
 
     def __init__(self, records: UndoRecords, meter: WorkMeter, limits: KeyLimits) -> None:
@@ -133,19 +154,19 @@ class KeyRecords:
         self._meter = meter
         self._event_log = EventLog(records)
         self._lists: Any = SortedDict()
-        """The lists by their record keys."""
+        """Maps the record key of each list to that list."""
         self._unweighed: Any = SortedSet()
         """The record keys of the lists that are not completely weighed."""
         self.weighed_bytes = 0
-        """The size of the records of the pending keys that were weighed."""
+        """The total size of the pending keys that have been weighed."""
         self._pending: dict[bytes, bytes] = {}
         """For each pending key, the record key of its list."""
         self._pending_bytes = 0
         self._order: Any = None
-        """The pending keys in order, once a read of an old revision has needed them."""
+        """The pending keys, sorted. This is None until a read of an old revision needs it."""
         self._gaps = _Gaps()
         self._large: Any = SortedSet()
-        """The pending keys whose large values a scan has read. Like the gaps, this is a cache."""
+        """A cache of pending keys that have large values. Scans skip the values of these keys."""
         self.usage = PrefixUsage(records)
         for name, data in records.scan(PENDING, after(PENDING)):
             key_list = _decode_list(data)
@@ -159,7 +180,7 @@ class KeyRecords:
 
     @property
     def _excess_keys(self) -> int:
-        """About how many keys are pending beyond the limits."""
+        """Roughly how many pending keys must be finished to get back within the limits."""
         count = len(self._pending)
         fitting = count * self._limits.pending_bytes_max // (self._pending_bytes or 1)
         return count - min(self._limits.pending_keys_max, fitting)
@@ -214,9 +235,10 @@ class KeyRecords:
         return self._records.keys(low, high)
 
     def count_pending(self, revision: int, low: bytes, high: bytes) -> int | None:
-        """Count the pending keys between two Live record keys that were deleted after a revision.
+        """Count the pending keys that were deleted after `revision`.
 
-        Returns None if that would take too long.
+        Only keys whose Live record is in [low, high) are counted. Returns None if counting would
+        take too long.
         """
         start = self._lists.bisect_left(_list_name((revision + 1, 0)))
         count = 0
@@ -236,7 +258,7 @@ class KeyRecords:
     def _scan_stored(
         self, low: bytes, high: bytes, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Scan the stored records. Large hidden ones may come without their values."""
+        """Scan the stored records, including hidden ones. Keys in `_large` get an empty value."""
         while low < high:
             large = self._first_large(low, high, reverse=reverse)
             if not large:
@@ -259,7 +281,7 @@ class KeyRecords:
                 low = large + b"\0"
 
     def _first_large(self, low: bytes, high: bytes, *, reverse: bool) -> bytes:
-        """The first record key of `_large` in [low, high), or empty bytes."""
+        """Find the first key of `_large` in [low, high). Returns its record key, or b"" if none."""
         if not (self._large and low.startswith(LIVE)):
             return b""
         end = high[1:] if high.startswith(LIVE) else None
@@ -269,7 +291,7 @@ class KeyRecords:
     def _visible(
         self, read: Callable[..., Iterator[_Item]], low: bytes, high: bytes, **order: bool
     ) -> Iterator[_Item]:
-        """Read Live records or attachments to leases, and leave out those of pending keys."""
+        """Read Live records or attachments, and skip the hidden ones."""
         start = _KEY_STARTS[low[:1]]
         pending = self._pending
         passed = 0
@@ -280,8 +302,8 @@ class KeyRecords:
                     passed = 0
                     yield record
                     continue
-                # Charge only for the first hidden records. Every member reads those, whichever gaps
-                # it has cached, so the cost is the same on all members.
+                # Charge only for the first few hidden records in a row. Every member reads these
+                # records before it looks at its cache of gaps, so all members charge the same.
                 if passed <= self._limits.passed_max:
                     self._meter.charge(len(key) // SCANNED_KEY_BYTES_PER_UNIT)
                 passed += 1
@@ -290,7 +312,8 @@ class KeyRecords:
             else:
                 return
             if passed > self._limits.passed_max + 1:
-                # Another gap follows directly, because the key between them is gone. Join them.
+                # We skipped a gap and landed directly in the next one. The key that separated the
+                # two gaps has been deleted, so join them.
                 between = (key, high) if order.get("reverse") else (low, key + b"\0")
                 self._gaps.mark(*between, is_gap=True)
             gap_low, gap_high = self._gap_around(key)
@@ -342,7 +365,7 @@ class KeyRecords:
         return encode((place, jump, further))
 
     def _listed(self, start: Position = (0, 0)) -> Iterator[tuple[Position, bytes]]:
-        """The pending keys in the order of their events, from the event at `start` on."""
+        """Yield the pending keys with their positions, in order, beginning at position `start`."""
         first_list = max(0, self._lists.bisect_right(_list_name(start)) - 1)
         for name in self._lists.islice(first_list):
             revision, first = event_place(name)
@@ -379,9 +402,11 @@ class KeyRecords:
         self._cut(record_key)
 
     def finish_keys(self, keys: Iterable[bytes]) -> None:
-        """Finish a slice of distinct keys that are about to be written, if they are pending.
+        """Finish the pending keys among `keys`, because they are about to be written.
 
-        That is much faster than one by one, because neighbours share a list and a block of events.
+        `keys` must have no duplicates. At most one slice is finished. This is much faster than
+        finishing each key separately, because neighboring keys share the records that hold their
+        list and their events.
         """
         pending = [key for key in keys if key in self._pending]
         if not pending:
@@ -389,9 +414,12 @@ class KeyRecords:
         listed = ((self._position(key), key) for key in pending)
         count, size_bytes = self._finish(listed, self._limits.slice_bytes_max)
         key_bytes = KEY_BYTE_WEIGHT * sum(map(len, pending[:count]))
-        with self._meter.exempt():  # the writes' own price already limits this part
+        # This part does not count against the operation's budget. The writes that follow are
+        # charged for the same keys, so the budget already limits the number of keys.
+        with self._meter.exempt():
             self._meter.charge(count * WRITE_UNITS, written_bytes=key_bytes)
-        self._meter.charge(0, written_bytes=size_bytes - key_bytes)  # as for overwrites
+        # Charge for the old values, just as if the keys were overwritten.
+        self._meter.charge(0, written_bytes=size_bytes - key_bytes)
 
     def _cut(self, visible: bytes) -> None:
         """Take a record key out of its gap."""
@@ -405,11 +433,14 @@ class KeyRecords:
 
     @property
     def _gaps_bytes_max(self) -> int:
-        """The cache's size limit. It grows with the pending keys, as does the cost of a refill."""
+        """The size limit for the cache of gaps.
+
+        With more pending keys, the cache takes longer to rebuild, so we allow it to be larger.
+        """
         return max(self._limits.gaps_bytes_min, self._pending_bytes // 2)
 
     def delete_later(self, keys: Sequence[bytes], position: Position) -> None:
-        """Make existing keys pending. The first event gets `position`, and the others follow."""
+        """Make existing keys pending. They get consecutive positions, starting at `position`."""
         revision, first = position
         start = 0
         while start < len(keys):
@@ -421,12 +452,16 @@ class KeyRecords:
             start += len(part)
 
     def note_gap(self, low: bytes, high: bytes) -> None:
-        """Note that all keys between these record keys were just deleted, and some are pending."""
+        """Remember [low, high) as a gap, after a large delete of all keys in that interval."""
         self._gaps.mark(low, high, is_gap=True)
         self._limit_gaps()
 
     def advance(self, *, is_short: bool = False) -> None:
-        """Do one slice of the work that deletes and new prefixes leave to later entries."""
+        """Do one slice of background work.
+
+        This weighs pending keys, and finishes some if there are too many. It also continues to
+        measure key prefixes that have recently been given a quota (prefix_usage.py).
+        """
         self.usage.count(self._is_weighed, self._limits.usage_slice_bytes)
         parts = SHORT_SLICES_PER_SLICE if is_short else 1
         keys_max = max(1, self._limits.slice_keys_max // parts)
@@ -469,7 +504,10 @@ class KeyRecords:
             self._finish([(at, key) for at in positions if (key := self._key_at(at))])
 
     def drop(self, compacted: int, keys_max: int) -> int:
-        """Remove some keys that were deleted before a compacted revision. Returns their number."""
+        """Remove up to `keys_max` pending keys that were deleted before revision `compacted`.
+
+        Returns the number of removed keys.
+        """
 
         def is_compacted(deletion: tuple[Position, bytes]) -> bool:
             (revision, _), _ = deletion
@@ -486,7 +524,7 @@ class KeyRecords:
         *,
         has_history: bool = True,
     ) -> tuple[int, int]:
-        """Finish keys, until their size is `bytes_max`. Returns their number and their size."""
+        """Finish keys until their total size reaches `bytes_max`. Returns (count, total size)."""
         get = self._records.get
         pending = self._pending
         removed: dict[bytes, bytes] = {}
@@ -536,7 +574,8 @@ class KeyRecords:
         return len(finished), size_bytes
 
     def _store(self, name: bytes, key_list: _List) -> None:
-        # The record comes first: after an exception, `undone` repairs only the lists that changed.
+        # Change the record first, and then the copy in memory. After an exception, `undone` repairs
+        # the copy of a list only if the list's record had changed.
         if any(key_list.keys):
             self._records.set(name, encode(key_list))
         else:
@@ -579,7 +618,10 @@ class KeyRecords:
         self._limit_gaps()
 
     def undone(self, restored: Mapping[bytes, bytes | None]) -> Iterable[bytes]:
-        """Follow an undo. Returns the keys of the records that may have appeared or disappeared."""
+        """Update the copy in memory after an undo. `restored` has the records that were reset.
+
+        Returns the keys of all records that may have appeared or disappeared.
+        """
         left: list[bytes] = []
         joined: dict[bytes, set[bytes]] = {}
         for name, data in restored.items():
@@ -618,10 +660,14 @@ def _list_name(position: Position) -> bytes:
 
 
 def _event(key: bytes, live: Live) -> bytes:
-    """Encode the Event that deletes a key. It is never the first of its revision."""
+    """Encode the `Event` for the deletion of a pending key.
+
+    The last field stays empty. Only a revision's first event uses that field, and that event never
+    belongs to a pending key.
+    """
     jump, _ = jumps(live.tip, _no_event)
     return encode((key, True, live.now, live.tip.place, jump, b""))
 
 
 def _no_event(_revision: int, _sub: int) -> None:
-    """Skip the lookup in `jumps`. It only serves the second jump, which an event does not store."""
+    """A dummy event lookup for `jumps`. The lookup affects only a result that `_event` ignores."""

@@ -1,24 +1,27 @@
-"""The quota: how large the store is, and when it refuses writes.
+"""Enforces the quota: measures the size of the store, and refuses writes when it is too large.
 
-The *size* counts every record as it is stored (`layout.record_bytes`), and the state of a user's
-machine. It has two parts:
+Users can plug their own state machine into the store. We call it the *machine*. The store's *size*
+covers the keys, the leases and the machine's state (see `layout.record_bytes`). It has two parts:
 
-- *History* is what a compaction can delete: events, tombstones, and the records that a large delete
-  has left in place. It may take three quarters of the space that the data leaves free. Beyond that,
-  the store compacts itself (compaction.py). So by default, history never causes a refused write.
-- *Data* is the rest. If it would exceed 15/16 of the quota, the store raises the alarm NOSPACE. The
-  last sixteenth keeps some history for watches. The alarm ends when the data is down to 14/16.
+- *History* is everything that a compaction can delete: old versions and deleted keys.
+- *Data* is the rest.
 
-The user can set a *retention*, which says how much history to keep. Then the store never compacts
-to make room. The history counts like data, as in etcd, and the alarm ends after a compaction.
+If the data would exceed 15/16 of the quota, the store raises the NOSPACE alarm. The last sixteenth
+is reserved for history, which watches need. The alarm ends when the data has shrunk to 14/16.
 
-A full store refuses only puts, new leases, and commands that enlarge a user's machine. A deletion
-needs no room, because each key's size includes its tombstone. Sessions, settings and the votes of
-members have small limits of their own.
+The history may use three quarters of the space that is not taken by data. If it grows larger, the
+store compacts automatically (compaction.py). So by default, no write is refused because of history.
 
-If several organizations (*sites*) run the cluster, the size of the data raises no alarm, because
-one site could then stop the writes of all. Each prefix has a quota instead, and each site has a
-share of the history (site_quota.py).
+The user can set a *retention*, which says how much history to keep. The store then never compacts
+to make room. As in etcd, the history can then fill the store and trigger the alarm.
+
+A full store refuses only three things: puts, new leases, and commands that make the machine larger.
+Deletes need no free space, because the space for a key's tombstone is reserved when the key is
+written. Sessions, settings and the members' votes have small limits of their own.
+
+If several organizations (*sites*) run the cluster, too much data never triggers the alarm.
+Otherwise one site could stop the writes of all sites. Instead, each key prefix has a quota, and
+each site has a limited write rate (site_quota.py).
 """
 
 from __future__ import annotations
@@ -47,7 +50,7 @@ from dwcp_replica.store.undo import UndoRecords
 
 
 class Quota:
-    """The size of the store, compared with `quota_bytes`. Its lasting state is in the KeyHead."""
+    """Compares the store's size with `quota_bytes`. The alarms are stored in the `KeyHead`."""
 
     def __init__(
         self, keys: Mvcc, records: UndoRecords, settings: Settings, sites: Sites | None
@@ -58,7 +61,7 @@ class Quota:
         self.quota_bytes = settings.quota_bytes
         self._has_retention = settings.has_retention
         self.counts_history = settings.has_retention and sites is None
-        """True if the history can fill the store, and must not be compacted for room."""
+        """True if the history counts like data, because we may not compact it to make room."""
         self._start_bytes = 0
         self._safe_bytes = -1 if sites else self._used_bytes_max(is_full=False)
 
@@ -78,7 +81,7 @@ class Quota:
 
     @property
     def size_bytes(self) -> int:
-        """Data and history."""
+        """The total size of the data and the history."""
         return self._records.size_bytes + self.head.machine_bytes
 
     @property
@@ -98,7 +101,7 @@ class Quota:
 
     @property
     def retained_bytes(self) -> int:
-        """The history that counts towards a full store."""
+        """The size of the history if it counts like data, and 0 otherwise."""
         return self.history_bytes if self.counts_history else 0
 
     @property
@@ -109,22 +112,26 @@ class Quota:
     def _is_short_of_room(self) -> bool:
         if self.counts_history:
             return self.head.full or self.head.disks_low
-        # With sites and a retention, do not shrink the history. The sites' write rates assume that
-        # it can use all of its room.
+        # A cluster with both sites and a retention keeps its history even if disk space is low. The
+        # sites' write rates were computed for a history of the full size.
         return self.head.disks_low and not self._has_retention
 
     @property
     def history_bytes_max(self) -> int:
-        """Beyond this size, the store deletes all history that no retention protects."""
+        """The size limit for the history.
+
+        Above this size, the store deletes old history, except for what a retention requires.
+        """
         left_bytes = 0 if self._is_short_of_room else self.quota_bytes - self.data_bytes
         room_bytes = max(left_bytes, self.quota_bytes // HISTORY_ROOM_PART)
         return room_bytes * HISTORY_SIXTEENTHS // SIXTEENTHS
 
     @property
     def free_bytes(self) -> int:
-        """How much writes can add before `admit` may refuse one."""
+        """The number of bytes that can still be written before `admit` may refuse a write."""
         for_data = self._used_bytes_max(is_full=False) - self._used_bytes
-        # After the quota was lowered, the history needs a while to shrink. Writes go on meanwhile.
+        # If the quota was just lowered, the total size can exceed it until the history has shrunk.
+        # We accept writes in the meantime.
         size_bytes_max = max(self.quota_bytes, self._start_bytes) + QUOTA_EXCESS_BYTES
         return min(for_data, size_bytes_max - self.size_bytes)
 
@@ -136,36 +143,40 @@ class Quota:
 
     @property
     def is_full(self) -> bool:
-        """Whether the store's own NOSPACE alarm should be raised."""
+        """True if the store is so large that the NOSPACE alarm should be active."""
         return self._used_bytes > self._used_bytes_max(is_full=self.head.full)
 
     @property
     def is_nearly_full(self) -> bool:
-        """True if the data is too large to end the alarm."""
+        """True if the data exceeds the size at which the NOSPACE alarm ends."""
         return self.data_bytes > self._used_bytes_max(is_full=True)
 
     def update_alarm(self) -> None:
-        """Raise or clear the store's own NOSPACE alarm."""
+        """Raise or clear the NOSPACE alarm according to the current size."""
         self.head.set_full(full=self.is_full)
 
     def admit(self) -> bool:
-        """Whether the write that was just made may stay. If not, the caller must undo it.
+        """Check whether the latest write fits into the quota, and update the NOSPACE alarm.
 
-        This raises NOSPACE if the data is too large. After the undo, call `refuse`.
+        If this returns False, the caller must undo the write, and then call `refuse`.
         """
         self.update_alarm()
         return not self.head.refuses_writes() and self.free_bytes >= 0
 
     def refuse(self, *, full: bool) -> None:
-        """Keep the alarm that an undone write has raised, unless the store is far from full.
+        """Update the alarm after a write was undone. `full` is the alarm's state before the undo.
 
-        One very large write must not stop the writes of others.
+        The alarm stays active only if the store is nearly full even without that write. This keeps
+        one huge write from blocking all other writes.
         """
         self.head.set_full(full=full)
         self.update_alarm()
 
     def resize_machine(self, added_bytes: int) -> Failure | None:
-        """Count a command of a user's machine. After a Failure, the caller must undo it."""
+        """Account for the bytes that a command has added to the machine.
+
+        If this returns a Failure, the caller must undo the command.
+        """
         before_bytes = self.head.machine_bytes
         self.head.set_machine_size(before_bytes + added_bytes)
         failure = None if self.admit() else failures.NO_SPACE
@@ -183,7 +194,7 @@ class Quota:
         return structs.replace(self.head, full=self.is_full).alarms
 
     def view(self) -> StoreView:
-        """The figures for a member's status."""
+        """Return the sizes and alarms that a member shows in its status."""
         return StoreView(
             size_bytes=self.size_bytes,
             data_bytes=self.data_bytes,

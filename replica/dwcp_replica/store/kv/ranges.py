@@ -3,11 +3,16 @@
 `read` implements etcd's Range request, with its sorting and filters. `page` reads a long range in
 parts.
 
-An existing key has a *Live record* with its newest version, and a deleted key has a *tombstone*.
-Both point to the key's *events*, which hold its older versions (layout.py). A read of an older
-revision therefore scans both kinds, and follows the events of each key that has changed since.
+The store keeps a *record* for each key (layout.py). An existing key has a *Live record* with its
+newest version, and a deleted key has a *tombstone*. The record is stored under a *record key*,
+which is the client's key with a one-byte prefix for the kind of record.
 
-All work is charged to a meter, which stops a read that is too expensive (meter.py).
+Both kinds of records point to the key's *events*. There is one event for each change, and it holds
+the replaced version. To read an older revision, we scan both the Live records and the tombstones.
+If a key has changed after that revision, we look up the old version in its events.
+
+All work is charged to a meter, which stops a read that is too expensive (meter.py). All members
+must charge the same amount, so that they refuse the same reads.
 """
 
 from __future__ import annotations
@@ -69,28 +74,34 @@ _Scan = Callable[..., Iterator[tuple[bytes, bytes]]]
 
 
 def _page_bytes(request: PageRequest, limits: KeyLimits) -> int:
-    """A page's size limit. It is lower with `keys_only`, as keys cost more to read than values."""
+    """Return a page's size limit.
+
+    The limit is lower with `keys_only`, because keys take longer to read than values of the same
+    size.
+    """
     if request.small:
         return limits.small_page_bytes
     return min(request.size_bytes, PAGE_BYTES if request.keys_only else MAX_PAGE_BYTES)
 
 
 def _fetch_max(request: RangeRequest) -> int | None:
-    """The number of keys to read before sorting: one more than the limit, to know about `more`.
+    """Return how many keys to read before sorting, or None to read all keys.
 
-    None means all. As in etcd, a sort target without a sort order only sorts the keys within the
-    limit.
+    We read one key beyond the limit, to find out whether the response's `more` flag must be set.
+
+    If the request has a sort target but no sort order, etcd applies the limit first and sorts
+    afterwards. We do the same.
     """
     if request.count_only:
         return 0
     needs_all = request.sort_order != "NONE" or is_filtered(request)
     if request.limit <= 0 or (needs_all and request.sort_target != "KEY"):
         return None
-    return min(request.limit + 1, sys.maxsize)  # `islice` takes no larger number
+    return min(request.limit + 1, sys.maxsize)  # `islice` rejects numbers above `sys.maxsize`
 
 
 def _client_key(record: tuple[bytes, bytes]) -> bytes:
-    """The key of a Live record or tombstone, without the first byte that gives its kind."""
+    """Extract the client's key from a Live record or a tombstone."""
     record_key, _ = record
     return record_key[1:]
 
@@ -104,8 +115,11 @@ def _gather(
 ) -> tuple[list[KeyValue] | None, int, bool]:
     """Collect the keys that may be part of the answer.
 
-    Returns (the keys, how many were read from `kvs`, whether `kvs` was read to its end). The keys
-    are None if they need too much memory.
+    Returns three values:
+
+    - the collected keys, or None if they need too much memory
+    - the number of keys that were read from `kvs`
+    - whether `kvs` was read to its end
     """
     fetch_max = _fetch_max(request)
     # Zipping with a counter tells us afterwards how many keys were read, including filtered ones.
@@ -130,7 +144,7 @@ def _gather(
 
 
 class Ranges:
-    """The ranges of `keys`. Reading changes no state."""
+    """Reads key ranges from `keys`, without changing any state."""
 
     def __init__(self, keys: Mvcc) -> None:
         self._keys = keys
@@ -176,7 +190,7 @@ class Ranges:
         version: Uncopied | KeyVersion | None
         self._keys.seek()
         span = request.key, request.range_end, revision
-        # This loop is most of a list's cost. For most keys, it calls no Python function.
+        # This is the hot loop of a large read, so it avoids Python function calls.
         for record_key, data in self._candidates(self._keys.records.scan, *span):
             if record_key[0] != live_kind:
                 version = self._version(record_key, data, revision)
@@ -219,7 +233,8 @@ class Ranges:
     def count(self, key: bytes, range_end: bytes) -> int:
         """Count the keys in [key, range_end). All members charge the same for it."""
         self._keys.seek(SEEKS_PER_COUNT)
-        with self._keys.meter.paused():  # members differ in how much the index has to read
+        # The index is a cache, so its work differs between members and must not be charged.
+        with self._keys.meter.paused():
             count = self._keys.index.count(*bounds(LIVE, key, range_end))
         self._keys.meter.charge(count // COUNTED_PER_UNIT)
         return count
@@ -237,7 +252,7 @@ class Ranges:
         return RangeResponse((kv,), count=1)
 
     def _fetch(self, request: RangeRequest) -> tuple[list[KeyValue] | None, int]:
-        """Read the needed keys, see `_gather`. Also returns the number of all keys in the range."""
+        """Return the keys that `_gather` collects, and the total number of keys in the range."""
         span = (request.key, request.range_end)
         reverse = _is_reversed(request)
         revision = request.revision if request.revision > 0 else self._keys.newest_revision
@@ -251,14 +266,18 @@ class Ranges:
     def _count_at(self, key: bytes, range_end: bytes, revision: int) -> int:
         """Count the keys at a revision.
 
-        If few events came later, correct the current count by them. Otherwise read the whole range.
+        If only a few events happened after that revision, we start from the current count. We then
+        add the keys deleted by those events, and subtract the keys that they created. Otherwise we
+        read the whole range.
         """
         count_now = self.count(key, range_end)
         if revision == self._keys.newest_revision:
             return count_now
         low, high = bounds(LIVE, key, range_end)
         if (listed := self._keys.records.count_pending(revision, low, high)) is not None:
-            # The lists of a large delete count its keys much faster than its events do.
+            # A large delete stores lists of its keys (pending_deletes.py), and `listed` was counted
+            # from those lists. That is much faster than reading the keys' events, so we skip those
+            # events here.
             removed = self._removed_since(revision, low, high, count_now + listed, pending=False)
             if removed is not None:
                 return count_now + listed + sum(removed.values())
@@ -286,7 +305,7 @@ class Ranges:
         return records
 
     def _version(self, record_key: bytes, data: bytes, revision: int) -> KeyVersion | None:
-        """The version at a revision of the key that has this Live record or tombstone."""
+        """Given a key's Live record or tombstone, return the key's version at `revision`."""
         moment = (revision, LAST, LAST)
         if record_key.startswith(LIVE):
             return self._keys.version_at(_decode_live(data), moment)
@@ -295,14 +314,17 @@ class Ranges:
     def _tombstones(
         self, key: bytes, range_end: bytes, revision: int, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The tombstones of all keys that existed at a revision, and possibly some others."""
+        """Yield the tombstones of the keys that existed at `revision` and were deleted later.
+
+        The result may include other tombstones too.
+        """
         scan = self._keys.scan(*bounds(DEAD, key, range_end), reverse=reverse)
         yield from islice(scan, self._keys.limits.tombstones_max)
         if (following := next(scan, None)) is None:
             return
         yield following
-        # There are many tombstones, and most may be older than the revision. Try to find the rest
-        # of the relevant ones from the later events instead.
+        # The range has many tombstones, and most of them may be too old to matter. Instead of
+        # scanning the rest, try to find the deleted keys in the events after `revision`.
         low, high = bounds(LIVE, key, range_end)
         reached = LIVE + _client_key(following)
         if reverse:
@@ -319,10 +341,11 @@ class Ranges:
     def _removed_since(
         self, revision: int, low: bytes, high: bytes, events_max: int, *, pending: bool = True
     ) -> Counter[bytes] | None:
-        """Map each key that was deleted since a revision to 1, and each created key to -1.
+        """Find the keys that were deleted or created after `revision`.
 
-        `low` and `high` are record keys. Returns None if there are over `events_max` later events.
-        For `pending`, see `Mvcc.events`.
+        The result has the count 1 for a deleted key, and -1 for a created key. It is None if more
+        than `events_max` events would have to be read. `low` and `high` are record keys. For
+        `pending`, see `Mvcc.events`.
         """
         newest = self._keys.newest_revision
         removed = Counter[bytes]()

@@ -1,10 +1,11 @@
 """Remembers which keys were written recently, so that a compaction need not cancel idle watches.
 
-A compaction deletes old events, which normally cancels a watch that has not read them yet. But if
-none of the watched keys was written in those revisions, the watch has missed nothing and can go on.
+A compaction deletes the events of old revisions. If a watch has not read those revisions yet, it is
+normally canceled. But if none of the watched keys was written in those revisions, the watch has
+missed nothing and can go on.
 
-This is not replicated state. If a member's memory does not reach back far enough, it tells the
-client that the revisions were compacted.
+Each member keeps its own list of recent writes in memory. If the list does not reach back far
+enough, the member tells the client that the revisions were compacted.
 """
 
 from __future__ import annotations
@@ -15,11 +16,14 @@ from typing import Final
 
 WRITES_MAX: Final = 16_384
 SLOT_BYTES: Final = 512
-"""A longer key counts as several writes, which limits the memory."""
+"""A key gets an extra entry in the list for every SLOT_BYTES of its length.
+
+Long keys thus push out more old entries, which limits the list's memory use.
+"""
 
 
 class RecentWrites:
-    """The latest writes after `revision`. Writes that were undone may be among them."""
+    """The latest writes after `revision`. The list may include writes that were later undone."""
 
     def __init__(self, revision: int) -> None:
         self._start = revision
@@ -35,7 +39,8 @@ class RecentWrites:
         """True if it is certain that no matching key was written in the revisions [first, end)."""
         complete_after = self._start
         if len(self._writes) == self._writes.maxlen:
-            complete_after, _ = self._writes[0]  # earlier writes of this revision may be forgotten
+            # The list is full, so it may have lost some of the writes in its oldest revision.
+            complete_after, _ = self._writes[0]
         if first <= complete_after:
             return False
         for revision, key in reversed(self._writes):

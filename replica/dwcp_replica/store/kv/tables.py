@@ -1,12 +1,15 @@
-"""The state that operations work on: keys, leases, documents' names and alarms.
+"""Brings together all parts of the key-value store: keys, leases, alarms, accounts and more.
 
-`Tables` puts these parts together on top of the *records*, the ordered map that holds the
-replicated state. It can undo changes to all parts at once. keystore.py adds the execution of
-operations.
+Each part keeps its data in the *records*, an ordered map that holds the replicated state. `Tables`
+creates the parts, and can undo the changes to all of them at once. Its subclass in keystore.py
+executes the clients' operations.
 
-Compactions and large deletes are spread over many log entries, so no single entry takes long. Their
-progress is part of the replicated state. The settings, in contrast, come from the record of the
-current *epoch*: a part of the log with fixed members, clients and settings.
+Compactions and large deletes are spread over many log entries, so that no single entry takes long.
+`advance` does the next piece of that work.
+
+The settings, such as the quota, are not stored in the records. They come from the current *epoch*:
+a part of the log with fixed members, clients and settings. The time is the *agreed time*, which
+comes from the timestamps in the log.
 """
 
 from __future__ import annotations
@@ -70,20 +73,23 @@ class Tables:
         self._marks: list[tuple[KeyHead, int, Usage]] = []
 
     def enter(self, record: EpochRecord) -> None:
-        """Use an epoch's rules. This changes no state: members call it at different times."""
+        """Switch to the members, clients and settings of a new epoch.
+
+        This must not change the replicated state, because members call it at different times.
+        """
         sites = sites_of(record)
         self.leases.enter(record)
         self.set_settings(record.settings, sites)
         self.access.enter(record)
 
     def set_settings(self, settings: Settings, sites: Sites | None = None) -> None:
-        """Use an epoch's quota, compactions and append-only prefixes. This changes no state."""
+        """Switch to new settings, without changing the replicated state."""
         self.keys.append_only = tuple(prefix.encode() for prefix in settings.append_only)
         self.quota = Quota(self.keys, self.records, settings, sites)
         self.compactor = Compactor(self.keys, self.quota, settings)
 
     def mark(self) -> None:
-        """Start changes that `keep` or `undo` must end. Marks nest."""
+        """Set a savepoint. End it with `keep` or `undo`. Savepoints can be nested."""
         self.records.mark()
         self._marks.append(
             (structs.replace(self.keys.head), len(self._documents), self.usage.state)
@@ -95,7 +101,7 @@ class Tables:
         self._marks.pop()
 
     def undo(self) -> None:
-        """Undo the changes since the last `mark`. Every cache must be reset here."""
+        """Undo the changes since the last `mark`. If you add a cache to a part, reset it here."""
         head, documents, usage = self._marks.pop()
         self.usage.restore(usage)
         restored = self.records.undo()
@@ -103,13 +109,13 @@ class Tables:
         del self._documents[documents:]
 
     def note_document(self, operation: DocumentChange) -> None:
-        """Keep an operation for `take_documents`."""
+        """Queue an operation on a shared document, until `take_documents` is called."""
         self._documents.append(operation)
 
     def take_documents(self) -> list[DocumentChange]:
         """Return the document operations executed since the last call.
 
-        They are not part of the state.
+        The caller applies them to the documents, whose content is stored outside the records.
         """
         taken = self._documents
         self._documents = []
@@ -121,21 +127,21 @@ class Tables:
         return self.keys.head.revision
 
     def begin_entry(self, stamp_ms: int) -> None:
-        """Set the agreed time, and start to follow the policy of the entry's epoch."""
+        """Prepare for a log entry: set the agreed time, and update the per-prefix quotas."""
         self.leases.set_time(stamp_ms)
         if self.quota.sites is not None:
             self.quota.sites.begin_entry(stamp_ms)
         elif self.usage.state.prefixes:
-            # This state was restored from a cluster that had quotas for prefixes. Drop the
-            # counters.
+            # This state was restored from a cluster that had per-prefix quotas. The new cluster has
+            # none, so drop their counters.
             self.usage.follow((), ())
 
     def is_due(self, stamp_ms: int) -> bool:
-        """True if `advance` has more to do than to set the time."""
+        """True if `advance` has compaction work to do, or would change the NOSPACE alarm."""
         return self.compactor.is_due(stamp_ms) or self.keys.head.full != self.quota.is_full
 
     def advance(self, stamp_ms: int, *, is_idle: bool = False) -> None:
-        """Begin an entry: set the agreed time, compact, and raise or clear NOSPACE.
+        """Do a log entry's background work: compact, and raise or clear the NOSPACE alarm.
 
         `is_idle` means that the entry has no requests.
         """
@@ -144,7 +150,7 @@ class Tables:
         self.quota.update_alarm()
 
     def save(self) -> None:
-        """Write the counters that are kept in memory to the records."""
+        """Copy the in-memory counters into the records."""
         self.usage.save()
         self.keys.head.set_sizes(self.records.size_bytes, self.records.history_bytes)
         data = encode(self.keys.head)

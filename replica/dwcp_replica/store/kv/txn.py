@@ -1,11 +1,13 @@
-"""Transactions: comparisons choose one of two branches, which is executed completely or not at all.
+"""Validates and executes etcd-style transactions.
 
-All changes get the same revision. The steps are those of etcd:
+A transaction has comparisons and two branches. If all comparisons hold, the `success` branch runs.
+Otherwise the `failure` branch runs. A branch can contain nested transactions. The whole transaction
+is atomic, and all its changes get the same revision. We take the same steps as etcd:
 
-1. Check the request itself, including the branches that will not be executed.
-2. Choose the branches. All comparisons see the store as it was before the outermost transaction.
-3. Check whether the chosen puts and reads are possible, also in that state.
-4. Execute them.
+1. Validate the request itself, including the branches that will not be executed.
+2. Choose the branches. Nothing has been written yet, so even nested comparisons see the old state.
+3. Check that the puts and reads in the chosen branches are possible in that old state.
+4. Execute the chosen branches.
 """
 
 from __future__ import annotations
@@ -50,7 +52,7 @@ _FIELDS: Final = {
     "VALUE": attrgetter("value"),
     "LEASE": attrgetter("lease"),
 }
-"""A comparison and a version have the same names for their fields."""
+"""These getters work on both a `Compare` and a stored key, because the field names are the same."""
 
 
 # --- checks of the request ------------------------------------------------------------------------
@@ -59,12 +61,15 @@ _FIELDS: Final = {
 def check_key(
     request: RangeRequest | PageRequest | DeleteRangeRequest, _: WorkMeter
 ) -> Failure | None:
-    """Refuse a request without a key. Returns None if it has one."""
+    """Return a Failure if the request has no key, and None otherwise."""
     return None if request.key else failures.KEY_NOT_PROVIDED
 
 
 def check_txn(operation: TxnRequest, meter: WorkMeter) -> Failure | None:
-    """Refuse a transaction that is invalid in any state, or return None. Raises OverBudgetError."""
+    """Validate a transaction without looking at the store. Returns None if it is valid.
+
+    Raises OverBudgetError if the validation takes too much work.
+    """
     if (failure := _check_counts(operation, MAX_TXN_OPERATIONS)) is not None:
         return failure
     for branch in (operation.success, operation.failure):
@@ -75,7 +80,7 @@ def check_txn(operation: TxnRequest, meter: WorkMeter) -> Failure | None:
 
 
 def check_put(request: PutRequest, _: WorkMeter | None = None) -> Failure | None:
-    """Refuse a put that is invalid in any state, or return None."""
+    """Validate a put without looking at the store. Returns None if it is valid."""
     if not request.key:
         return failures.KEY_NOT_PROVIDED
     if len(request.key) > MAX_KEY_BYTES:
@@ -90,7 +95,8 @@ def check_put(request: PutRequest, _: WorkMeter | None = None) -> Failure | None
 def _check_counts(request: TxnRequest, operations_max: int) -> Failure | None:
     """Check the number of operations.
 
-    As in etcd, the operations of the outer transactions count towards a nested one's limit.
+    As in etcd, a nested transaction has a lower limit: the sizes of the enclosing transactions are
+    subtracted.
     """
     count = max(len(request.compare), len(request.success), len(request.failure))
     if count > operations_max:
@@ -120,9 +126,9 @@ class _Touched:
         self.deletes: list[tuple[bytes, bytes]] = []
 
     def add_puts(self, keys: set[bytes]) -> bool:
-        """Add written keys. False if one of them is already written or deleted.
+        """Add keys to `puts`. Returns False if the branch already writes or deletes any of them.
 
-        As in etcd, open-ended deletions are not considered.
+        Like etcd, we ignore deletes whose range has no upper bound.
         """
         checks = len(keys) + len(self.deletes) if keys else 0
         self._meter.charge(1 + checks // OVERLAP_CHECKS_PER_UNIT)
@@ -131,17 +137,22 @@ class _Touched:
         self.puts |= keys
         if not keys or not self.deletes:
             return True
-        ordered = sorted(keys)  # nested transactions can hold too many keys to compare all pairs
+        # Use binary search. With nested transactions, comparing every key with every delete could
+        # take too long.
+        ordered = sorted(keys)
         return all(
             bisect_left(ordered, low) >= bisect_left(ordered, high) for low, high in self.deletes
         )
 
 
 def _touched(branch: tuple[TxnOperation, ...], meter: WorkMeter) -> _Touched | None:
-    """The changes of a branch, or None if it writes a key twice or both writes and deletes it.
+    """Collect the puts and deletes of a branch. Returns None if they conflict.
 
-    Only one branch of a nested transaction is executed, so both may write the same key. As in etcd,
-    one case is not detected: a put in a nested transaction and a deletion in a later one.
+    It is a conflict to put a key twice, or to both put and delete it. The two branches of a nested
+    transaction cannot conflict with each other, because only one of them runs.
+
+    Like etcd, we miss one conflict: a nested transaction puts a key, and a later nested transaction
+    deletes that key.
     """
     changes = _Touched(meter)
     for operation in branch:
@@ -167,7 +178,10 @@ def _touched(branch: tuple[TxnOperation, ...], meter: WorkMeter) -> _Touched | N
 
 
 def _has_put(operation: TxnOperation) -> bool:
-    """As in etcd, a full store also refuses a put in a branch that would not be executed."""
+    """True if the operation contains a put in any branch.
+
+    As in etcd, a full store refuses such a transaction even if that branch would not run.
+    """
     if isinstance(operation, TxnRequest):
         return any(map(_has_put, (*operation.success, *operation.failure)))
     return isinstance(operation, PutRequest)
@@ -192,7 +206,10 @@ class Transactions:
         self._answer_bytes_max = 0
 
     def execute(self, request: TxnRequest, answer_bytes_max: int) -> TxnResponse | Failure:
-        """Execute a checked transaction. After a Failure, the caller must undo its changes."""
+        """Execute a transaction that has passed `check_txn`.
+
+        If this returns a Failure, the caller must undo the changes made so far.
+        """
         if self._keys.head.refuses_writes() and _has_put(request):
             return failures.NO_SPACE
         choices: list[bool] = []
@@ -204,7 +221,10 @@ class Transactions:
         return self._run(request, iter(choices))
 
     def _choose(self, request: TxnRequest, choices: list[bool]) -> Failure | None:
-        """Note which transactions succeed, depth first, and check the chosen operations."""
+        """Choose the branches, and check the operations in them.
+
+        Each choice is appended to `choices`, in depth-first order. True stands for `success`.
+        """
         keys = self._keys
         succeeded = True
         failure = None
@@ -215,7 +235,8 @@ class Transactions:
             if type(operation) is PutRequest:
                 failure = keys.check_put(operation)
             elif type(operation) is RangeRequest:
-                # In etcd, a negative revision means the newest one only outside transactions.
+                # Outside transactions, etcd treats a negative revision as the newest revision.
+                # Inside a transaction, it compares the number with the compacted revision.
                 is_negative = operation.revision < min(0, keys.head.compacted)
                 failure = failures.COMPACTED if is_negative else keys.check_range(operation)
             elif type(operation) is TxnRequest:
@@ -234,7 +255,8 @@ class Transactions:
                 return all(outcomes)
         elif (live := self._keys.live(comparison.key)) is not None:
             return compare(field(live.now), wanted)
-        # No key exists. Its numbers count as 0, and every comparison of its value fails.
+        # The key does not exist. Its numeric fields count as 0, and a comparison of its value
+        # fails.
         return comparison.target != "VALUE" and compare(0, wanted)
 
     def _run(self, request: TxnRequest, choices: Iterator[bool]) -> TxnResponse | Failure:
@@ -267,7 +289,7 @@ class Transactions:
 
 
 def answer_bytes(result: object) -> int:
-    """The size of the result of a put, range or deletion within the envelope's answer."""
+    """Measure the result of a put, range or delete, for the size limit on answers."""
     if type(result) is PutResponse:
         return 0 if result.prev_kv is None else stored_bytes(result.prev_kv)
     if type(result) is RangeResponse:

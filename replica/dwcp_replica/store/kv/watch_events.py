@@ -1,10 +1,11 @@
-"""Finds the events that a watch asks for, in order, from any revision that is not compacted.
+"""Finds the events for a watch. A watch can start at any revision that is not compacted.
 
-A client watches keys by sending *pulls*. Each asks for the events after a position in the history.
-A position is (revision, number of the event in it), and (revision, LAST) is the end of a revision.
+An *event* is one change of one key. Its *position* in the history is (revision, number of the event
+within that revision). The position (revision, LAST) marks the end of a revision. A client watches
+keys by sending requests called *pulls*. Each pull asks for the events after a given position.
 
-Replicas that have executed the same entries return the same events. A replica that is behind
-returns a prefix of them.
+Replicas that have executed the same log entries return the same events in the same order. A replica
+that is behind returns only the first part of that sequence.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from dwcp_replica.store.layout import FROM_KEY, Event, clamped, key_value, store
 from dwcp_replica.store.meter import UNLIMITED
 
 CHANGES_MAX: Final = 4
-"""A watch of one key skips ahead if the key has changed fewer times than this."""
+"""`_skip_to_change` gives up after it has read this many changes of a key."""
 
 
 class PulledEvents(Struct, frozen=True):
-    """The matching events after a pull's position, up to `upto`.
+    """The answer to a pull: the matching events, and the position at which the search ended.
 
-    If that position was compacted, `compact_revision` is set instead.
+    If the pull's start position was compacted, there are no events, and `compact_revision` is set.
     """
 
     upto: Place
@@ -38,19 +39,23 @@ class PulledEvents(Struct, frozen=True):
 
 
 def needs_answer(pull: Pull, page: PulledEvents) -> bool:
-    """True if the client needs this answer now. Otherwise its pull waits."""
+    """True if the answer must be sent now. If it is False, the pull waits for further events."""
     _, after_sub = pull.after
     upto_revision, upto_sub = page.upto
     if page.events or page.compact_revision or 0 < pull.prompt_at <= upto_revision:
         return True
-    # A client delivers only whole revisions, so inside a revision it needs to hear of any progress.
-    # Without progress, do not answer: the client would pull again at once, in a busy loop.
+    # The client library delivers events only when their revision is complete. So if the search
+    # starts or ends in the middle of a revision, we report our progress even without events. But we
+    # never answer without progress, because the client would pull again at once, in a busy loop.
     is_inside_revision = min(after_sub, upto_sub) < LAST
     return is_inside_revision and page.upto > pull.after
 
 
 def trimmed(pull: Pull) -> Pull:
-    """An equivalent pull that is small enough to keep: long bounds and repeated filters are cut."""
+    """Return an equivalent pull that takes little memory while it waits.
+
+    This shortens overlong range bounds, and removes duplicate filters.
+    """
     if max(len(pull.key), len(pull.range_end)) <= MAX_KEY_BYTES and len(pull.filters) <= 1:
         return pull
     filters = tuple(sorted(set(pull.filters)))
@@ -60,7 +65,7 @@ def trimmed(pull: Pull) -> Pull:
 
 
 def covers(pull: Pull, key: bytes) -> bool:
-    """True if the pull includes this key."""
+    """True if this key is in the pull's key range."""
     if not pull.range_end:
         return key == pull.key
     return key >= pull.key and (pull.range_end == FROM_KEY or key < pull.range_end)
@@ -76,10 +81,13 @@ def read_page(
     budget: int = UNLIMITED,
     newest: int | None = None,
 ) -> PulledEvents:
-    """Find the events for a pull. Stops after `events_max` events, or `budget` (meter.py).
+    """Find the next page of events for a pull.
 
-    There may be more matching events after `upto`, which can be in the middle of a revision. The
-    caller knows that no event up to `quiet` matches. Revisions after `newest` are left out.
+    The search stops early when it reaches `bytes_max`, `events_max` or the work limit `budget`. The
+    result's `upto` tells where it stopped, which can be in the middle of a revision.
+
+    If the caller already knows that no event matches up to some position, it passes that position
+    as `quiet`, and the search starts there. Revisions after `newest` are ignored.
     """
     revision, sub = max(pull.after, quiet)
     start = (revision, sub + 1) if sub + 1 < LAST else (revision + 1, 0)
@@ -110,8 +118,8 @@ def read_page(
 def _skip_to_change(keys: Mvcc, key: bytes, start: Place) -> Place:
     """Move `start` to the key's next change, if that is cheap to find.
 
-    A client that waits for a lock may resume a watch that is days old. This saves reading the
-    events of all other keys since then.
+    A client that waits for a lock may resume a watch that is days old. By skipping ahead, we avoid
+    reading days of events about other keys.
     """
     changes = islice(keys.changes(key), CHANGES_MAX)
     later = [kv.mod_revision for kv in changes if kv.mod_revision >= start[0]]
