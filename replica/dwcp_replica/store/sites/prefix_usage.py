@@ -1,13 +1,15 @@
 """Counts the size of the keys under each prefix, and how much each site has recently written.
 
-A site is one of several organizations that run a cluster together. Their policy gives each key
-prefix a quota, which site_quota.py enforces with these counters.
+A *site* is one of several organizations that run a cluster together. The sites agree on a quota for
+each key prefix. site_quota.py enforces these quotas with the counters from this module.
 
-A key's size covers its current version (its Live record) and its attachment to a lease. After a
-large delete, the keys still count until pending_deletes.py has measured, or *weighed*, them.
+A key's size is the size of its *Live record*, which stores the current version. If the key has a
+lease, the record that attaches it to the lease is included. The keys of a large delete are not
+subtracted at once. pending_deletes.py measures (*weighs*) them gradually, and subtracts them then.
 
-A new prefix may already have too many keys to count at once. So each log entry counts a slice of
-them, in order. Meanwhile, a write changes the sum only if its key has been counted already.
+When a prefix gets a quota, it may already have too many keys to count at once. So each log entry
+counts the next few keys, in key order. During this initial count, a write updates the sum only if
+its key has been counted already. The count will reach the other keys later.
 """
 
 from __future__ import annotations
@@ -33,8 +35,9 @@ from dwcp_replica.store.records import WritableRecords
 class Use(Struct, frozen=True, array_like=True):
     """The size of the keys under one prefix.
 
-    `counted_bytes` covers the keys below `next_key`, which is None once all keys are counted.
-    `grown_bytes` is the size that writes have added since the count began.
+    `counted_bytes` is the size of the keys that sort before `next_key`. When the initial count is
+    complete, `next_key` is None. `grown_bytes` is how much has been added by writes during the
+    count.
     """
 
     counted_bytes: int
@@ -43,14 +46,14 @@ class Use(Struct, frozen=True, array_like=True):
 
     @property
     def size_bytes(self) -> int:
-        """The size of all keys. During the count, they have at least this size."""
+        """The size of all keys under the prefix. During the initial count, it is a lower bound."""
         return max(self.counted_bytes, self.grown_bytes)
 
 
 class Usage(Struct, frozen=True, array_like=True):
-    """The replicated state. It is replaced and never modified, so an undo can go back to it.
+    """The replicated counters. Each change makes a new object, so an undo can restore the old one.
 
-    `written` maps a site to the bytes that it has recently written, and the time of that figure.
+    `written` maps each site to a pair: (bytes recently written, time of the last update).
     """
 
     prefixes: dict[bytes, Use] = {}
@@ -62,7 +65,7 @@ _decode_live = decoder(Live)
 
 
 class PrefixUsage:
-    """Keeps the Usage. Without sites it is empty, and has no record."""
+    """Maintains the `Usage`. In a cluster without sites, the `Usage` is empty and is not stored."""
 
     def __init__(self, records: WritableRecords) -> None:
         self._records = records
@@ -70,7 +73,7 @@ class PrefixUsage:
         self.state = self._saved = Usage() if data is None else _decode(data)
 
     def save(self) -> None:
-        """Write the record."""
+        """Store `state`, if it has changed since it was last stored."""
         if self.state is not self._saved:
             self._records.set(USAGE, encode(self.state))
             self._saved = self.state
@@ -90,7 +93,7 @@ class PrefixUsage:
             self.state = state
 
     def prefix_of(self, key: bytes) -> bytes | None:
-        """The prefix of a key, or None. Prefixes do not overlap."""
+        """Return the counted prefix that `key` starts with, or None. Prefixes do not overlap."""
         return next(filter(key.startswith, self.state.prefixes), None)
 
     def change(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
@@ -111,12 +114,15 @@ class PrefixUsage:
 
     @property
     def uncounted(self) -> dict[bytes, bytes]:
-        """The prefixes that are being counted, each with its next key."""
+        """The prefixes that are still being counted, as {prefix: next key}."""
         uses = self.state.prefixes.items()
         return {prefix: use.next_key for prefix, use in uses if use.next_key is not None}
 
     def count(self, is_weighed: Callable[[bytes], bool], slice_bytes: int) -> None:
-        """Count one slice. The prefixes share it, so that none can hold up the others."""
+        """Continue the initial counts, by reading about `slice_bytes` of keys.
+
+        This amount is divided equally among the prefixes, so a large prefix cannot delay the rest.
+        """
         uncounted = self.uncounted
         for prefix, start in uncounted.items():
             use = self.state.prefixes[prefix]

@@ -1,18 +1,24 @@
 """Keeps one site from using up the store. A site is one of several organizations in a cluster.
 
-The key-value store calls `SiteQuota.admit` after each write, which checks two limits:
+The sites agree on a *policy*, which says what each site may write. After each write, the key-value
+store calls `SiteQuota.admit` to check two limits:
 
-1. Each key prefix in the sites' policy has a quota for its data.
-2. Each site has a maximum rate of writes. All keys share one history, which is compacted when it
-   gets too large. Without this limit, one site could force compactions that cancel others' watches.
+1. Each key prefix in the policy has a quota for its current data.
+2. Each site has a maximum write rate. The old versions of all keys form one history, which is
+   compacted when it gets too large. Without this limit, one site could force compactions, and so
+   cancel the watches of other sites.
 
-The rate is a token bucket. The store can fill three quarters of its quota without compacting
-(quota.py). We subtract the space for prefixes and leases, and divide the rest equally among the
-sites. A site's bucket holds half of its share, and refills once per *window*. So the writes of one
-window always fit. A deletion is free, because it only turns data into history.
+The rate is chosen so that the history of one time *window* always fits into the store. The window
+is the policy's retention time for history, but at least SITE_WINDOW_MS.
 
-The window is the time for which the policy keeps history, and at least SITE_WINDOW_MS. With that
-minimum, a write above the rate is deferred. With a longer window, it is refused.
+The store can fill three quarters of its quota without compacting (quota.py). From that space we
+subtract the prefixes' quotas and the space for leases. Each site gets an equal share of the rest,
+enforced by a token bucket. The bucket holds half of the share, and takes one window to refill.
+Within one window, a site can thus write a full bucket plus one refill, which is exactly its share.
+Deleting costs no tokens, because it only turns current data into history.
+
+If the window is SITE_WINDOW_MS, a write that exceeds the rate is *deferred*: the client sends it
+again later. If the window is longer, such a write is refused.
 """
 
 from __future__ import annotations
@@ -42,10 +48,12 @@ class SiteQuota:
         self._stamp_ms = 0
 
     def begin_entry(self, stamp_ms: int) -> None:
-        """Bring the state in line with the policy."""
+        """Update the counters to match the policy. Call this at the start of each log entry."""
         self._stamp_ms = stamp_ms
         self._usage.follow(self._quotas, self._sites)
-        for alarm in self._keys.head.raised:  # no administrator is left who could clear them
+        # An administrator may have raised alarms before the cluster had sites. A cluster with sites
+        # has no administrator, so nobody else could clear them.
+        for alarm in self._keys.head.raised:
             self._keys.head.clear_alarm(alarm)
 
     def view(self) -> dict[str, tuple[int, int]]:
@@ -56,14 +64,17 @@ class SiteQuota:
         }
 
     def overflow(self, key: bytes) -> Failure | None:
-        """The failure if this key's prefix is above its quota, or None."""
+        """Return a failure if this key's prefix exceeds its quota, and None otherwise."""
         prefix = self._usage.prefix_of(key)
         if prefix is None or self._size_bytes(prefix) <= self._quotas[prefix]:
             return None
         return failures.prefix_full(prefix.decode(), self._quotas[prefix])
 
     def admit(self, client: bytes, before: Usage, added_bytes: int) -> Failure | Deferred | None:
-        """Count the write that was just made. Unless this returns None, the caller must undo it."""
+        """Check and count the write that was just made.
+
+        Returns None if the write is allowed. Otherwise the caller must undo the write.
+        """
         for prefix, use in self._usage.state.prefixes.items():
             old = before.prefixes[prefix]
             has_grown = (use.grown_bytes, use.counted_bytes) > (old.grown_bytes, old.counted_bytes)
