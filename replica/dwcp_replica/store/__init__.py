@@ -1,6 +1,6 @@
 """The replicated state machine: keys with their history, and client sessions.
 
-It is deterministic. The same batches in the same order give the same results and the same digest in
-every process and on every platform. It uses no clock, no random numbers and no I/O: the time comes
-from the batches.
+The store is deterministic. Its input is the log, in which each entry holds a batch of requests. The
+same log gives the same results and the same state in every process and on every platform. The store
+uses no random numbers, no I/O and no real clock: it takes the time from the log entries.
 """

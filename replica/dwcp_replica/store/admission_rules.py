@@ -1,10 +1,14 @@
 """Decides whether a client's signed request (an *envelope*) is passed on to the consensus engine.
 
-It must be valid and new, and must fit into its sender's share of the engine's pool of waiting
-requests. If several organizations run the cluster, the clients of each have one share together.
+The envelope must be valid and new. It must also fit into the engine's pool of waiting requests,
+where each client has a limited share. If several organizations run the cluster, all clients of one
+organization use the same share.
 
-The replica process and the simulator both use these rules. They call `check` first, then verify the
-signature, which is expensive, and then call `take` with a monotonic time in seconds.
+The replica process and the simulator both use these rules, in this order:
+
+1. Call `check`, which is cheap.
+2. Verify the signature, which is expensive.
+3. Call `take` with a monotonic time in seconds.
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ from dwcp_replica.store.refusals import Refusal, RefusalReason
 from dwcp_replica.store.store import Outcome, Store
 
 SPARE_PLACES: Final = PENDING_PER_CLIENT_MAX // 2
-"""This much of an owner's share of the pool is kept for lease renewals and forwarded requests."""
+"""This many places in each share of the pool are kept for lease renewals and forwarded requests."""
 SUBMIT_AGAIN_S: Final = 1.0
 """A repeated envelope is submitted again after this long, in case the pool has dropped it."""
 _NOT_A_CLIENT: Final = Refusal(
@@ -36,7 +40,7 @@ _NOT_A_CLIENT: Final = Refusal(
 
 
 class Verdict(Enum):
-    """What to do with an envelope that gets no final answer now."""
+    """The decision about an envelope that cannot be answered yet."""
 
     BUSY = "tell the client to send it again later"
     BEHIND = "the same, but no limit is reached: this member has to catch up"
@@ -45,18 +49,18 @@ class Verdict(Enum):
 
 
 class AdmissionRules:
-    """The rules of one member. `has_room` asks its request pool whether an envelope fits."""
+    """The rules of one member. `has_room` tells whether an envelope fits into the request pool."""
 
     def __init__(self, store: Store, has_room: Callable[[Envelope, int], bool]) -> None:
         self._store = store
         self._has_room = has_room
         self._submitted_s: OrderedDict[tuple[bytes, bool], tuple[float, float]] = OrderedDict()
-        """When each recent request went to the engine for the first time, and for the last."""
+        """For each recent request, the times of its first and its latest submission."""
 
     def check(self, envelope: Envelope, *, is_client: bool) -> EnvelopeBody | Refusal | Verdict:
         """Do the cheap checks. Returns the body if they pass, otherwise a refusal, BUSY or BEHIND.
 
-        `is_client` says whether the newest epoch record names the signer as a client.
+        `is_client` says whether the cluster's newest configuration lists the signer as a client.
         """
         try:
             body = decode_body(envelope.body)
@@ -66,7 +70,8 @@ class AdmissionRules:
         refusal = self._store.check(envelope, body)
         if refusal is not None:
             is_new = refusal.reason is RefusalReason.UNKNOWN_CLIENT and is_client
-            # The store learns of a new client only when it has executed the log up to that change.
+            # A newly added client is unknown to the store until the store has caught up with the
+            # log entry that added the client.
             return Verdict.BEHIND if is_new else refusal
         if not is_client and self._store.record.member_with(envelope.client) is not None:
             # Leaders are judged by how fast they order clients' requests. A lying member must not
@@ -82,27 +87,33 @@ class AdmissionRules:
     def take(
         self, envelope: Envelope, body: EnvelopeBody, now_s: float, *, is_timed: bool = False
     ) -> Outcome | Refusal | Verdict:
-        """Return the known answer to an envelope with a valid signature, or whether to submit.
+        """Decide what to do with an envelope whose signature is valid.
 
-        `is_timed` means that the engine will measure how long the leader takes to order it.
+        If the store already knows the answer, this returns that answer. Otherwise it returns SUBMIT
+        or WAIT. `is_timed` means that the engine will measure how long the leader takes to order
+        the envelope.
         """
         known = self._store.lookup(envelope, body)
         if isinstance(known, Outcome) and not self._store.failed.is_certain(known.index):
-            return Verdict.WAIT  # its answer waits for the members' failure reports
+            # An operation has raised an exception on this member. Later answers are held back until
+            # a quorum confirms the failure (failed_steps.py).
+            return Verdict.WAIT
         if known is not None:
             return known
-        # A liar must not keep a request from being timed by sending us a copy first.
+        # Only a request that comes directly from its client is timed. A liar could send us a copy
+        # first, to make the original look like a repeat. So the two are tracked separately.
         request = envelope.digest(), is_timed
         first_s, last_s = self._submitted_s.get(request, (now_s, -inf))
         if now_s - last_s < SUBMIT_AGAIN_S:
             return Verdict.WAIT
         self._submitted_s[request] = first_s, now_s
-        if len(self._submitted_s) > PENDING_MAX:  # the pool drops some, which are never executed
+        # Limit the size of this map. If the pool drops a request, nobody calls `forget` for it.
+        if len(self._submitted_s) > PENDING_MAX:
             self._submitted_s.popitem(last=False)
         return Verdict.SUBMIT
 
     def forget(self, request: bytes) -> float | None:
-        """Stop tracking a request. Returns when it was admitted, or None if it was not."""
+        """Stop tracking a request. Returns the time of its submission, or None if it is unknown."""
         plain = self._submitted_s.pop((request, False), None)
         timed = self._submitted_s.pop((request, True), None)
         times_s = timed if plain is None else plain

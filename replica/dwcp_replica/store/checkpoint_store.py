@@ -1,14 +1,16 @@
-"""Saves the state at stable checkpoints, and serves the last few to other replicas.
+"""Saves the state at stable checkpoints, and serves the latest saved states to other replicas.
 
 A *checkpoint* is a point in the log at which each member signs the digest of its state. It becomes
 *stable* when a quorum has signed the same digest. The disk holds the state at the newest stable
 checkpoint that this member has executed.
 
-A replica that is far behind copies such a state, which is called a *state transfer*. The consensus
-engine does that through the StateTree interface, which this module implements. It reads from
-*views*: snapshots of saved checkpoints. Views occupy disk space, so only VIEWS_MAX are kept. If a
-view closes during a transfer, the replica continues with a newer one, and fetches only the parts
-that differ.
+A replica that is far behind copies such a state from others. This is called a *state transfer*. The
+consensus engine runs the transfer through the `StateTree` interface, which this module implements.
+
+The state consists of key-value pairs, called *records*. A *view* is a read-only snapshot of the
+records at a saved checkpoint, and transfers are served from views. Views occupy disk space, so only
+VIEWS_MAX of them are kept. If a view closes during a transfer, the fetching replica continues with
+a newer checkpoint, and fetches only the parts that differ.
 """
 
 from __future__ import annotations
@@ -29,13 +31,13 @@ VIEWS_MAX: Final = 4
 
 @dataclass(slots=True)
 class _Counters:
-    """The store's counters whose change since the last checkpoint can make the next one due."""
+    """Some counters of the store. When one of them has changed enough, a checkpoint is due."""
 
     stored_bytes: int
     defragments: int
     replaced_bytes: int
     pending_keys: int
-    """The keys of large deletes whose records are still in place."""
+    """The number of deleted keys whose records have not been removed yet."""
 
 
 class CheckpointStore:
@@ -65,20 +67,24 @@ class CheckpointStore:
     def executed(self, body_bytes: int) -> bytes | None:
         """Count an executed entry. If a checkpoint is due, make it and return its digest.
 
-        Checkpoints come at a fixed interval. But the log can be cut and the state saved only at a
-        checkpoint, so one is also due after large changes, and after a request to defragment.
+        Checkpoints normally come at a fixed interval. But only a checkpoint lets a member truncate
+        its log and save its state. So an extra checkpoint is due after large changes, and after a
+        request to defragment.
 
-        All members must choose the same entries, because a checkpoint can change how the digest is
-        computed (digest.py). They do, because they all count from the previous checkpoint.
+        All members must make their checkpoints at the same entries, because a checkpoint can change
+        how the digest is computed (digest.py). To ensure this, every member measures the changes
+        from the same point: the previous checkpoint.
 
-        A restored cluster makes one after its first entry. New members cannot compute its state
-        from the log, and can copy it only at a stable checkpoint.
+        A cluster that was restored from a backup also makes a checkpoint after its first entry. The
+        restored data is not in the log, so a new member must copy the state, and copying needs a
+        stable checkpoint.
         """
         settings = self._store.record.settings
         self._log_bytes += body_bytes
         before = self._before
         now = self._measure()
-        # Keep the peak, to see how many pending keys have been removed since then.
+        # Remember the highest count. Its distance from the current count shows how many deleted
+        # keys have been removed.
         before.pending_keys = max(before.pending_keys, now.pending_keys)
         changed_bytes = max(
             self._log_bytes,
@@ -110,17 +116,20 @@ class CheckpointStore:
         return state
 
     def stable(self, index: int) -> None:
-        """Save the checkpoint that a quorum has certified, now or once it is executed here."""
+        """Save a checkpoint that has become stable.
+
+        If this member has not reached that checkpoint yet, the checkpoint is saved later.
+        """
         self._stable = max(self._stable, index)
         self._commit()
 
     def begin_transfer(self, target: Target) -> None:
-        """Start a state transfer, see Store. Others can still read the existing views."""
+        """Start a state transfer to this member. Other replicas can still read our open views."""
         self._sealed.clear()
         self._store.begin_transfer(target)
 
     def end_transfer(self) -> bytes:
-        """End a state transfer, see Store. Returns the state's digest."""
+        """End a state transfer to this member. Returns the digest of the new state."""
         self._store.end_transfer()
         self._log_bytes = 0
         self._before = self._measure()
@@ -129,9 +138,9 @@ class CheckpointStore:
         return self._store.digest()
 
     def view(self) -> View:
-        """Open a view of the state at `saved`, for a backup.
+        """Open a view of the newest saved checkpoint, for a backup.
 
-        Close it soon. The records may have to close it early.
+        Close the view soon. The storage layer may have to close it before you are done.
         """
         self._backups = [*self._open_backups(), self._records.view()]
         return self._backups[-1]
@@ -156,7 +165,10 @@ class CheckpointStore:
             self._commit()
 
     def resume_saving(self) -> None:
-        """Save a checkpoint that had to wait, and open its view again if the records closed it."""
+        """Try again to save a checkpoint whose saving was postponed.
+
+        If the storage layer has closed the view of the newest saved checkpoint, this reopens it.
+        """
         self._commit()
         if not self._store.is_fetching_state and not self.holds(self.saved):
             self._keep(self.saved)
@@ -191,7 +203,7 @@ class CheckpointStore:
         return self._records.ranges().align(ranges)
 
     def write(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Store fetched records. None removes a record."""
+        """Store the records that a transfer has fetched. A value of None removes a record."""
         assert self._records.target is not None, "a state is changed by entries or by a transfer"
         for key, value in changes.items():
             if value is None:
@@ -200,7 +212,7 @@ class CheckpointStore:
                 self._records.set(key, value)
 
     def save(self) -> None:
-        """Save the progress of a transfer. If the disk is full, it stays in memory."""
+        """Save the records fetched so far. If the disk is full, they stay in memory."""
         self._records.commit()
 
     def holds(self, index: int) -> bool:

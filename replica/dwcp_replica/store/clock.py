@@ -1,7 +1,7 @@
-"""The store's clock, which only log entries move.
+"""The store's clock. It advances only when a log entry is executed.
 
-All members must get the same results, so the store never reads a real clock. The leader puts a
-timestamp into each entry instead. The time that follows from these is called the *agreed time*.
+All members must get the same results, so the store never reads a real clock. Instead, the leader
+puts a timestamp into each entry. The store computes the *agreed time* from these timestamps.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ class StoreClock:
     stamp_ms: int = 0
     """The agreed time: how long the cluster has run, including the time before any restore."""
     start_ms: int = 0
-    """The agreed time when this cluster was created. The entries' timestamps count from there."""
+    """The agreed time when this cluster was created. The entries' timestamps are relative to it."""
     wall_ms: int = 0
     """The leader's wall clock. Nobody checks it, so it is only for people to read."""
 
     def advance(self, batch: Batch) -> None:
         """Move to the time of the next entry."""
-        # A leader must not turn the time back: expired nonces would be accepted again.
+        # Never let a leader turn the time back. The store would then accept old requests that have
+        # already expired.
         self.stamp_ms = max(self.stamp_ms, self.start_ms + batch.stamp_ms)
         self.wall_ms = batch.wall_ms

@@ -1,25 +1,27 @@
-"""Detects that this member's state differs from that of too many other members.
+"""Detects when too many other members have a different state than this member.
 
-Members sign the digest of their state at *checkpoints*. If a quorum signs the same digest, any
-member with another one knows that it is wrong. But no quorum forms if too many states differ, for
-example after a user's state machine has stored the local time. Also, a quiet cluster may not reach
-its next checkpoint for hours. Meanwhile it would acknowledge writes that a restart cannot
-reproduce.
+Members sign the digest of their state at *checkpoints*. If a quorum signs the same digest, a member
+with a different digest knows that its state is wrong. That check is not enough, for two reasons:
 
-So members send each other samples: the digest of the state after an entry. All take them after the
-same entries:
+- No quorum forms if too many states differ. For example, a user-defined state machine may have
+  stored each member's local time.
+- A quiet cluster may not reach its next checkpoint for hours. Meanwhile it could acknowledge writes
+  whose results would be different after a restart.
 
-- at each checkpoint, where the digest costs nothing;
-- after the first entry that is SAMPLE_EVERY_MS of agreed time later than the last such sample;
-- after the last entry, once the log is quiet.
+So members also send each other *samples*. A sample is the digest of the state after one log entry.
+All members take their samples after the same entries:
 
-Of n members, up to d may be down, and up to f may lie. A member compares itself with each other
-member at their newest common sample. If more than d of them differ, it has *diverged*, and stops
-answering clients. At most n - d - 1 members could still have its state, which is less than a
-quorum. Liars alone cannot cause this, because f <= d.
+- at each checkpoint, where the digest is computed anyway;
+- every SAMPLE_EVERY_MS between checkpoints, measured by the timestamps in the log;
+- after the last entry, when no new entries arrive.
 
-The member goes on voting, since the order of the log does not depend on the state. It answers again
-if the states agree again, for example when a rolling update is complete.
+Of n members, up to d may be down, and up to f may lie. A member compares itself with each peer at
+the newest entry that both have sampled. If more than d peers differ, the member has *diverged*, and
+stops answering clients. The reason is that at most n - d - 1 members can then share its state, and
+a quorum needs n - d. Liars alone cannot make a member stop, because f <= d.
+
+A diverged member goes on voting, since the order of the log does not depend on the state. It
+resumes answering if the states agree again, for example when a rolling update is complete.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ class StateComparison:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.divergence: Divergence | None = None
-        """The entries at which this member diverged, or None if it has not."""
+        """The range of entries in which this member diverged, or None if it has not diverged."""
         self._own: dict[int, StateSample] = {}
         self._peers: dict[bytes, _Peer] = {}
         self._certified_index = store.applied_index
@@ -84,7 +86,7 @@ class StateComparison:
         self._polls_until_send = 0
 
     def executed(self, checkpoint: bytes | None) -> None:
-        """An entry was executed. `checkpoint` is the state's digest, if a checkpoint was made."""
+        """Call this after each entry. If a checkpoint was made there, pass the state's digest."""
         store = self._store
         self._last_entry = (store.record.epoch, store.applied_index)
         self._is_quiet = False
@@ -93,7 +95,7 @@ class StateComparison:
             self._sample(checkpoint or store.digest())
 
     def restored(self) -> None:
-        """A state transfer has replaced the state with one that a quorum has certified."""
+        """Start over, after this member has copied a certified state from other members."""
         self._own.clear()
         self._peers.clear()
         self.divergence = None
@@ -101,8 +103,11 @@ class StateComparison:
         self._sampled_ms = self._store.stamp_ms
 
     def receive(self, sender: bytes, message: StateSamples, record: EpochRecord) -> None:
-        """Compare the samples of the replica with the key `sender`. `record` is the newest one."""
-        # Only current members count. With other replicas, there could be more than f liars.
+        """Compare another replica's samples with ours.
+
+        `sender` is that replica's public key, and `record` is the cluster's newest configuration.
+        """
+        # Ignore replicas that are not current members. The limit of f liars holds only for members.
         if record.member_with(sender) is not None:
             self._peers.setdefault(sender, _Peer()).samples = message.samples
             self._judge(record)
@@ -123,7 +128,8 @@ class StateComparison:
         store = self._store
         if store.in_entry or store.is_fetching_state or store.applied_index in self._own:
             return False
-        # Members enter the next epoch at different times, so a sample must not depend on that.
+        # Take no sample if a new epoch (a new configuration) has begun since the last entry.
+        # Members enter an epoch at different times, so their samples might not be comparable.
         return self._last_entry == (store.record.epoch, store.applied_index)
 
     def _sample(self, state: bytes) -> None:

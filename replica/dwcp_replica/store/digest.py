@@ -3,21 +3,25 @@
 Members compare this digest at *checkpoints*, which are agreed points in the log. The state is an
 ordered map from bytes to bytes, whose items are called *records*.
 
-The records are cut into *ranges* of consecutive keys. Each range has a *listing*: the sorted hashes
-of its records. consensus/state_ranges.py defines how the digest covers them. A change replaces one
-hash in one listing, and a listing has at most 512 hashes however many records there are. All
-changes of a listing between two checkpoints share the cost of hashing and storing it.
+The records are divided into *ranges* of consecutive keys. Each range has a *listing*: the sorted
+hashes of its records. consensus/state_ranges.py combines the ranges into a hash tree, whose root is
+the digest. To find their differences, two replicas compare their trees from the root down, and skip
+equal subtrees (Castro and Liskov 2002).
 
-*Bounds.* The digest also covers the bounds of the ranges. They move only in `rebalance`, which all
-members call at the same checkpoints. Computing a digest or saving the state never moves them.
-A state transfer and a backup carry the bounds with the records.
+Updates are cheap, because changing a record replaces only one hash in one listing. Even in a huge
+state, a listing has at most 512 hashes. Changes are also collected, so a listing is hashed and
+stored once for many changes.
 
-Bounds follow the sizes of the records, and not their hashes. So whichever keys a client chooses, a
-range stays small enough for one message, and two neighbors together fill at least half a range.
+The digest also covers the *bounds*: the keys at which the ranges begin. So all members must have
+the same bounds. New bounds are chosen only in `rebalance`, which all members call at the same
+checkpoints. When the state is copied to a replica or into a backup, the bounds are copied with it.
 
-The caller decides where ranges and listings are stored: in memory, or on disk, so that a restart
-need not read the records. To find their differences, two replicas compare their hashes from the
-root down and skip equal parts (Castro and Liskov 2002).
+`rebalance` chooses the bounds by the sizes of the records, not by their hashes. So a client cannot
+pick keys that produce huge or tiny ranges. Each range stays small enough for one message, and any
+two neighboring ranges together have at least half the maximum size.
+
+The caller decides whether ranges and listings are stored in memory or on disk. If they are on disk,
+a restarted member knows its digest without reading all records.
 """
 
 from __future__ import annotations
@@ -52,11 +56,14 @@ from dwcp_runtime.wire.state import StateRange
 HASH_EVERY: Final = 8192
 """Changes are hashed in groups of this size, so that the next checkpoint has less to do.
 
-A record that changes again in the meantime is hashed only once.
+If a record changes several times within one group, only its last value is hashed.
 """
 RANGE: Final = b"range/"
 LISTING: Final = b"listing/"
-"""A *node* is a stored range or listing. Its name is one of these prefixes and the lower bound."""
+"""A *node* is a stored range or listing.
+
+A node's name consists of RANGE or LISTING, followed by the range's lower bound.
+"""
 
 _WHOLE: Final = StateRange(b"", None, 0, 0, listing_hash(b""))
 EMPTY: Final = RangeTable((_WHOLE,), (range_hash(_WHOLE),))
@@ -74,20 +81,20 @@ class DigestNodes(Protocol):
         ...
 
     def set(self, name: bytes, node: bytes | None) -> None:
-        """Store a node, or remove it (None)."""
+        """Store a node, or remove it if `node` is None."""
         ...
 
     def fail(self) -> NoReturn:
-        """Raise an error: the disk has changed a record or a listing.
+        """Raise an error, because a record or a listing is corrupted on disk.
 
-        Going on would end in a digest that no other member has.
+        If this member continued, its digest would differ from that of all other members.
         """
         ...
 
 
 @dataclass(slots=True)
 class _Pending:
-    """Hashed changes that are not in their range's listing yet."""
+    """The changes to one range that have not been applied to its listing yet."""
 
     added: list[bytes] = field(default_factory=list)
     removed: list[bytes] = field(default_factory=list)
@@ -113,12 +120,12 @@ def load_table(nodes: Iterable[bytes]) -> RangeTable | None:
 
 
 def _separator(below: bytes, key: bytes) -> bytes:
-    """The shortest beginning of `key` that is above `below`."""
+    """Return the shortest prefix of `key` that sorts after the other argument."""
     return key[: bisect_right(range(len(key)), below, key=lambda length: key[:length])]
 
 
 class RangeDigest:
-    """The ranges of a set of records, which `get` and `scan` read.
+    """Maintains the ranges and listings. It reads the records through `get` and `scan`.
 
     Call `will_change` before each change of the records, and `flush` before any other method.
     """
@@ -138,9 +145,12 @@ class RangeDigest:
         self._lows = [range_.low for range_ in table.ranges]
         self._table: RangeTable | None = table
         self._unhashed: dict[bytes, _Pending] = {}
-        """The keys whose old record is in `removed`, and whose new one is not in `added` yet."""
+        """The changed keys whose new value has not been hashed yet.
+
+        The hash of the old value is already in `_Pending.removed`.
+        """
         self._pending: defaultdict[int, _Pending] = defaultdict(_Pending)
-        """The changes of each range, by its position in `_ranges`."""
+        """Maps a range's position in `_ranges` to the changes in that range."""
 
     # --- changes ---------------------------------------------------------------------------------
 
@@ -176,7 +186,7 @@ class RangeDigest:
             self._put(at, old.low, old.high, old.size_bytes + pending.size_bytes, listing)
 
     def _edited(self, range_: StateRange, added: list[bytes], removed: list[bytes]) -> bytes:
-        """A range's listing with these changes."""
+        """Return a range's listing after adding and removing the given hashes."""
         hashes = hashes_in(self._checked_listing(range_))
         if len(added) > len(hashes) // 8:
             hashes += added
@@ -232,14 +242,14 @@ class RangeDigest:
                 self._merge(at, at + 2)
 
     def repair(self, range_: StateRange) -> None:
-        """Make a range describe the records that it really has, after the disk has changed them."""
+        """Recompute a range's listing from its stored records, after disk corruption."""
         records = list(self.records_in(range_))
         size_bytes = sum(record_size(key, value) for key, value in records)
         at = bisect_left(self._lows, range_.low)
         self._put(at, range_.low, range_.high, size_bytes, state_ranges.listing_of(records))
 
     def cut(self, bound: bytes) -> None:
-        """Let a range begin at this key. It reads the records from there to the next bound."""
+        """Make a new range begin at `bound`. This reads all records of the new range."""
         at = bisect_right(self._lows, bound) - 1
         old = self._ranges[at]
         if old.low == bound:
@@ -257,7 +267,7 @@ class RangeDigest:
         if (end := ranges[-1].high) is not None:
             self.cut(end)
         aligned = []
-        for wanted in reversed(ranges):  # backwards, no record is read twice
+        for wanted in reversed(ranges):  # in this order, `cut` reads no record twice
             self.cut(wanted.low)
             at = bisect_left(self._lows, wanted.low)
             high = wanted.high
@@ -266,7 +276,7 @@ class RangeDigest:
         return aligned[::-1]
 
     def _split(self, at: int) -> None:
-        """Cut a range into about equal parts that have room to grow."""
+        """Split a range into parts of roughly equal size, each with room to grow."""
         old = self._ranges[at]
         pieces = old.size_bytes * SIXTEENTHS // (SPLIT_RANGE_SIXTEENTHS * RANGE_SIZE_MAX) + 1
         aim_bytes = old.size_bytes // pieces

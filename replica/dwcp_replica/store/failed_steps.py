@@ -1,15 +1,23 @@
 """Keeps the members in agreement when a bug raises an exception while they execute the log.
 
-A *step* is one operation, one request or one housekeeping task. It is named by (log index, place in
-the entry, operation number). The store undoes a step that raises, and the client gets an error. But
-a later release without the bug would execute that step when it replays the log. So the members
-record the failure in the log itself:
+A log entry holds signed requests (*envelopes*), and each envelope holds one or more operations. A
+*step* is a unit of work that can fail: an operation, a whole envelope, or a housekeeping task such
+as compaction. A step is identified by (log index, place in the entry, operation number).
 
-    exception ──> undone, pending ──a quorum's reports are in the log──> confirmed, answered
+If a step raises an exception, the store undoes the step, and the client gets an error. But a later
+release may fix the bug. When that release replays the log, the step would succeed, although the
+client was told that it had failed. So the members record the failure in the log itself:
 
-While a step is pending, this member cannot know whether the others failed too. It goes on
-executing, but tells clients nothing that depends on the step. A replay looks ahead for the reports,
-and skips the step. If a member finds the reports after it has executed the step, it stops.
+1. A member undoes the step, and sends a failure report through the log. The step is now *pending*.
+2. When the log contains reports from a quorum, the failure is *confirmed*, and the client gets its
+   answer.
+
+While a step is pending, a member cannot know whether the step failed on the other members too. The
+member goes on executing, but holds back all answers that may depend on the step.
+
+A member that replays the log looks ahead for reports, and skips each step whose failure was
+confirmed. If the member has already executed the step successfully when it finds the reports, it
+stops with OverruledError.
 """
 
 from __future__ import annotations
@@ -36,25 +44,26 @@ FAILED: Final = b"\x06"
 
 
 class OverruledError(Exception):
-    """A quorum has confirmed that a step failed, and here it had another result."""
+    """A quorum has confirmed that a step failed, but this member got a different result."""
 
 
 class MachineError(Exception):
-    """The code of a user's machine is missing here, or is not the one that the log needs."""
+    """The code of a user-defined state machine is missing on this member, or is the wrong code."""
 
 
 FATAL: Final = (MemoryError, RecursionError, OSError, lmdb.Error, OverruledError, MachineError)
-"""Exceptions that depend on the member, and not on the log. They stop that member."""
+"""Exceptions that are caused by a local problem, not by the log's content. They stop the member."""
 
 
 class _State(Struct, frozen=True, array_like=True):
     """The part of FailedSteps that is stored in the replicated state.
 
-    - `pending`: the unconfirmed steps, oldest first, each with the revision at that time
+    - `pending`: the unconfirmed steps, oldest first, each with the store's revision when it failed
     - `confirmed`: the newest confirmed step
     - `reports`: each member's latest report
-    - `requests`: the latest envelopes that failed as a whole. No session remembers them.
-    - `paused`: housekeeping tasks that have failed, and the agreed time of their next run
+    - `requests`: the digests of the latest envelopes that failed as a whole. A client's session
+      normally detects repeats, but the undo has removed these envelopes from their sessions.
+    - `paused`: the housekeeping tasks that have failed, each with the time when it may run again
     """
 
     pending: tuple[tuple[Step, int], ...] = ()
@@ -76,11 +85,14 @@ class FailedSteps:
         data = records.get(FAILED)
         self.state = self._saved = _State() if data is None else _decode(data)
         self._ahead: dict[int, dict[Step, set[bytes]]] = {}
-        """The members that report each future step, by log index. This is not stored."""
+        """The reports that `look_ahead` has found, as {log index: {step: reporting members}}.
+
+        They are kept only in memory.
+        """
         self._known_failures: dict[int, dict[int, int]] = {}
 
     def save(self) -> None:
-        """Write the record. There is none as long as nothing has failed or was reported."""
+        """Store `state`, if it has changed since it was last stored."""
         if self.state is not self._saved:
             self._records.set(FAILED, encode(self.state))
             self._saved = self.state
@@ -107,7 +119,11 @@ class FailedSteps:
     # --- failing --------------------------------------------------------------------------------
 
     def add(self, step: Step, revision: int) -> None:
-        """Note a step that has failed here. Later revisions may differ on other members."""
+        """Note a step that has failed on this member.
+
+        `revision` is the store's revision before the failure. Later revisions may differ on other
+        members.
+        """
         self.state = structs.replace(self.state, pending=(*self.state.pending, (step, revision)))
 
     def refuse(self, request: bytes) -> None:
@@ -127,9 +143,10 @@ class FailedSteps:
     # --- reports --------------------------------------------------------------------------------
 
     def report_due(self, member: bytes) -> FailureReport | None:
-        """The report that this member should send, or None if the log has it already.
+        """Return the report that this member should send, or None if it is already in the log.
 
-        After an update, this also withdraws the steps that no longer fail.
+        Each report replaces the member's previous report. So if a step no longer fails after a
+        software update, the next report withdraws that step.
         """
         state = self.state
         last = self._latest(member)
@@ -138,8 +155,8 @@ class FailedSteps:
         return None if steps == reported else FailureReport(last.sequence + 1, steps)
 
     def stale(self, member: bytes, report: FailureReport) -> Failure | None:
-        """Check whether the member has sent a newer report. Returns None if this one may count."""
-        # A leader can order a report again, and must not bring back a withdrawn one.
+        """Refuse a report that is not newer than the member's last one. Otherwise return None."""
+        # A lying leader could put an old report into the log again, after its member withdrew it.
         return None if report.sequence > self._latest(member).sequence else STALE_REPORT
 
     def take(
@@ -154,8 +171,9 @@ class FailedSteps:
         }
         reports[member] = report
         votes = Counter(step for latest in reports.values() for step in set(latest.steps))
-        # f+1 reports are not enough: f+1 other members might already have acknowledged the
-        # operation (storage.md, When an operation fails unexpectedly).
+        # f+1 reports are not enough, where f is the number of members that may lie. The operation
+        # might have succeeded on f+1 other members, and the client would accept their answer
+        # (storage.md, When an operation fails unexpectedly).
         needed = quorum(len(record.members), record.trust)
         agreed = sorted(
             step for step, count in votes.items() if count >= needed and step > state.confirmed
@@ -180,10 +198,13 @@ class FailedSteps:
     # --- looking ahead --------------------------------------------------------------------------
 
     def look_ahead(self, index: int, batch: Batch, record: EpochRecord, applied_index: int) -> None:
-        """Count the reports in entry `index` about the entries after `applied_index`."""
+        """Collect the failure reports in entry `index`, before that entry is executed.
+
+        Reports about entries up to `applied_index` are ignored, because they come too late.
+        """
         members = {member.identity for member in record.members}
         for envelope in batch.envelopes:
-            # Only members count. Otherwise clients could make a replica skip an operation.
+            # Ignore reports from clients. Otherwise a client could make us skip an operation.
             if envelope.client not in members:
                 continue
             for step in _reported(envelope.body):
@@ -197,7 +218,7 @@ class FailedSteps:
     def take_known_failures(self, index: int) -> dict[int, int]:
         """Remove and return an entry's confirmed failures, as {place: operation number}.
 
-        The operation number 0 means that the whole step failed.
+        The operation number 0 means that the whole envelope or housekeeping task failed.
         """
         self._ahead.pop(index, None)
         return self._known_failures.pop(index, {})
@@ -227,7 +248,7 @@ class StepCursor:
         """The number of the current envelope or housekeeping task. The first has number 1."""
 
     def advance(self) -> None:
-        """Move to the next step. A task that is not due has a number too."""
+        """Move to the next step. Call this even for a housekeeping task that is skipped."""
         self.place += 1
 
     @property

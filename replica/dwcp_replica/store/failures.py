@@ -1,7 +1,7 @@
 """The results that the store returns when it refuses an operation.
 
-Each has a gRPC code and a reason, but no text, because all members must return the same bytes. The
-messages for people are in dwcp.wire.reasons.
+Each result has a gRPC code and a reason. It has no message text, because all members must return
+the same bytes, even if they run different releases. The message texts are in dwcp.wire.reasons.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ COMMAND_ANSWER_TOO_LARGE: Final = Failure(Code.RESOURCE_EXHAUSTED, Reason.COMMAN
 
 
 def append_only(prefix: str) -> Failure:
-    """The failure if an operation would change a key with an append-only prefix."""
+    """Refuse to change a key, because its prefix is append-only."""
     return Failure(Code.FAILED_PRECONDITION, Reason.APPEND_ONLY, (prefix,))
 
 
 def prefix_full(prefix: str, quota_bytes: int) -> Failure:
-    """The failure if a write does not fit the quota of its prefix."""
+    """Refuse a write, because it would exceed the quota of its key prefix."""
     return Failure(Code.RESOURCE_EXHAUSTED, Reason.PREFIX_FULL, (prefix, quota_bytes))
 
 
 def too_many_site_leases(share: int) -> Failure:
-    """The failure if a site has used its share of leases."""
+    """Refuse a new lease, because the client's organization (its site) has used up its share."""
     return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_SITE_LEASES, (share,))
 
 
 def too_many_leases(owned: int) -> Failure:
-    """The failure if the shared leases and this client's reserve are used up."""
+    """Refuse a new lease, because both the common pool and the client's reserve are used up."""
     return Failure(Code.RESOURCE_EXHAUSTED, Reason.TOO_MANY_LEASES, (owned,))
 
 
@@ -75,4 +75,4 @@ LIMITS: Final[dict[str, Limit]] = {
     Reason.TOO_MANY_ARCHIVES: "too-large",
     Reason.TOO_MANY_DOCUMENTS: "too-large",
 }
-"""The limit that an operation has reached, by the reason of its failure."""
+"""Maps a failure's reason to the name of the limit that was reached."""

@@ -1,42 +1,49 @@
 """The format of the store's records: the kinds of records, and how their keys are built.
 
-The whole state is one ordered map from bytes to bytes, whose items are called *records*. The first
-byte of a record's key is its kind. The table lists that byte in hex, the rest of the key, and the
-value.
+The whole state is one ordered map from bytes to bytes, whose items are called *records*. A record's
+key in this map is its *record key*. The plain word "key" means a key that a client has written.
 
-    10  (nothing)                    KeyHead: revision, sizes, alarms (kv/head.py)
-    11  key                          Live: the newest version of a key that exists
-    12  key                          Tip: where a deleted key's history begins
-    13  revision, place in it        Event: one change of a key, and its value before
-    13  fe, revision, block in it    up to 32 small events of one revision
-    13  ff, number of the block      up to 32 small events, see kv/event_log.py
-    14  lease id                     StoredLease
-    15  01, owner                    the number of leases that a client or a site owns
-    15  02                           a Voter for each member that has voted on leases
-    16  lease id, key                (nothing): a key attached to a lease
-    17  01, id                       an Archive of the audit trail, see kv/archives.py
-    17  02, id                       that Archive with its prepared part
-    18  (nothing)                    settings for documents
-    19  (nothing)                    Registry: how many documents there are and were
-    19  a document's name            its Frontier: up to which its operations are deleted
-    1a  member key                   Votes: for frontiers
-    1b  revision, place in it        a list of deleted keys, see kv/pending_deletes.py
-    1c  (nothing)                    Usage: only with sites, see sites/prefix_usage.py
-    1d  (nothing)                    Disks: the members' reports, see kv/disks.py
-    1e  name of a log, offset        a block of the audit trail, see trail_logs.py
-    1e  fe, name of a log            its Extent. The name is: kind, site, 00, client, 00
-    1f  (nothing), or "d"            the gateways' accounts: their version, and their data
+The first byte of a record key tells the kind of record. Bytes are shown in hex.
 
-Every value of a key is stored once: the newest in the Live record, and each older one in the event
-that replaced it. Compaction therefore only has to delete the oldest events, in order.
+    kind  rest of the record key      value
+    10    (nothing)                   `KeyHead`: revision, sizes and alarms (kv/head.py)
+    11    key                         `Live`: the newest version of an existing key
+    12    key                         `Tip`: the tombstone of a deleted key
+    13    revision, position          `Event`: one change of a key, with the previous value
+    13    fe, revision, block number  up to 32 small events of one revision
+    13    ff, block number            small events of up to 32 revisions (kv/event_log.py)
+    14    lease id                    `StoredLease`
+    15    01, owner                   the number of leases that this owner has
+    15    02                          a `Voter` for each member that has voted on leases
+    16    lease id, key               empty; the record attaches the key to the lease
+    17    01, archive id              an `Archive` of the audit trail (kv/archives.py)
+    17    02, archive id              the next, uncommitted version of that `Archive`
+    18    (nothing)                   the settings for shared documents
+    19    (nothing)                   `Registry`: counters of documents (kv/frontiers.py)
+    19    document name               the document's `Frontier`, which identifies its snapshot
+    1a    member's public key         `Votes`: the member's votes for new frontiers
+    1b    revision, position          a list of deleted keys (kv/pending_deletes.py)
+    1c    (nothing)                   `Usage`: the size of each prefix (sites/prefix_usage.py)
+    1d    (nothing)                   `Disks`: the members' disk reports (kv/disks.py)
+    1e    audit log name, offset      a block of that audit log (trail_logs.py)
+    1e    fe, audit log name          `Extent`: the offsets of that audit log
+    1f    (nothing)                   the version number of the gateways' user accounts
+    1f    "d"                         the gateways' user accounts
 
-*Finding an old version.* The version of a key at revision R is in the key's first event after R.
-The events of a key form a list from the newest to the oldest. Each refers to the one before it, and
-to another one further back. The latter is chosen as in Myers' skew-binary lists (1983), so any
-event is found in O(log n) steps, and a new event needs at most one additional read.
+A *position* numbers the changes within one revision. A *site* is one of several organizations that
+run a cluster together. An audit log's name consists of: kind of log, site, 00, client, 00.
 
-Numbers have 8 bytes, big-endian. In signed numbers, the sign bit is inverted, so the bytes sort
-like the numbers.
+Every value of a key is stored once. The newest value is in the Live record. Each older value is in
+the event that replaced it. So a compaction only has to delete the oldest events, in order.
+
+*Finding an old version.* The version of a key at revision R is stored in the key's first event
+after R. The events of a key form a linked list from the newest to the oldest. Each event also has a
+*jump pointer* to an event further back, chosen as in Myers' skew-binary lists (1983). With these
+pointers, a search finds any event in O(log n) steps. Computing a new event's pointer takes at most
+one read.
+
+Numbers are big-endian, and most have 8 bytes. In signed numbers, the sign bit is inverted, so that
+the bytes sort in the same order as the numbers.
 """
 
 from __future__ import annotations
@@ -67,7 +74,11 @@ OWNED: Final = b"\x15\x01"
 VOTERS: Final = b"\x15\x02"
 ATTACHED: Final = b"\x16"
 OUTLIVED: Final = ATTACHED
-"""A flag, stored under the bare prefix. It is set once an append-only key outlives its lease."""
+"""The record key of a flag. It is the prefix ATTACHED with nothing appended.
+
+The flag is set when a lease ends and one of its keys cannot be deleted, because that key is
+append-only.
+"""
 ARCHIVE: Final = b"\x17\x01"
 PREPARED: Final = b"\x17\x02"
 STRATEGIES: Final = b"\x18"
@@ -90,7 +101,7 @@ FROM_KEY: Final = b"\0"
 NO_CHANGE: Final = "no_change"
 
 Place = tuple[int, int, int]
-"""(revision, position in the revision, number of earlier events of the key) of an event."""
+"""Identifies an event: (revision, position in the revision, number of the key's earlier events)."""
 
 
 class KeyVersion(Struct, frozen=True, array_like=True, gc=False):
@@ -104,10 +115,10 @@ class KeyVersion(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Tip(Struct, frozen=True, array_like=True, gc=False):
-    """The start of a key's list of events.
+    """The head of a key's linked list of events.
 
-    `place` is the newest event, `jump` is that event's jump target, and `further` is the target's
-    own.
+    `place` is the newest event. Starting there, one jump leads to `jump`, and a second jump leads
+    to `further`.
     """
 
     place: Place
@@ -133,7 +144,7 @@ class Uncopied(Struct, array_like=True, gc=False):
 
 
 class Newest(Struct, array_like=True, gc=False):
-    """A Live record without its tip, which takes most of the time to decode."""
+    """A Live record that is decoded without its `tip`. This saves most of the decoding time."""
 
     now: Uncopied
 
@@ -141,8 +152,8 @@ class Newest(Struct, array_like=True, gc=False):
 class Event(Struct, frozen=True, array_like=True, gc=False):
     """A change of one key. `previous` is the replaced version.
 
-    `earlier` and `jump` refer to older events of the key. In the first event of a revision,
-    `history` is the hash of everything before it.
+    `earlier` points to the key's previous event, and `jump` is the jump pointer. `history` is set
+    only in the first event of a revision. It is the hash of all earlier changes in the store.
     """
 
     key: bytes
@@ -154,12 +165,13 @@ class Event(Struct, frozen=True, array_like=True, gc=False):
 
 
 class StoredLease(Struct, frozen=True, array_like=True):
-    """A lease of `ttl` seconds, which the client or site `owner` has granted.
+    """A lease of `ttl` seconds. It expires when enough members vote that this time has passed.
 
-    - `renewal`: the number of the latest renewal. The grant counts as a renewal.
+    - `owner`: the client or site that created the lease.
+    - `renewal`: the serial number of the latest renewal. Creating the lease counts as a renewal.
     - `stamp_ms`: the cluster's time at that renewal.
-    - `votes`: each member's latest vote on that renewal, as (sequence number, expired). If
-      `expired` is False, the member only says that half of the time has passed.
+    - `votes`: each member's latest vote since that renewal, as (sequence number, expired). If
+      `expired` is False, the vote means that half of the time has passed.
     """
 
     ttl: int
@@ -172,10 +184,12 @@ class StoredLease(Struct, frozen=True, array_like=True):
 class Voter(Struct, frozen=True, array_like=True):
     """The state of one member's votes on leases, see kv/leases.py.
 
-    - `sequence`, `first`: copied from the member's latest LeaseVote.
-    - `since_ms`: when the member last restarted the timers of all leases.
-    - `renewals`: the store's count of renewals at that vote.
-    - `credits`: how many more leases the member could then report as (halfway, expired).
+    - `sequence`: the sequence number of the member's latest vote.
+    - `first`: the sequence number of the member's oldest valid vote. Earlier votes are canceled.
+    - `since_ms`: when the member last restarted its timers for all leases.
+    - `renewals`: the total number of lease renewals at the time of the latest vote.
+    - `credits`: how many more leases the member may vote on, as of its latest vote. The first
+      number is for "halfway" votes, and the second for "expired" votes.
     """
 
     sequence: int
@@ -195,10 +209,10 @@ def decoder(shape: type[_Shape]) -> Callable[[bytes], _Shape]:
 
 
 def record_bytes(key: bytes, value: bytes | None) -> int:
-    """The size of a record as it counts towards the quota, or 0 if there is no value.
+    """Return how many bytes of the quota a record uses. A value of None uses 0 bytes.
 
-    Members' votes and reports do not count. Otherwise one member could cause a compaction or
-    NOSPACE.
+    The members' votes and reports use no quota. Otherwise one lying member could force a compaction
+    or trigger the NOSPACE alarm.
     """
     if value is None:
         return 0
@@ -227,28 +241,34 @@ def decode_signed(data: bytes) -> int:
 
 
 event_key: Final[Callable[[int, int], bytes]] = partial(struct.Struct(">cQL").pack, EVENT)
-"""The record key of an event, from its revision and its position in it."""
+"""Builds the record key of an event from (revision, position)."""
 revision_block_key: Final[Callable[[int, int], bytes]] = partial(
     struct.Struct(">2sQL").pack, EVENT + b"\xfe"
 )
-"""The record key of a block of one revision's events, from the revision and its number in it."""
+"""Builds the record key for a block of one revision's events from (revision, block number)."""
 block_key: Final[Callable[[int], bytes]] = partial(struct.Struct(">2sQ").pack, EVENT + b"\xff")
-"""The record key of a block of events, from its number. It sorts after all event keys."""
+"""Builds the record key for a block that spans several revisions, given the block number.
+
+These record keys sort after those of single events.
+"""
 
 
 def event_place(key: bytes) -> tuple[int, int]:
-    """Revision and position of the event with this record key."""
+    """Extract (revision, position) from the record key of an event."""
     return int.from_bytes(key[1:9], "big"), int.from_bytes(key[9:], "big")
 
 
 def after(prefix: bytes) -> bytes:
-    """The first record key after all keys with this prefix. The first byte must not be 255."""
+    """Return the exclusive upper bound for the record keys with this prefix.
+
+    The prefix must not begin with the byte ff.
+    """
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes((stem[-1] + 1,))
 
 
 def bounds(kind: bytes, key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
-    """Convert [key, range_end) into an interval of record keys. It is empty if high <= low."""
+    """Convert [key, range_end) into an interval [low, high) of record keys, which may be empty."""
     if not range_end:
         return kind + clamped(key), kind + clamped(key + b"\0")
     high = after(kind) if range_end == FROM_KEY else kind + clamped(range_end)
@@ -273,5 +293,5 @@ def key_value(key: bytes, version: KeyVersion) -> KeyValue:
 
 
 def stored_bytes(kv: KeyValue) -> int:
-    """The size of one version, as it counts towards the size of an answer."""
+    """Measure one version of a key, for the size limit on answers."""
     return len(kv.key) + len(kv.value) + VERSION_OVERHEAD_BYTES

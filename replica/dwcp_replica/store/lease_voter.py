@@ -1,25 +1,30 @@
-"""Decides when a member votes that leases have expired. The caller passes the time.
+"""Decides when a member votes that leases have expired.
 
-No single clock is trusted, so a lease ends only when enough members vote for that in the log
-(kv/leases.py). Each member keeps two timers for a lease: one for half of its time, and one for its
-end.
+No single clock is trusted, so a lease ends only when enough members have voted for its expiry
+(kv/leases.py). Votes go through the log, and are counted in the replicated state. Each member keeps
+two timers for a lease. After half of the TTL it votes "halfway", which helps to estimate the
+remaining time. After the full TTL it votes "expired". This module reads no clock: the current time
+is an argument of `poll`.
 
-A member starts the timers when it finds a renewal in its own state. That is after the client has
-sent the renewal, so a timer never ends early, whatever the leader does.
+A member starts the timers when it has executed a renewal of the lease. This is always later than
+the moment when the client sent the renewal. So a lying leader cannot make a timer fire early.
 
-*Outages.* Clients cannot renew their leases without a quorum, so a member votes only while it hears
-from one. After a long silence or a restart, the member gives all leases their full time again. A
-leader cannot fake an outage, because the members hear each other directly.
+*Outages.* Clients cannot renew their leases without a quorum. So a member votes only while it is in
+contact with a quorum. After a long loss of contact or a restart, the member *starts over*: it
+resets all timers to their full time. A leader cannot fake an outage, because the members talk to
+each other directly.
 
-*Held renewals.* A member does not vote on a lease while a renewal of it waits in its request pool.
-A leader that holds a renewal back must therefore order it or be replaced before the lease can end.
+*Delayed renewals.* A lying leader could try to end a lease by keeping its renewal out of the log.
+So a member does not vote "expired" while a renewal for that lease is waiting in its request pool.
 
-*Idle clusters.* If no entry has come for a while, a member sends a vote even if it is empty. The
-cluster's clock needs entries to keep running (consensus/state/cluster_clock.py), and so does
-everything that the store does by age.
+*Idle clusters.* The cluster's clock needs log entries to keep running
+(consensus/state/cluster_clock.py). Time-based work, such as compaction by age, depends on that
+clock. So if no entry has arrived for a while, a member sends a vote even if it has no lease to vote
+on.
 
-*Limits.* One vote is on its way at a time. It is a request like a client's, so a leader that
-ignores it is replaced. The leases' owners share the room in a vote equally.
+*Limits.* Each member has at most one vote in flight. A vote is treated like a client's request: if
+the leader ignores it, the leader is replaced. One vote can list only a limited number of leases,
+and that number is divided equally among the leases' owners.
 """
 
 from __future__ import annotations
@@ -43,35 +48,39 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.store import Store
 
 POLL_MS: Final = 50
-"""The shortest time from one `poll` to `due_ms`."""
+"""The minimum time between two scheduled polls."""
 REST_MS: Final = 500
 """The time between two polls while no timer is due."""
 GAP_MS: Final = 100
 """The minimum time between two votes."""
 GIVE_UP_MS: Final = 10_000
-"""After this long, a new vote replaces one that was not counted, since it may have failed."""
+"""If a vote has not been counted after this long, it may have failed, so we send a new vote."""
 OUTAGE_MS_MIN: Final = 3000
-"""A silence is an outage after this long, or after 1.5 request timeouts if that is longer."""
+"""Losing contact with a quorum for this long counts as an outage.
+
+This is a minimum. The actual threshold is at least 1.5 times the request timeout.
+"""
 IDLE_MS: Final = AHEAD_MS // 2
 """After this long without an entry, a member sends a vote."""
 RENEWALS_PER_POLL: Final = 4096
-"""Limits the work after a start, when all leases are new to the member."""
+"""Limits the work of one poll. This matters after starting over, when every lease needs timers."""
 
 _Timers = list[tuple[int, int, int]]
-"""A heap of timers. Each is (when to vote, number of the renewal, id of the lease).
+"""A heap of timers. Each timer is (when to vote, serial number of the renewal, lease id).
 
-They are plain tuples for speed, because every renewal creates two. These are their positions:
+Every renewal creates two timers, so we use plain tuples for speed. The constants below are the
+indexes of the tuple's fields.
 """
 _DUE_MS: Final = 0
 _RENEWAL: Final = 1
 _LEASE_ID: Final = 2
 
 _Kind = tuple[bool, bytes]
-"""Names a heap: (True for expiry timers or False for halfway timers, the leases' owner)."""
+"""Identifies a heap: (expired, owner). Each owner has an "expired" heap and a "halfway" heap."""
 
 
 class LeaseVoter:
-    """The timers of one member. They are in memory only, so a restart begins them again."""
+    """The lease timers of one member. They are kept only in memory, so a restart resets them."""
 
     def __init__(self, genesis: bytes, core: Replica, store: Store) -> None:
         self._genesis = genesis
@@ -83,14 +92,14 @@ class LeaseVoter:
         self._sequence = 0
         self._sent_ms = 0
         self._waiting: dict[bytes, frozenset[int]] = {}
-        """The leases that each waiting request renews, by its signature."""
+        """Maps the signature of each waiting request to the ids of the leases that it renews."""
         self._start_over(0)
 
     def _start_over(self, now_ms: int) -> None:
-        """Give all leases their full time."""
+        """Reset the timers of all leases to their full time."""
         self._since_ms = now_ms
         self._seen = 0
-        """The renewals up to this number have timers."""
+        """We have started timers for all renewals up to this serial number."""
         self._latest: dict[int, int] = {}
         """The newest known renewal of each lease. Timers of earlier renewals can be dropped."""
         self._store.key_store.leases.forget_taken()
@@ -98,13 +107,13 @@ class LeaseVoter:
         self._applied_ms = now_ms
         self._timers: defaultdict[_Kind, _Timers] = defaultdict(list)
         self._counted: defaultdict[_Kind, _Timers] = defaultdict(list)
-        """Timers whose votes are in the state. They are needed again if the members change."""
+        """Timers for which our vote has been counted. We recheck them if the membership changes."""
         self._first: int | None = None
-        """The sequence number of the first vote since the timers were started over."""
+        """The sequence number of our first vote after starting over."""
         self._sent: Envelope | None = None
 
     def has_news(self) -> bool:
-        """True if `poll` should be called before `due_ms`, to start the timers of renewals."""
+        """True if new renewals need timers. Then call `poll` without waiting for `due_ms`."""
         return (
             not self._store.is_fetching_state
             and self._store.key_store.keys.head.renewals > self._seen
@@ -113,7 +122,7 @@ class LeaseVoter:
     def due_ms(self) -> int:
         """When `poll` should be called next."""
         soon_ms = (self._polled_ms or 0) + POLL_MS
-        # Round up to a multiple of REST_MS, when other periodic tasks wake up too.
+        # Round up to a multiple of REST_MS, so that we wake up together with other periodic tasks.
         late_ms = soon_ms + -soon_ms % REST_MS
         if self.has_news() or not self._hears_quorum():
             return soon_ms
@@ -126,7 +135,7 @@ class LeaseVoter:
     def poll(self, now_ms: int, signer: Signer) -> Envelope | None:
         """Return a vote to submit, or None. The same vote is returned until it is executed.
 
-        `now_ms` is a monotonic clock, and `signer` is the member's current key.
+        `now_ms` comes from a monotonic clock. `signer` holds the member's current signing key.
         """
         timeout_ms = self._core.record.settings.request_timeout_ms
         outage_ms = max(OUTAGE_MS_MIN, timeout_ms * 3 // 2)
@@ -136,20 +145,23 @@ class LeaseVoter:
             self._start_over(now_ms)
             return None
         store = self._store
-        # While the log is replayed, the state may lack a renewal that this member has seen before.
+        # Do not vote while we replay the log after a restart. A lease may have been renewed in an
+        # entry that we have not replayed yet.
         if store.is_fetching_state or store.applied_index < self._replay_upto:
             return None
         keys = store.key_store
         if keys.keys.head.renewals < self._seen:
-            return None  # a state copied from others can be older than the state that it replaced
+            # We have copied the state from other members, and the copy is older than our previous
+            # state. Wait until it has caught up.
+            return None
         self._set_timers(keys, now_ms)
         self._drop_timers(keys)
         if store.applied_index != self._applied:
             self._applied = store.applied_index
             self._applied_ms = now_ms
         is_idle = now_ms - self._applied_ms >= IDLE_MS
-        # Without a quorum, clients cannot renew. A vote from this time would end their leases as
-        # soon as the cluster recovers.
+        # Without a quorum, clients cannot renew their leases. If we voted now, the vote would end
+        # those leases as soon as the cluster recovered.
         if not (keys.keys.head.leases or is_idle) or not self._hears_quorum():
             return None
         status = self._core.status()
@@ -178,7 +190,11 @@ class LeaseVoter:
                 self._timers[kind] = sorted(self._timers[kind] + timers)
 
     def _drop_timers(self, keys: KeyStore) -> None:
-        """Drop outdated timers from the top of each heap, and everywhere once there are many."""
+        """Drop the timers of leases that have since been renewed or ended.
+
+        Normally we check only the top of each heap. If there are too many timers, we check them
+        all.
+        """
         for heap in self._timers.values():
             while heap and heap[0][_RENEWAL] < self._latest.get(heap[0][_LEASE_ID], 0):
                 heapq.heappop(heap)
@@ -214,7 +230,7 @@ class LeaseVoter:
         expired: Renewals = ()
         halfway: Renewals = ()
         # After starting over, first send an empty vote, which cancels this member's earlier votes.
-        # Until it is executed, `_due` would mistake those votes for valid ones.
+        # Until the empty vote is executed, `_due` would think that the earlier votes still count.
         if me in voters and voters[me].first == self._first:
             expired = self._due(keys, now_ms, me, voters, expired=True)
             halfway = self._due(keys, now_ms, me, voters, expired=False)
@@ -229,7 +245,7 @@ class LeaseVoter:
     def _due(
         self, keys: KeyStore, now_ms: int, me: bytes, voters: Voters, *, expired: bool
     ) -> Renewals:
-        """The renewals to vote on. Their timers stay until the state shows the vote."""
+        """Return the renewals to vote on. A timer stays in its heap until its vote is counted."""
         due = [
             (kind, timers)
             for kind, timers in self._timers.items()
@@ -245,8 +261,9 @@ class LeaseVoter:
                 _, renewal, id_ = timer
                 if (lease := keys.leases.renewed_by(renewal, id_)) is None:
                     continue
-                # After members were removed, the stored votes may be enough to end the lease. Vote
-                # again in that case, because the store counts the votes only when one arrives.
+                # When the cluster shrinks, a lease needs fewer votes, so it may already have
+                # enough. But the store checks that only when a vote arrives. So we vote again in
+                # that case.
                 is_counted = vote_of(me, lease, voters) in (True, expired)
                 if is_counted and not keys.leases.has_enough_votes(lease, voters):
                     self._counted[kind].append(timer)
@@ -259,7 +276,7 @@ class LeaseVoter:
         return tuple(chosen)
 
     def _renewing(self, keys: KeyStore) -> frozenset[int]:
-        """The ids of the leases for which a permitted renewal waits to be ordered."""
+        """Return the ids of the leases that have an authorized renewal in the request pool."""
         known = self._waiting
         self._waiting = {}
         for envelope in self._core.unordered():
@@ -278,7 +295,7 @@ def _renewed_in(envelope: Envelope, keys: KeyStore) -> frozenset[int]:
     renewals = {
         operation for operation in body.operations if type(operation) is LeaseKeepAliveRequest
     }
-    # A client without the permission must not delay a lease's end with renewals that will fail.
+    # Ignore unauthorized renewals. They will fail, so they must not delay the lease's expiry.
     rule = AccessTable.may_renew
     return frozenset(
         operation.id

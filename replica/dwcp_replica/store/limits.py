@@ -1,7 +1,10 @@
-"""Limits on the size and the work of requests. All replicas must use the same values.
+"""Limits on the size of requests, and on the work that they may cause.
 
-An *envelope* is a signed request with several operations. An operation that is *deferred* is not
-executed now, and the client sends it again. Tests pass smaller limits to the store.
+The limits keep one client from stalling the cluster. They affect results, so all replicas must use
+the same values. They are collected in one object so that tests can use smaller values.
+
+An *envelope* is a signed request with one or more operations. If an operation is *deferred*, it is
+not executed now, and the client sends it again.
 """
 
 from __future__ import annotations
@@ -23,16 +26,19 @@ from dwcp_replica.store.sessions import SessionLimits
 
 @dataclass(frozen=True, slots=True)
 class StoreLimits:
-    """Limits of requests. Where etcd has a limit, its default is used.
+    """The limits on requests. If etcd has the same limit, we use etcd's default.
 
-    - `envelope_budget`: once the operations of an envelope have done this much work (meter.py), the
-      remaining ones are deferred. A replica does nothing else while it executes an envelope.
-    - `entry_budget`: once a client's recent work exceeds this, each of its envelopes gets only
-      `small_budget`, and larger operations are deferred. Each log entry subtracts `envelope_budget`
-      from the recent work. If several organizations run the cluster, each counts as one client.
+    - `envelope_budget`: when an envelope has caused this much work (meter.py), its remaining
+      operations are deferred. This matters because a replica can do nothing else while it executes
+      an envelope.
+    - `entry_budget`: the limit on a client's recent work. The store adds up each client's work, and
+      subtracts `envelope_budget` from that sum at every log entry. If several organizations run the
+      cluster, the clients of one organization have one sum together.
+    - `small_budget`: the budget for each envelope of a client that has exceeded `entry_budget`.
+      Operations that need more work are deferred.
     - `answer_bytes`: the maximum size of one operation's result.
-    - `shared_bytes`: once an envelope's results are larger, the remaining operations are deferred.
-      This size and `answer_bytes` together must fit into one message.
+    - `shared_bytes`: when an envelope's results exceed this size, its remaining operations are
+      deferred. A reply of `shared_bytes` + `answer_bytes` must fit into one message.
     """
 
     envelope_bytes: int = MAX_ENVELOPE_BYTES

@@ -1,17 +1,27 @@
-"""Runs a user's own state machine (dwcp.machine) inside the store, and checks its determinism.
+"""Runs a user-defined state machine inside the store, and checks that it is deterministic.
 
-The cluster's settings name the machine's class and version. The same version must always give the
-same results, but its author can make mistakes. So the state has a running hash of all answers and
-writes. For each recent log entry, `ResultMarks` keeps this hash in a *mark*. Marks are stored
-outside the state, because the state is saved only at checkpoints. If a replay of the log gets
-another hash, the member stops before it answers, signs a checkpoint or saves anything.
+A user writes the *machine* as a Python class (dwcp.machine), and clients send it *commands*. The
+cluster's settings specify the class and its version. The machine keeps its data in *records*, which
+are key-value pairs in the replicated state. It cannot access the clients' ordinary keys.
 
-If the results cannot be reproduced, the user can *recover* the cluster. A recovery skips the
-commands from a chosen entry on, and executes everything else. A machine cannot touch keys, but it
-shares their quota, so its size can decide whether a put succeeds. A skipped command therefore sets
-that size from its entry's mark. This is not exact if the entry has several commands, or if a huge
-answer deferred a write. So a mark also has the keys' revision, and the recovery warns if it reaches
-a different one.
+The same version must always give the same results, but the machine's author can make mistakes. So
+the state contains a running hash of all the machine's answers and writes. For each recent log
+entry, `ResultMarks` keeps a copy of this hash in a *mark*. Marks are stored in a separate file,
+because the state is saved only at checkpoints. After a restart, the member replays the log and
+compares each hash with its mark. If they differ, the member stops before it answers a client, signs
+a checkpoint or saves anything.
+
+If the results cannot be reproduced, the user can *recover* the cluster. The user chooses a log
+entry, and the recovery skips all commands in that entry and in later entries. It still executes the
+other operations, such as puts.
+
+Those puts should have the same outcome as the first time. But the machine and the keys share one
+quota, so the machine's size can decide whether a put succeeds. A mark therefore also stores that
+size. When the recovery skips a command, it uses the mark's size for the quota.
+
+This method is not always exact. An entry may have several commands, but it has only one mark. Also,
+a command's huge answer may originally have made the store postpone the next put. To detect such
+cases, a mark stores the revision too. The recovery warns if it arrives at a different revision.
 """
 
 from __future__ import annotations
@@ -46,7 +56,7 @@ _decode_latest: Callable[[bytes], tuple[MachineSetting, bytes]] = decoder(
 
 
 class UnnamedMachineError(MachineError):
-    """Only a backup names this machine, so its code is not imported."""
+    """A backup needs a machine that the user has not approved, so we refuse to import its code."""
 
     def __init__(self, name: str) -> None:
         super().__init__(
@@ -57,9 +67,9 @@ class UnnamedMachineError(MachineError):
 
 
 def load_machine(setting: MachineSetting) -> type[public.Machine]:
-    """Import the class, which must have this version. Raises MachineError.
+    """Import the machine's class, and check that it supports the version. Raises MachineError.
 
-    An import runs code, so the setting must come from a trusted record or from the user.
+    An import runs code, so `setting` must come from a trusted configuration or from the user.
     """
     module, _, name = setting.name.partition(":")
     try:
@@ -79,53 +89,59 @@ def load_machine(setting: MachineSetting) -> type[public.Machine]:
 
 
 class ResultMarks:
-    """The hashes that entries had when they were first executed. A member keeps them in a file."""
+    """The marks from the first execution of recent log entries.
+
+    An entry is executed in *steps*, such as one request. A step's *place* is its number in the
+    entry.
+    """
 
     def __init__(self) -> None:
         self._marks: dict[int, ResultMark] = {}
         self.expected: ResultMark | None = None
-        """The current entry's mark, until it has matched. Nobody may see a result before that."""
+        """The mark to check in the current entry. Results are held back until that check."""
         self.skipped_from: int | None = None
-        """In a recovery: the first entry whose commands are not executed."""
+        """In a recovery, the index of the first entry whose commands are skipped."""
         self.keys_differ_from: int | None = None
-        """The first entry in which skipping commands has changed what happens to keys."""
+        """In a recovery, the index of the first entry whose revision differs from its mark."""
         self._kept_bytes: int | None = None
-        """The true size of the machine's records, while the quota counts skipped commands."""
+        """The machine's true size. We keep it here while the quota uses sizes from marks."""
 
     def skips_commands(self, index: int) -> bool:
         """True if the commands of this entry are not executed."""
         return self.skipped_from is not None and index >= self.skipped_from
 
     def skip_command(self, quota: Quota) -> None:
-        """Give the quota the values that it had after the current entry's commands."""
+        """Skip a command, and copy the machine's size and the "full" flag from the entry's mark."""
         if self.expected is None:
-            return  # the member has answered nothing in this entry
+            return  # an entry without a mark was never answered by this member
         if self._kept_bytes is None:
             self._kept_bytes = quota.head.machine_bytes
         quota.head.set_machine_size(self.expected.machine_bytes)
         quota.head.set_full(full=self.expected.is_full)
 
     def end_skipping(self, quota: Quota) -> None:
-        """Let the quota count only the records that exist."""
+        """At the end of a recovery, use the machine's true size for the quota again."""
         if self._kept_bytes is not None:
             quota.head.set_machine_size(self._kept_bytes)
             quota.update_alarm()
 
     def expect(self, marks: Iterable[ResultMark]) -> None:
-        """Add marks for entries that are executed later."""
+        """Load the marks of entries that are about to be replayed."""
         self._marks.update((mark.index, mark) for mark in marks)
 
     def begin_entry(self, index: int, failed_places: Iterable[int]) -> None:
-        """Start an entry. A quorum has reported that its steps at these places failed."""
+        """Start an entry. `failed_places` lists the steps that a quorum has reported as failed."""
         mark = self.expected = self._marks.pop(index, None)
-        # The mark was made with that step succeeding, so it and all later marks are wrong.
+        # If the mark covers one of those steps, that step had succeeded on this member. It must
+        # fail in the replay, so this mark and all later marks are now wrong.
         if mark is not None and any(place <= mark.place for place in failed_places):
             self.clear()
 
     def reached(self, mark: ResultMark, *, is_certain: bool) -> None:
-        """Check or keep the hash after a step. Raises MachineError.
+        """Check the mark after a step, or store it if this is not a replay. Raises MachineError.
 
-        While a failed step is not confirmed, nothing is answered and the results may still change.
+        `is_certain` is False if a step has failed here and no quorum has confirmed the failure yet.
+        The results may then still change, and no client sees them, so we store no mark.
         """
         if self.expected is None:
             if is_certain:
@@ -146,7 +162,7 @@ class ResultMarks:
             )
 
     def keep(self, mark: ResultMark) -> None:
-        """Store a mark for the next start. Only a subclass with a file does anything here."""
+        """Store a mark for the next restart. Subclasses override this to write the file."""
 
     def clear(self) -> None:
         """Forget all marks."""
@@ -155,7 +171,7 @@ class ResultMarks:
 
 
 class _StoredRecords(public.Records):
-    """The machine's part of the state, for one command."""
+    """Gives the machine access to its records while it executes one command."""
 
     def __init__(self, records: WritableRecords) -> None:
         super().__init__()
@@ -169,7 +185,7 @@ class _StoredRecords(public.Records):
         if value is None:
             self._records.remove(_DATA + key)
         else:
-            check_record(_DATA + key, value)  # now, so that only this command fails
+            check_record(_DATA + key, value)  # a later check would fail the whole request
             self._records.set(_DATA + key, value)
 
     def scan(
@@ -179,18 +195,21 @@ class _StoredRecords(public.Records):
         return [(key[1:], value) for key, value in islice(found, limit)]
 
     def written(self) -> list[tuple[bytes, bytes | None]]:
-        """The keys that were set, sorted: a refactoring may change the order of the writes."""
+        """Return the writes, sorted by key.
+
+        Sorting keeps the hash the same if a refactoring of the machine reorders its writes.
+        """
         return sorted(self._written.items())
 
 
 class MachineRunner:
-    """Connects a user's machine to the replicated state. Code is imported only for a command."""
+    """Connects the machine to the replicated state. Its code is imported at the first command."""
 
     def __init__(self, records: BulkRecords, answer_bytes_max: int) -> None:
         self.records = UndoRecords(records)
         self._answer_bytes_max = answer_bytes_max
         self.running: public.Moment | None = None
-        """The moment of the command that is being executed."""
+        """The log index, time and client of the running command, or None between commands."""
         self.importable: frozenset[str] | None = None
         """During a restore, the names of the machines that may be imported. None allows all."""
 
@@ -210,7 +229,10 @@ class MachineRunner:
         """Execute a command. Returns the answer, or why the command was refused.
 
         The machine shares the quota of `keys`. After an exception, nothing has changed.
-        `salt` is unknown to other clients, so they cannot guess this command from their checksums.
+
+        Each answer carries a checksum that is derived from the running hash. Other clients could
+        use their checksums to test guesses about this command. To prevent that, the hash includes
+        `salt`, which they do not know.
         """
         if self.importable is not None and setting.name not in self.importable:
             raise UnnamedMachineError(setting.name)
@@ -230,9 +252,10 @@ class MachineRunner:
             records.set(_LATEST, encode((setting, results[:RESULTS_HASH_BYTES])))
         except BaseException as error:
             records.undo()
-            # These exceptions normally stop a member. But a command can cause them on all members,
-            # for example in json, gzip or argparse, so treat them as a bug in the command. If only
-            # this member fails, no quorum confirms the failure, and the member sends no answer.
+            # These exceptions normally indicate a local problem, and stop the member. But a command
+            # could trigger them on all members at once, for example inside json, gzip or argparse.
+            # So we treat them as a bug in the command. That is safe even if the problem is local,
+            # because a member tells the client of a failure only after a quorum has confirmed it.
             if isinstance(error, RecursionError | OSError | SystemExit):
                 raise RuntimeError(f"{setting.name} raised {error!r}") from error  # noqa: TRY004
             raise
@@ -244,13 +267,17 @@ class MachineRunner:
         records.keep()
         if isinstance(answer, Failure):
             return answer
-        # The checksum is the end of the hash, so it does not reveal the stored beginning.
+        # The state stores the first bytes of the hash. The checksum uses the last bytes, so that
+        # clients do not learn the stored value.
         return CommandResult(answer, results[-MACHINE_CHECKSUM_BYTES:])
 
     def _run(
         self, kind: type[public.Machine], version: int, command: bytes, moment: public.Moment
     ) -> tuple[bytes | Failure, list[tuple[bytes, bytes | None]]]:
-        """The answer and the writes. A refusal undoes the command, but not the migration."""
+        """Run one command, and return its answer and its writes.
+
+        If the command is refused, its writes are undone. The writes of `migrate` are kept.
+        """
         stored = _StoredRecords(self.records)
         self.records.mark()
         try:
@@ -259,13 +286,13 @@ class MachineRunner:
         except BaseException as error:
             self.records.undo()
             if isinstance(error, public.CommandRefusedError):
-                code = Code(error.code)  # clients could not decode an unknown one
+                code = Code(error.code)  # reject unknown codes, which clients cannot decode
                 assert code != Code.OK, "a refusal cannot have the code OK"
                 words = str(error)[:REFUSAL_CHARACTERS_MAX]
                 return Failure(code, Reason.COMMAND_REFUSED, (words,)), []
             raise
         if len(answer) > self._answer_bytes_max:
-            self.records.undo()  # a client may repeat whatever was refused
+            self.records.undo()  # a refused command must have no effect, since clients may retry it
             return failures.COMMAND_ANSWER_TOO_LARGE, []
         self.records.keep()
         return answer, stored.written()

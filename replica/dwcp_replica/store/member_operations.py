@@ -1,11 +1,13 @@
 """Operations that members themselves put into the log: reports and votes.
 
-Members report their networks, disks and failed operations, and vote on the expiry of leases and the
-compaction of documents. This module checks these operations and passes each to its part of the
-store.
+Members send reports about their network, their disks, and operations that raised an exception. They
+also vote on when leases expire and when shared documents are compacted. Reports and votes go
+through the log, so that all members reach the same decisions from them. This module checks each
+operation, and passes it to the responsible part of the store.
 
-A member sends each operation alone in an *envelope*, a request that it signs with its identity key.
-It uses no session. The envelope is ordered like a client's, so a leader cannot ignore it for long.
+A member wraps each operation in its own signed request (*envelope*). Unlike a client, the member
+needs no session. But the consensus protocol treats the envelope like any client request, so a
+leader that ignores it is soon replaced.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ from dwcp_replica.store.refusals import Refusal, RefusalReason, malformed
 
 
 def member_envelope(genesis: bytes, signer: Signer, operation: MemberOperation) -> Envelope:
-    """Sign a member's operation for the cluster whose genesis has this hash."""
+    """Sign a member's operation. `genesis` is the hash that identifies the cluster."""
     body = msgspec.msgpack.encode(EnvelopeBody(0, 0, 0, (operation,)))
     return Envelope(signer.public_key, body, signer.sign(envelope_signing_bytes(genesis, body)))
 
@@ -43,7 +45,7 @@ def check_member(envelope: Envelope, body: EnvelopeBody, record: EpochRecord) ->
         )
     numbers = (body.session, body.sequence, body.acked)
     alone = len(body.operations) == 1 and isinstance(body.operations[0], MemberOperation)
-    # A member's key has no client permissions. A lying member must not use it to write keys.
+    # Members may only report and vote. Otherwise a lying member could write to the key-value store.
     if not alone or any(numbers) or msgspec.msgpack.encode(body) != envelope.body:
         return malformed(Reason.ONLY_FOR_CLIENTS)
     return None
@@ -70,7 +72,10 @@ class MemberOperations:
         return None if failure is None else Refusal(RefusalReason.SEQUENCE_REUSED, failure)
 
     def take(self, member: bytes, operation: Operation, record: EpochRecord, now_ms: int) -> Result:
-        """Execute an operation. Raises OverruledError."""
+        """Execute an operation.
+
+        Raises OverruledError if a quorum reports a failure that did not happen on this member.
+        """
         if isinstance(operation, LeaseVote):
             return self._keys.leases.vote(member, operation)
         if isinstance(operation, FailureReport):

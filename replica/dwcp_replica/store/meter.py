@@ -1,8 +1,11 @@
-"""Counts the work of operations, so that none of them keeps a member busy for long.
+"""Measures the work of each operation, so that no operation can keep a member busy for long.
 
-The unit is the work of reading one small key, about 3 µs. All members must refuse the same
-operations. So count only what the log determines: never the time, and never work that a cache
-saves on one member and not on another. Work that cannot be counted this way must be cheap.
+One unit is the work of reading one small key, about 3 µs. An operation that exceeds its budget of
+units is refused.
+
+All members must refuse the same operations, so they must all count the same units. Therefore never
+count elapsed time, and never let the count depend on what a member has cached. If some work differs
+between members, it cannot be counted, so make sure that it is cheap.
 """
 
 from __future__ import annotations
@@ -21,11 +24,14 @@ UNLIMITED: Final = sys.maxsize
 
 
 class OverBudgetError(Exception):
-    """The operation needs more work than its budget allows. The caller undoes it."""
+    """The operation has exceeded its budget. The caller must undo the operation."""
 
 
 class WorkMeter:
-    """Counts units of work in `used`. Only differences matter, so the total is not stored."""
+    """Counts units of work in `used`.
+
+    Callers look only at how much `used` has grown, so it need not survive a restart.
+    """
 
     def __init__(self) -> None:
         self.used = 0
@@ -33,7 +39,10 @@ class WorkMeter:
         self._exempts = True
 
     def start(self, budget: int, *, exempts: bool = True) -> None:
-        """Allow `budget` more units until `stop`. If `exempts` is false, no work is exempt."""
+        """Set a limit of `budget` units. The limit applies until `stop` is called.
+
+        If `exempts` is False, the limit also applies inside `exempt` blocks.
+        """
         self._limit = self.used + budget
         self._exempts = exempts
 
@@ -51,7 +60,7 @@ class WorkMeter:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Do not count this work, because it differs between members."""
+        """Do not count the work in this block. Use it for work that differs between members."""
         used = self.used
         limit = self._limit
         self._limit = UNLIMITED
@@ -63,7 +72,10 @@ class WorkMeter:
 
     @contextmanager
     def exempt(self) -> Iterator[None]:
-        """Count this work, but not towards the budget: a client must be able to delete its keys."""
+        """Count the work in this block, but do not take it from the operation's budget.
+
+        Deletes use this, because a client must always be able to free space.
+        """
         if not self._exempts:
             yield
             return
@@ -76,17 +88,20 @@ class WorkMeter:
 
 
 class RecentWork:
-    """The work that each payer has recently caused. A payer is a client, or all clients of a site.
+    """The work that each payer has recently caused. This is replicated state.
 
-    This is replicated state. It carries over from one log entry to the next, because the leader
-    orders entries ahead of their execution. Separate budgets for each entry would add up.
+    A *payer* is a client. If several organizations run the cluster, each organization is one payer.
+
+    The count carries over from one log entry to the next. A fresh budget for each entry would not
+    be enough: many entries can be waiting for execution, and one payer could use its full budget in
+    each of them.
     """
 
     def __init__(self, saved: Iterable[tuple[bytes, int]] = ()) -> None:
         self._units = dict(saved)
 
     def of(self, payer: bytes) -> int:
-        """The payer's work that has not been forgiven yet."""
+        """Return the payer's recent work: all its work, minus what `forgive` has subtracted."""
         return self._units.get(payer, 0)
 
     def add(self, payer: bytes, units: int) -> None:
@@ -100,5 +115,5 @@ class RecentWork:
         }
 
     def saved(self) -> tuple[tuple[bytes, int], ...]:
-        """The stored form. It is sorted, so that all members store the same bytes."""
+        """Return the counts for storage. They are sorted, so all members store the same bytes."""
         return tuple(sorted(self._units.items()))

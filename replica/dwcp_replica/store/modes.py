@@ -1,20 +1,19 @@
-"""The cluster's mode as replicated state: network reports of the members, and the decision.
+"""Chooses the cluster's mode from the members' network reports, and stores that decision.
 
-The *mode* is Datacenter, Hybrid or Internet. Internet runs PBFT, and the other two run Raft. An
-*epoch* is a part of the log with one protocol and fixed members. The *agreed time* comes from the
-log.
+The *mode* adapts the cluster to its network. The modes Datacenter and Hybrid use Raft, and the mode
+Internet uses PBFT. An *epoch* is a part of the log with one protocol and fixed members. Times in
+this module are *agreed time*, which comes from the timestamps in the log.
 
-Members report their network through the log (dwcp.wire.reports). Every replica thus sees the
-same reports at the same position and makes the same decision. A report counts until the member's
-next one, or until REPORTS_LIVE measuring intervals of agreed time have passed. Only reports of the
-current epoch's members count.
+Members send their network measurements through the log (dwcp.wire.reports). So every replica sees
+the same reports in the same order, and makes the same decision. Only the latest report of each
+current member is used. A report expires after REPORTS_LIVE measurement intervals.
 
-A decision does not switch the protocol by itself. Each member compares it with the current epoch
-and asks for a switch if they differ (consensus/epochs). A fail-over to PBFT does not change the
-decision.
+A decision does not switch the protocol by itself. If the chosen mode needs a different protocol
+than the current epoch, each member asks for a new epoch (consensus/epochs). The cluster can also
+fall back to PBFT when Raft fails. Such a fallback does not change the decision.
 
-An administrator's request for another leader is stored here too. The members act on it
-(node/mode_agent.py).
+This module also stores an administrator's request to hand the leadership to another member.
+node/mode_agent.py carries out that request.
 """
 
 from __future__ import annotations
@@ -62,14 +61,14 @@ class TimedReport(Struct, frozen=True, array_like=True):
 
 
 class WantedLeader(Struct, frozen=True, array_like=True):
-    """The key of the member that should lead, and the agreed time of that request."""
+    """The public key of the member that should lead, and the time when this was requested."""
 
     member: bytes
     at_ms: int
 
 
 class ModeState(Struct, frozen=True, array_like=True):
-    """Everything that is stored. decide.Decision explains the first fields."""
+    """The replicated state of this module. The class `Decision` explains the first four fields."""
 
     mode: Mode
     asked: Mode | None = None
@@ -84,22 +83,19 @@ _decode: Callable[[bytes], ModeState] = decoder(ModeState)
 
 
 def report_of(network: Reach, stamp_ms: int) -> NetworkReport:
-    """Convert a measured network into a report."""
+    """Convert network measurements into a report."""
     loss = None if network.loss is None else round(network.loss * _PPM)
     return NetworkReport(stamp_ms, network.rtt_us, network.jitter_us, loss, network.rate_bps)
 
 
 def network_of(report: NetworkReport) -> Reach:
-    """Convert a report into the network that it describes."""
+    """Convert a report back into network measurements."""
     loss = None if report.loss_ppm is None else report.loss_ppm / _PPM
     return Reach(report.rtt_us, report.jitter_us, loss, report.rate_bps)
 
 
 class ModeTable:
-    """The decision and the reports, as of the last executed entry.
-
-    They are stored in one record.
-    """
+    """The decision and the reports, as of the last executed log entry."""
 
     def __init__(self, genesis: EpochRecord, records: WritableRecords) -> None:
         self._records = records
@@ -111,13 +107,13 @@ class ModeTable:
         self._at_start = self.mode
 
     def enter(self, record: EpochRecord) -> None:
-        """Start an epoch: from now on, its members report."""
+        """Start an epoch. From now on, we use only the reports from this epoch's members."""
         self._record = record
         self._at_start = self.mode
 
     @property
     def policy(self) -> ModePolicy:
-        """The rules of the current epoch."""
+        """The current epoch's settings for choosing the mode."""
         return self._record.settings.modes
 
     @property
@@ -127,17 +123,19 @@ class ModeTable:
 
     @property
     def fresh_ms(self) -> int:
-        """Members repeat a report that is older than this, so that it never expires."""
+        """The age at which a member sends its report again, so that the report does not expire."""
         return REPORTS_LIVE * self.policy.measure_ms // 2
 
     def preference(self, record: EpochRecord, applied_index: int) -> Preference | None:
-        """Return the switch that a member of this epoch should ask for, or None if none is needed.
+        """Return the protocol switch that this member should ask for, or None if none is needed.
 
-        Also returns None until the member has executed everything from before the epoch.
+        `record` describes the member's current epoch. The result is also None while the member is
+        still executing entries of earlier epochs.
         """
         if not record.settings.modes.detect or applied_index < record.start_index:
             return None
-        # Until an entry of the epoch is executed, use the decision at its start.
+        # Find the mode at the start of `record`'s epoch. If the store has not entered that epoch
+        # yet, no entry of the epoch has been executed, so this is simply the current mode.
         at_start = self._at_start if self._record.epoch == record.epoch else self.mode
         preference = Preference(protocol_of(self.mode), protocol_of(at_start))
         return None if preference.protocol == record.protocol else preference
@@ -147,19 +145,21 @@ class ModeTable:
         self.state = state
 
     def end_entry(self) -> None:
-        """Remember a fixed mode, so that automatic detection starts from it if it is enabled later.
+        """If the policy sets a fixed mode, store that mode as the current decision.
 
-        This must happen inside an entry, where all replicas use the same epoch's settings. Between
-        entries, one replica may already have entered the next epoch while another has not.
+        If automatic detection is enabled later, it then starts from this mode.
+
+        Call this only while a log entry is being executed, because all replicas then use the same
+        epoch's settings. Between entries, some replicas may already have entered the next epoch.
         """
         if self.state.mode is not self.mode:
             self.state = msgspec.structs.replace(self.state, mode=self.mode, asked=None)
 
     def save(self) -> None:
-        """Write the state to its record, or remove the record if the state is the initial one.
+        """Write `state` to storage. The initial state is represented by storing nothing.
 
-        Members save at different entries (comparison.py). The stored bytes must therefore depend
-        only on the current state, and not on which earlier states were saved.
+        Members call this after different log entries (comparison.py), but must end up with the same
+        stored bytes. So those bytes must depend only on the current state, not on earlier saves.
         """
         data = None if self.state == self._first else encode(self.state)
         if data == self._saved:
@@ -173,11 +173,11 @@ class ModeTable:
     def network(self, now_ms: int) -> Reach:
         """The median of the current reports."""
         counted = [network_of(timed.report) for timed in self._counted(now_ms)]
-        # The median keeps f liars from choosing the mode.
+        # We take the median, so that a few lying members cannot choose the mode.
         return median(counted, len(self._record.members), self._record.trust)
 
     def _counted(self, now_ms: int) -> list[TimedReport]:
-        """The reports that count at this agreed time."""
+        """Return the unexpired reports of the current members."""
         members = {member.identity for member in self._record.members}
         live_ms = REPORTS_LIVE * self.policy.measure_ms
         return [
@@ -189,21 +189,21 @@ class ModeTable:
     # --- reports --------------------------------------------------------------------------------
 
     def stale(self, member: bytes, report: NetworkReport) -> Failure | None:
-        """Check whether the member has sent a newer report. Returns None if this one may count."""
+        """Refuse a report that is not newer than the member's last one. Otherwise return None."""
         timed = self.report_of_member(member)
-        # A leader can order an old report again, and must not steer the mode with it.
+        # A lying leader could put an old report into the log again, to influence the decision.
         is_new = timed is None or report.stamp_ms > timed.report.stamp_ms
         return None if is_new else STALE_REPORT
 
     def report_of_member(self, identity: bytes) -> TimedReport | None:
-        """Return the latest report of the member with this key, or None."""
+        """Return the latest report of the member with this public key, or None."""
         return next((timed for timed in self.state.reports if timed.member == identity), None)
 
     def take(self, member: bytes, report: NetworkReport, now_ms: int) -> NetworkReported | Failure:
-        """Count a member's report, and decide again."""
+        """Store a member's report, and reconsider the mode."""
         if (failure := self.stale(member, report)) is not None:
             return failure
-        # A leader could hold a report back until the network has changed.
+        # Check the report's age. A lying leader could hold it back until the network has changed.
         if abs(report.stamp_ms - now_ms) > INHERITED_MS + BEHIND_MS:
             return Failure(Code.FAILED_PRECONDITION, Reason.WRONG_REPORT_TIME)
         members = {member.identity for member in self._record.members}
@@ -217,10 +217,11 @@ class ModeTable:
     # --- deciding -------------------------------------------------------------------------------
 
     def hand_over(self, request: HandOverRequest, now_ms: int) -> HandOverResponse | Failure:
-        """Store a request for another leader, unless the last one was a moment ago."""
+        """Store a request to change the leader. Refuse it if the previous request is too recent."""
         if self._record.member_with(request.member) is None:
             return Failure(Code.FAILED_PRECONDITION, Reason.BAD_LEADER_TRANSFEREE)
-        # Each hand-over pauses writes. Without a gap, one client could pause them forever.
+        # Writes pause during a leader change. Without a minimum time between leader changes, one
+        # client could block writes forever.
         timeout_ms = self._record.settings.request_timeout_ms
         gap_ms = max(HAND_OVER_GAP_MS_MIN, HAND_OVER_GAP_TIMEOUTS * timeout_ms)
         last = self.state.wanted_leader

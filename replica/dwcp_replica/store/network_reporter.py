@@ -1,13 +1,13 @@
 """Decides when a member reports its network measurements to the other members.
 
-The cluster chooses its *mode*, and with it Raft or PBFT, from these reports (modes.py). Each report
-goes through the log, so a member sends one only in three cases:
+The cluster uses these reports to choose its *mode*, which determines whether it runs Raft or PBFT
+(modes.py). Each report takes up space in the log, so a member sends a report only in three cases:
 
 - Its measurements have changed.
-- The members are about to choose another mode.
 - Its last report will expire soon.
+- The cluster is about to choose a different mode.
 
-The caller measures the network and passes the time.
+This module does no I/O. The caller supplies the measurements and the current time.
 """
 
 from __future__ import annotations
@@ -23,13 +23,17 @@ from dwcp_replica.store.member_operations import member_envelope
 from dwcp_replica.store.modes import ModeTable, report_of
 
 CHANGE_SHARE: Final = 0.1
-"""Smaller relative changes are not worth a log entry."""
+"""A measurement must change by more than this fraction to be worth a new report."""
 
 
 def has_changed(before: NetworkReport, now: NetworkReport, rtt_low_us: int) -> bool:
-    """True if a value has appeared or disappeared, or the round trip or rate has changed enough.
+    """True if the measurements have changed enough for a new report.
 
-    Short round trips vary a lot. Below `rtt_low_us`, a change is measured relative to that value.
+    That is the case if the round-trip time or the transfer rate has changed by more than
+    CHANGE_SHARE. It is also the case if any measurement has become available or unavailable.
+
+    Short round-trip times fluctuate a lot. So a change in the round-trip time must also be larger
+    than CHANGE_SHARE * `rtt_low_us`.
     """
     floors = {"rtt_us": rtt_low_us, "rate_bps": 0}
     for name in ("rtt_us", "jitter_us", "loss_ppm", "rate_bps"):
@@ -53,7 +57,7 @@ class NetworkReporter:
     def envelope(self, modes: ModeTable, network: Reach, now_ms: int) -> Envelope | None:
         """Return a signed report for the log, or None if no report is needed now.
 
-        `now_ms` is the member's estimate of the agreed time.
+        `now_ms` is this member's estimate of the cluster's shared clock.
         """
         member = modes.report_of_member(self._signer().public_key)
         stored = None if member is None else member.report
@@ -70,7 +74,7 @@ class NetworkReporter:
         sent = self._sent
         fresh_ms = modes.fresh_ms
         if sent is not None and (stored is None or stored.stamp_ms < sent.stamp_ms):
-            # the last report has not been executed yet
+            # Our last report has not been executed yet. Replace it only after a long wait.
             return report.stamp_ms - sent.stamp_ms > fresh_ms
         if stored is None:
             return report.rtt_us is not None or report.rate_bps is not None

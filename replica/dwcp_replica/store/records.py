@@ -1,21 +1,23 @@
-"""The interfaces of *records*: the ordered map from bytes to bytes that holds the store's state.
+"""The interfaces through which the store reads and writes its state.
 
-The store uses only these interfaces, so it can run on disk or in memory. A *checkpoint* is a point
-in the log at which members compare their states. It is *stable* once a quorum has signed the same
-digest.
+The state is an ordered map from bytes to bytes, whose items are called *records*. The store uses
+only these interfaces, so the records can be on disk or in memory.
 
-Besides reading and writing, replication needs:
+A *checkpoint* is a point in the log at which members compare the digests of their states. It
+becomes *stable* when a quorum has signed the same digest. Replication needs three things besides
+reading and writing:
 
-- a digest whose cost depends only on the changes. Members that have the same records and have
-  sealed them at the same points have the same digest.
-- views of the state at a checkpoint, which later writes don't affect
-- the transfer of the differences between two replicas
+- A *digest* that is cheap to update. Two members have the same digest if they have the same records
+  and have made their checkpoints at the same points.
+- *Views*, which are read-only snapshots of the state at a checkpoint.
+- *State transfer*, in which a replica catches up by copying the differing records from others.
 
-After a restart, a member continues from the state that it last committed. This is always the state
-at the newest *stable* checkpoint, so the member can still show others the state that a quorum
-certified, however often it restarts. `seal` marks a checkpoint in memory, and `commit` or `write`
-saves it to disk. If the disk is full, nothing is lost: the member executes the entries after the
-last saved checkpoint again.
+`seal` marks a checkpoint in memory. `commit` and `write` save the state to disk. A member saves
+only stable checkpoints, so even right after a restart it has a state that a quorum has signed, and
+can serve that state to others.
+
+If the disk is too full to save a checkpoint, nothing is lost. After a restart, the member loads the
+last saved checkpoint, and executes the later log entries again.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from dwcp_replica.consensus.state_tree import RangeReader
 from dwcp_replica.store.digest import RangeDigest
 
 Target = tuple[int, bytes]
-"""The stable checkpoint that a state transfer aims at: its index and its state digest."""
+"""The stable checkpoint that a state transfer is fetching: (log index, state digest)."""
 
 
 class ReadableRecords(Protocol):
@@ -54,10 +56,10 @@ class ReadableRecords(Protocol):
 
 
 class WritableRecords(ReadableRecords, Protocol):
-    """The records of a state. Only one batch writes at a time."""
+    """Read and write access to the records. There is only one writer at a time."""
 
     def set(self, key: bytes, value: bytes) -> None:
-        """Set a key. A key can have `KEY_BYTES_MAX` bytes, and a value 8 MiB."""
+        """Set a key. The maximum sizes are `KEY_BYTES_MAX` for the key and 8 MiB for the value."""
         ...
 
     def remove(self, key: bytes) -> None:
@@ -69,7 +71,10 @@ class BulkRecords(WritableRecords, Protocol):
     """The underlying records, which can also write many keys at once and compute a digest."""
 
     def update(self, changes: Mapping[bytes, bytes | None]) -> None:
-        """Change several keys. None removes an existing one. `changes` must not be empty."""
+        """Change several keys at once. `changes` must not be empty.
+
+        A value of None removes the key, which must exist.
+        """
         ...
 
     def digest(self) -> bytes:
@@ -81,14 +86,14 @@ class BulkRecords(WritableRecords, Protocol):
 
 
 class View(RangeReader, Protocol):
-    """The state as it was at a commit, for other replicas.
+    """A read-only snapshot of a saved state, from which other replicas can copy.
 
     Close it soon, because it occupies disk space.
     """
 
     @property
     def is_open(self) -> bool:
-        """True while the view can be read. The storage may close it before its reader does."""
+        """True while the view can be read. The storage layer may close the view early."""
         ...
 
     def close(self) -> None:
@@ -101,40 +106,41 @@ class StateRecords(BulkRecords, Protocol):
 
     @property
     def target(self) -> Target | None:
-        """The checkpoint of a running state transfer, or None.
+        """The checkpoint that a state transfer is fetching, or None if no transfer is running.
 
         During a transfer, the records are incomplete and must not be used.
         """
         ...
 
     def set_target(self, target: Target | None) -> None:
-        """Start a state transfer, or end it (None). Commits all records.
+        """Start a state transfer, or end it if `target` is None. This also saves all records.
 
-        Raises DiskFull, and then changes nothing.
+        If the disk is full, this raises an exception and changes nothing.
         """
         ...
 
     def seal(self, index: int) -> bytes:
-        """Make the current state that of the checkpoint at `index`, and return its digest.
+        """Mark the current state as the checkpoint at `index`, and return its digest.
 
-        This can move the bounds of the digest's ranges, so all members must seal at the same
-        indexes.
+        The digest is computed over key ranges, and this method may split or merge those ranges. So
+        all members must call it at the same indexes, or their digests would differ.
         """
         ...
 
     def commit(self) -> bool:
         """Save the current state for a restart.
 
-        Returns False, without any change, if the disk is full.
+        If the disk is full, this saves nothing and returns False.
         """
         ...
 
     def write(self, upto: int) -> int | None:
-        """Save a part of the sealed state of the checkpoint at `upto`.
+        """Save the next part of the checkpoint at index `upto`, which `seal` must have marked.
 
-        Returns the index of the checkpoint from which a restart would now continue, or None if more
-        calls are needed or the disk is full. If another checkpoint is partly saved, that one is
-        completed first.
+        If another checkpoint is only partly saved, that checkpoint is completed first.
+
+        When a checkpoint is completely saved, this returns its index. It returns None if more calls
+        are needed, or if the disk is full.
         """
         ...
 
@@ -148,12 +154,12 @@ class StateRecords(BulkRecords, Protocol):
         ...
 
     def ranges(self) -> RangeDigest:
-        """Return the digest's ranges, with all changes so far."""
+        """Return the key ranges over which the digest is computed, including the latest changes."""
         ...
 
 
 def check_record(key: bytes, value: bytes) -> None:
-    """Check the sizes of a record. Too large a record is a bug in the state machine."""
+    """Check the size of a key and its value. An oversized record indicates a bug in the caller."""
     assert 0 < len(key) <= KEY_BYTES_MAX, f"a key of {len(key)} bytes; 1 to {KEY_BYTES_MAX} may be"
     assert len(value) <= VALUE_BYTES_MAX, (
         f"a value of {len(value)} bytes; {VALUE_BYTES_MAX} at most"

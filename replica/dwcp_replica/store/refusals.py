@@ -1,7 +1,9 @@
-"""Why the store refuses a whole envelope, which is a client's signed request.
+"""The reasons for which the store refuses a whole envelope, and a check of an envelope's form.
 
-A replica checks an envelope when it arrives, and again when the log is executed. The errors of
-single operations are in failures.py, and the messages for people are in dwcp.wire.reasons.
+An *envelope* is a client's signed request with one or more operations. A replica checks each
+envelope twice: when it arrives, and when its log entry is executed.
+
+failures.py has the errors for single operations, and dwcp.wire.reasons has the message texts.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class RefusalReason(StrEnum):
 
 
 class Refusal(Struct, frozen=True):
-    """An envelope was not executed. If `final` is true, it will never be executed later either."""
+    """Tells why an envelope was not executed. If `final` is False, a later attempt may succeed."""
 
     reason: RefusalReason
     failure: Failure
@@ -61,7 +63,7 @@ def too_large(reason: Reason, *values: int) -> Refusal:
 
 
 def answer_dropped(index: int, revision: int) -> EnvelopeFailure:
-    """The result for a repeated request whose answer was deleted."""
+    """The result for a request that was already executed, if its answer is no longer stored."""
     return EnvelopeFailure(ANSWER_DROPPED, Reason.ANSWER_DROPPED, (index, revision))
 
 

@@ -1,45 +1,61 @@
 """Client sessions: they guarantee that each request is executed at most once.
 
-A client opens a session, and gives each request in it a sequence number. The store asks `judge`
-before it executes a request, and calls `record` with the answer. All times are *agreed time*, which
-comes from the log. A *site* is one of several organizations that run a cluster together.
+A client opens a session, and gives each request in that session a sequence number. The store calls
+`judge` before it executes a request, and afterwards calls `record` to store the answer. All times
+are *agreed time*, which comes from the timestamps in the log. A *site* is one of several
+organizations that run a cluster together.
 
-*Numbers.* The number of a session comes from a counter that only increases, so it is never used
-again. A session with a lower number than the counter that isn't open will never be open again.
+*Session numbers.* They come from a counter that only increases. So if a session is gone, its number
+will never be valid again.
 
-*Opening.* OpenSession contains a nonce, which is remembered as long as its session. A repeated
-OpenSession finds the session that it opened before, or is refused. It never opens a second one.
+*Opening.* An OpenSession request contains a nonce, which is stored with the session. If the request
+is repeated, it either gets the same session again or is refused. It never opens a second session.
 
-*Executing.* The client acknowledges answers, and `low` is the highest sequence number up to which
-it has acknowledged all of them. Requests in (low, low + window] can arrive in any order, and each
-is executed once. Their answers are kept until the client acknowledges them, at most `window` at a
-time. The client cannot acknowledge a request that was not executed. If a request is repeated, it
-gets the stored answer. Another request with the same number is refused, and so is every request up
-to `low`.
+*Executing.* We keep each answer until the client acknowledges it. A session's `low` means that all
+answers up to that sequence number have been acknowledged. The client can acknowledge only requests
+that were executed.
 
-*Memory.* The size of the stored answers is limited for each session. Beyond the limit, answers are
-deleted, first those of requests that only read, and the oldest first. A marker remains, so a
-repeated request is not executed again but answered with ANSWER_DROPPED and the original index and
-revision. A client that lost the answer thus learns at once that the request was executed. It can
-repeat reads under a new sequence number. Unrelated callers share a request, so an answer with
-writes first loses only its large results.
+- Requests with numbers in (low, low + window] can arrive in any order, and each is executed once.
+- A repeated request gets the stored answer.
+- A different request that reuses a sequence number is refused.
+- A request with a number of `low` or less is refused.
 
-*Budget.* A full store still accepts sessions, so they have their own budget, an eighth of the quota
-in size. One half is for stored answers. When it is used up, the client with the most bytes loses
-answers. The other half limits the number of sessions. A quarter of that number is reserved, in
-equal parts for each client. With sites, each site has an equal share of both halves. A session
-remembers its site, so a site cannot get more by replacing its clients' keys.
+*Memory.* Each session has a size limit for its stored answers. Above the limit, we delete answers.
+We begin with the oldest answers to read-only requests, because the client can safely repeat a read
+under a new sequence number. If a request wrote something, we first delete only the large results
+within its answer. One request can combine the operations of unrelated callers, and this way the
+callers with small results still get them.
 
-*Eviction.* A killed program never closes its session. So once a client has many sessions, a new one
-replaces its longest-idle one. If the budget is used up, the victim can also belong to another
-client of the same site, if that client has at least as many sessions. Any session is forgotten
-after `idle_ms` without a new request. Refused and repeated requests do not count as activity.
+A deleted answer leaves a marker behind, so the request is still not executed twice. If the client
+repeats the request, it gets ANSWER_DROPPED with the original log index and revision. This tells the
+client that the request was executed.
 
-*Forgetting.* We remember only one fact about forgotten sessions: all were last used before
-`known_from_ms`. Every request names a time, and is never executed before that time. So a request
-that names `known_from_ms` or later cannot have run in a forgotten session, and the client can
-safely send its operations again in a new session. For an older request, we answer that the outcome
-is unknown. No clock needs to be right for this.
+*Budget.* Clients need sessions even when the store is full. So sessions have a separate budget,
+which is an eighth as large as the store's quota.
+
+- Half of the budget is for stored answers. When this half is used up, we delete answers of the
+  client that uses the most space.
+- The other half determines the maximum number of sessions. A quarter of that number is divided
+  equally among the clients as their reserves.
+
+If the cluster has sites, each site gets an equal share of both halves. A session counts towards its
+site even after its client is removed. So a site cannot exceed its share by replacing its clients.
+
+*Eviction.* A program that is killed never closes its session. So if a client already has many
+sessions, opening another one evicts the client's least recently used session. If the budget is used
+up, we may instead evict a session of another client. That client must belong to the same site, and
+must have at least as many sessions. In addition, any session expires after `idle_ms` without a new
+request. Refused and repeated requests do not count as new.
+
+*Forgotten sessions.* If a request arrives for an evicted or expired session, the client needs to
+know whether that request was executed earlier. Two facts help us to answer:
+
+- Every forgotten session was last used before the time `known_from_ms`.
+- Every request carries a timestamp, and is never executed before that time.
+
+So if a request's timestamp is `known_from_ms` or later, the request cannot have run in a forgotten
+session. The client can safely send its operations again in a new session. For an older request, we
+answer that the outcome is unknown. This reasoning holds even if the clocks are wrong.
 """
 
 from __future__ import annotations
@@ -83,17 +99,18 @@ _ALL: Final = b"all"
 
 _SESSION: Final = b"\x01"
 _REPLY: Final = b"\x02"
-"""The kinds of records that this module uses. store.py lists all kinds."""
+"""The key prefixes under which sessions and answers are stored. store.py lists all prefixes."""
 
 
 @dataclass(frozen=True, slots=True)
 class SessionLimits:
     """Limits of sessions. All replicas must use the same values.
 
-    - `protected_ms`: a session is not evicted for this long after a request. Its client may still
-      wait for the answer, and clients that evicted each other in turn would never get a request in.
-      It also keeps `known_from_ms` behind the time that clients know.
-    - `per_client`: from this many sessions on, a new one replaces one that is not protected.
+    - `protected_ms`: after each request, a session is protected from eviction for this long. Its
+      client may still be waiting for the answer. Without this protection, clients could keep
+      evicting each other's sessions, and none would complete a request. The protection also keeps
+      `known_from_ms` in the past, so that new requests have later timestamps.
+    - `per_client`: if a client has this many sessions, a new session evicts an unprotected old one.
     """
 
     protected_ms: int = SESSION_PROTECTED_MS
@@ -105,7 +122,7 @@ class SessionLimits:
 
 
 class StoredReply(Struct, frozen=True, array_like=True):
-    """The first answer to a request. `results` is None if it was deleted."""
+    """The answer from a request's execution. `results` is None if we deleted it to save space."""
 
     request: bytes
     index: int
@@ -135,9 +152,9 @@ class Session(Struct, array_like=True):
         return self.kept_bytes + len(self.replies) * REPLY_RECORD_BYTES
 
     def low_after(self, acked: int) -> int:
-        """The value of `low` after an acknowledgement.
+        """Return the new value of `low` if the client acknowledges all answers up to `acked`.
 
-        It never passes a request that was not executed.
+        `low` stops before the first request that has not been executed.
         """
         low = self.low
         while low < acked and low + 1 in self.replies:
@@ -159,7 +176,7 @@ class FreshOpen:
 
 @dataclass(frozen=True, slots=True)
 class Reopened:
-    """The nonce was used in another request. Answer with the session that it opened."""
+    """A different request has already opened a session with this nonce. Return that session."""
 
     session: Session
 
@@ -171,7 +188,7 @@ Verdict = Fresh | FreshOpen | Reopened | StoredReply | Refusal
 class Sessions:
     """All sessions.
 
-    `judge` and `judge_open` only decide, and the other methods change the state.
+    `judge` and `judge_open` change nothing. `open`, `record` and `collect` change the sessions.
     """
 
     def __init__(self, limits: SessionLimits) -> None:
@@ -181,19 +198,20 @@ class Sessions:
         self._limits = limits
         self._changed: dict[bytes, None] = {}
         self._before: dict[int, Session | None] = {}
-        """The sessions that changed since `mark`, as they were."""
+        """The old versions of the sessions that have changed since `mark`."""
         self._half_budget_bytes = SESSIONS_BUDGET_BYTES_MIN // 2
         self._clients = 1
         self.site_of: dict[bytes, bytes] = {}
-        """Each client's site, named by the site's key.
+        """Maps each client to its site. The site is identified by its public key.
 
-        A site that replaces its key gets a fresh share, since a thief may have used up the old one.
+        So a site gets a fresh share of the budget when it replaces its key. This is intended,
+        because a thief who stole the old key may have used up the old share.
         """
         self._sites = 1
         self._replace_all(())
 
     def enter(self, record: EpochRecord) -> None:
-        """Start an epoch: its quota and its clients determine the budget."""
+        """Recompute the budget from the quota and the clients in a new cluster configuration."""
         budget_bytes = record.settings.quota_bytes // SESSIONS_BUDGET_PART
         self._half_budget_bytes = max(budget_bytes, SESSIONS_BUDGET_BYTES_MIN) // 2
         self._clients = max(1, len(record.clients))
@@ -205,14 +223,14 @@ class Sessions:
 
     def _replace_all(self, sessions: Iterable[Session]) -> None:
         self._all: OrderedDict[int, Session] = OrderedDict()
-        """By session number. The session that was idle for the longest time comes first."""
+        """All sessions by number, with the least recently used session first."""
         self._by_owner: dict[tuple[bytes, bytes], OrderedDict[int, Session]] = {}
         """The sessions of each (site, client), in the same order."""
         self._by_nonce: dict[tuple[bytes, bytes], Session] = {}
         self._count: Counter[bytes] = Counter()
         self._answer_bytes: Counter[bytes] = Counter()
-        """This counter and `_count` have totals for each site + client, each site, and `_ALL`."""
-        # Sessions with equal times are forgotten together, so their order doesn't matter.
+        """This counter and `_count` have totals per client, per site, and overall (`_ALL`)."""
+        # Sessions with the same `active_ms` are forgotten together, so ties can be in any order.
         for session in sorted(sessions, key=lambda session: session.active_ms):
             self._insert(session)
 
@@ -222,7 +240,7 @@ class Sessions:
         self._marked = self.next_number, self.known_from_ms
 
     def undo(self) -> None:
-        """Undo the changes since `mark`, even if they were interrupted."""
+        """Undo the changes since `mark`, even if an exception left them half done."""
         self.next_number, self.known_from_ms = self._marked
         if self._before:
             self._replace_all(filter(None, (self._all | self._before).values()))
@@ -241,7 +259,8 @@ class Sessions:
         if (known := self._by_nonce.get((client, operation.nonce))) is not None:
             same = known.opened.request == request
             return known.opened if same else Reopened(known)
-        # An older request may have opened a session that is forgotten, and would open a second one.
+        # A request from before `known_from_ms` may already have opened a session that we have since
+        # forgotten. Refuse the request, so that it cannot open a second session.
         if not self.known_from_ms <= operation.time_ms <= stamp_ms:
             return _wrong_time(operation.time_ms, stamp_ms)
         if self._has_room(client) or self._evictable(client, stamp_ms):
@@ -253,23 +272,24 @@ class Sessions:
     ) -> Fresh | StoredReply | Refusal:
         """Decide what to do with a request in a session."""
         session = self._all.get(body.session)
-        # Session numbers are easy to guess. Another client must not use up their sequence numbers.
+        # Check who owns the session. Session numbers are easy to guess, so a client could otherwise
+        # use up the sequence numbers of another client's session.
         if session is None or session.client != client:
             return self._judge_gone(body)
-        # Clients repeat requests, and a leader can order one twice. It must be executed only once
-        # (Ongaro 2014, section 6.3).
+        # A client may repeat a request, and a leader may put it into the log twice. The request
+        # must still be executed only once (Ongaro 2014, section 6.3).
         if (reply := session.replies.get(body.sequence)) is not None:
             return reply if reply.request == request else _reused(body)
-        # The answers up to `low` are deleted, so a replay would look like a new request.
+        # The answers up to `low` have been deleted. Without this check, a repeat would look new.
         if body.sequence <= session.low:
             return _collected(body)
         if session.is_closed:
             return self._judge_gone(body)
-        # A request must not run before the time that it names. Otherwise, after an eviction,
+        # A request must not run before the time in its timestamp. Otherwise, after an eviction,
         # `_judge_gone` could wrongly say that it was never executed.
         if body.time_ms > stamp_ms:
             return _wrong_time(body.time_ms, stamp_ms)
-        # A client that never acknowledges must not make us store answers without limit.
+        # The window limits how many answers we store for a client that sends no acknowledgements.
         if body.sequence > session.low_after(body.acked) + self._limits.window:
             return _ahead(body, self._limits.window)
         return Fresh(session)
@@ -279,7 +299,7 @@ class Sessions:
         return bool(self._all) and stamp_ms - _oldest(self._all).active_ms > self._limits.idle_ms
 
     def _has_room(self, client: bytes) -> bool:
-        """True if the shared part of the budget, or the client's reserve, is not used up."""
+        """True if another session fits into the shared budget or into this client's reserve."""
         count = self._count
         sessions_max = self._half_budget_bytes // self._limits.session_bytes
         reserved = sessions_max // SESSIONS_RESERVED_PART // self._sites
@@ -290,7 +310,10 @@ class Sessions:
         return count[_ALL] < shared or count[client] * self._clients < reserved
 
     def _evictable(self, client: bytes, stamp_ms: int) -> OrderedDict[int, Session] | None:
-        """Choose whose oldest session a new one replaces. Returns that owner's sessions or None."""
+        """Choose a client whose least recently used session will be evicted for a new session.
+
+        Returns all sessions of the chosen client, or None if no session is to be evicted.
+        """
         own_site = self.site_of.get(client, b"")
         own = (own_site, client)
         groups = self._by_owner
@@ -363,7 +386,7 @@ class Sessions:
         _add(self._answer_bytes, session, session.answer_bytes)
 
     def _forget(self, sessions: OrderedDict[int, Session], before_ms: int) -> None:
-        """Delete those of `sessions` that were last used before this time."""
+        """Delete each session in `sessions` that was last used before `before_ms`."""
         while sessions and (session := _oldest(sessions)).active_ms < before_ms:
             self._will_change(session)
             self.known_from_ms = max(self.known_from_ms, session.active_ms + 1)
@@ -391,8 +414,13 @@ class Sessions:
         self._changed[_reply_key(session.number, sequence)] = None
 
     def _limit_all_replies(self) -> None:
-        """Halve the largest sessions of the largest client of the largest site, until all fit."""
-        # Reading all sessions of a client is slow, so free enough for many further requests.
+        """Delete stored answers until they fit into their half of the budget.
+
+        In each round, we pick the site that uses the most space, and then that site's largest
+        client. The client's largest sessions lose half of their stored bytes.
+        """
+        # Going through all sessions of a client is slow. So we free more space than we need right
+        # now, to avoid doing this for every request.
         sizes = self._answer_bytes
         bytes_max = self._half_budget_bytes * REPLIES_KEPT_SIXTEENTHS // SIXTEENTHS
 
@@ -405,18 +433,23 @@ class Sessions:
             sessions = self._by_owner[owner].values()
             half_bytes = max(session.answer_bytes for session in sessions) // REPLIES_KEPT_PART
             large = (session for session in sessions if session.answer_bytes > half_bytes)
-            # A restart can reorder sessions with equal times, so the number breaks ties.
+            # Break ties by session number. All members must use the same order, and a restart can
+            # reorder sessions that have the same `active_ms`.
             for session in sorted(large, key=lambda session: (session.active_ms, session.number)):
                 if sizes[_ALL] <= bytes_max:
                     return
                 self._will_change(session)
                 if session.kept_bytes:
                     self._limit_reply_bytes(session, session.kept_bytes // REPLIES_KEPT_PART)
-                else:  # only markers are left. Repeated requests are then refused.
+                else:  # only markers remain, so drop them too; repeats will then be refused
                     self._raise_low(session, max(session.replies))
 
     def _limit_reply_bytes(self, session: Session, bytes_max: int) -> None:
-        """Shorten answers, then delete them, until the rest fits: reads first, the oldest first."""
+        """Shrink a session's answers until they fit into `bytes_max`.
+
+        The first pass shortens answers, and the second pass deletes them. Each pass handles
+        read-only requests before other requests, and old requests before new ones.
+        """
         if session.kept_bytes <= bytes_max:
             return
         replies = session.replies
@@ -428,7 +461,10 @@ class Sessions:
                 self._set_reply(session, sequence, shrink(replies[sequence]))
 
     def _shortened(self, reply: StoredReply) -> StoredReply:
-        """Drop an answer's large results. Writes have priority, because reads can be repeated."""
+        """Drop an answer's large results.
+
+        We prefer to keep the results of writes, because a client can simply repeat a read.
+        """
         bytes_max = self._limits.reply_bytes // SHORT_REPLY_PART
         if reply.read_only or reply.results is None:
             return _emptied(reply)
@@ -451,12 +487,15 @@ class Sessions:
     # --- records -----------------------------------------------------------------------------
 
     def drain_changes(self) -> Iterator[tuple[bytes, bytes | None]]:
-        """Return the records that changed since the last call. None stands for a deleted record."""
+        """Return the changes since the last call, as (key, value) pairs to write to storage.
+
+        A value of None means that the key must be deleted.
+        """
         changed, self._changed = self._changed, {}
         return ((key, self._record_bytes(key)) for key in changed)
 
     def load(self, records: ReadableRecords, next_number: int, known_from_ms: int) -> None:
-        """Load all sessions from these records. The next new one gets `next_number`."""
+        """Load all sessions from storage. The next new session will get `next_number`."""
         self.next_number = next_number
         self.known_from_ms = known_from_ms
         by_number = {

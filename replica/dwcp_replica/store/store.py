@@ -1,28 +1,40 @@
 """The state machine of every replica: it executes the log and computes a digest of the state.
 
 A log entry holds a batch of *envelopes*. An envelope is a signed request with one or more
-operations. `Store.steps` executes an entry in *steps*: housekeeping such as compaction comes first,
-and then each envelope. For an envelope, the store checks its form, asks the client's session
-whether it is a repeat, runs its operations, and stores the answer. An *epoch* is a part of the log
-with fixed members, clients and settings, which its `EpochRecord` lists.
+operations. `Store.steps` executes an entry as a series of *steps*. Housekeeping tasks such as
+compaction come first, and then each envelope is one step. For each envelope, the store does this:
 
-Results depend only on the executed batches. Two rules ensure this across versions of Python and of
-this program:
-
-- A result never contains the text of a library's exception.
-- An envelope is valid only in its canonical encoding. Decoders skip unknown fields, up to a depth
-  that differs between Python versions. A field that is added to an operation later must be optional
-  here.
+1. Check that the envelope is well-formed.
+2. Look in the client's session to see whether the envelope was executed before.
+3. Run the operations. Their work is limited by a *budget*. Operations beyond the budget are
+   *deferred*, which means that the client must send them again.
+4. Store the answer in the session.
 
 If a step raises an exception, the step is undone and the other steps go on. See failed_steps.py.
 
-The whole state is in records. The first byte of a key is the kind of record:
+An *epoch* is a part of the log with fixed members, clients and settings. They are listed in the
+epoch's `EpochRecord`. The *agreed time* comes from timestamps in the log, not from a local clock.
 
-    00  index, agreed time and counters      03  a user's machine, and a hash of its results
-    01  a session                            04  the state of that machine
-    02  a stored answer                      05  the mode, network reports, the wanted leader
-    06  steps that failed
-    10 to 1f  keys, leases and others, see layout.py
+Results must depend only on the log, even if members run different versions of Python or of this
+program. Two rules ensure this:
+
+- A result never contains the text of a library's exception.
+- An envelope is valid only in its canonical encoding, which has no unknown fields. A decoder could
+  skip unknown fields, but skipping fails at a nesting depth that depends on the Python version. If
+  you add a field to an operation, it must be optional in this encoding, so that older envelopes
+  stay valid.
+
+The whole state is stored as key-value pairs, called *records*. The first byte of a record's key
+tells what the record holds:
+
+    00        the log index, the agreed time and counters
+    01        a session
+    02        a stored answer
+    03        the name of a user-defined state machine, and a hash of its results
+    04        the data of that state machine
+    05        the choice of consensus protocol and leader, and reports about the network
+    06        steps that failed
+    10 to 1f  the clients' keys, leases and more (layout.py)
 """
 
 from __future__ import annotations
@@ -88,9 +100,10 @@ from dwcp_runtime.wire.switch import AdminSwitch, SitesSwitch
 
 ROOT: Final = b"\x00"
 REFUSED_REMEMBERED_MAX: Final = 1024
-"""How many refusals are remembered. Each client has its own limit, so none can push out another's.
+"""How many refusals are remembered for each client.
 
-A client that repeats a request whose refusal was forgotten gets a timeout.
+The limit is per client, so that one client cannot push out the refusals of another. If a refusal
+has been forgotten and the client repeats the request, the client gets a timeout.
 """
 _NOT_FOR_KEYS: Final = {kind for kind, rules in OPERATIONS.items() if rules.execute is None}
 _DEFERRED: Final = Deferred()
@@ -101,10 +114,12 @@ _Result = TypeVar("_Result")
 class Outcome(Struct, frozen=True):
     """The result of an envelope that was executed at `index`. Replicas send it in their replies.
 
-    `results` is the MessagePack of a tuple of Result: one for each operation, or a single failure
-    if the envelope was refused. `duplicate` means that the envelope was executed before, and that
-    this is the first answer with its index and revision. If the body could not be decoded, session
-    and sequence are 0.
+    `results` is a tuple of `Result`, encoded with MessagePack. The tuple has one result for each
+    operation, or a single failure if the whole envelope was refused.
+
+    `duplicate` means that the envelope was executed before. `results`, `index` and `revision` then
+    come from that first execution. If the envelope's body could not be decoded, `session` and
+    `sequence` are 0.
     """
 
     request: bytes
@@ -137,8 +152,10 @@ class ForeignStateError(Exception):
 class Store:
     """The state of the cluster as of log entry `applied_index`.
 
-    It is loaded from the records. Raises ForeignStateError. While `is_fetching_state`, nothing
-    can be executed or read.
+    The constructor loads the state from `records`, and can raise ForeignStateError.
+
+    A replica that is far behind copies the state from other replicas. During such a *state
+    transfer*, `is_fetching_state` is True, and nothing can be executed or read.
     """
 
     def __init__(
@@ -157,11 +174,11 @@ class Store:
         self.applied_index = genesis.start_index
         self._clock = StoreClock()
         self._refused: defaultdict[bytes, dict[bytes, Outcome]] = defaultdict(dict)
-        """Answers to refused requests, which no session stores. Clients may ask for them again."""
+        """The answers to refused requests, in case a client asks again. No session stores them."""
         self._recent_work = RecentWork()
         self._on_error: Callable[[Exception], None] = lambda _error: None
         self.on_limit: Callable[[Limit, bytes], None] = lambda _limit, _client: None
-        """Called for each operation that a limit refuses."""
+        """Called whenever an operation is refused because it exceeds a limit."""
         self._step = StepCursor({})
         self._signature = b""
         """The client's signature on the current envelope."""
@@ -194,9 +211,9 @@ class Store:
 
     @property
     def key_store(self) -> KeyStore:
-        """The keys.
+        """The key-value store.
 
-        Read them only while no entry is executed. A state transfer replaces this object.
+        Do not read it while an entry is being executed. A state transfer replaces this object.
         """
         return self._keys
 
@@ -207,7 +224,10 @@ class Store:
 
     @property
     def has_garbage(self) -> bool:
-        """True if a compaction or a large delete needs more entries, even without requests."""
+        """True if a compaction or a large delete is unfinished.
+
+        That work advances only with log entries, so entries are needed even if no client is active.
+        """
         is_paused = self.is_fetching_state or self.failed.is_paused("keys", self._clock.stamp_ms)
         return not is_paused and self._has_garbage
 
@@ -242,8 +262,8 @@ class Store:
     def steps(self, index: int, batch: Batch) -> Iterator[Outcome]:
         """Like `apply`, but execute one envelope at a time.
 
-        The caller can do other work in between. It must complete the iteration before the next
-        entry and before `digest`. Raises only the exceptions in failed_steps.FATAL.
+        The caller can do other work between envelopes. It must exhaust the iterator before it
+        starts the next entry or calls `digest`. Raises only the exceptions in failed_steps.FATAL.
         """
         assert not self.is_fetching_state, "the state is being fetched"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
@@ -268,24 +288,24 @@ class Store:
         if self._results.expected is None:
             yield from outcomes
         else:
-            # This is a replay. Nobody may see an outcome until the results have matched those of
-            # the first execution (machine.py), so execute all envelopes first.
+            # We are replaying the log. The results must be checked against the first execution
+            # (machine.py) before anybody sees them. So execute all envelopes before yielding.
             yield from list(outcomes)
         is_behind = self.modes.state.mode is not self.modes.mode
         self._housekeep("modes", self.modes.end_entry, is_due=is_behind)
         if isinstance(batch.switch, AdminSwitch | SitesSwitch):
             self._audited(b"", self.trail.note_switch)
-        # Decide this now. It depends on the epoch's quota, and between two entries, members enter
-        # the next epoch at different times.
+        # Compute this flag now, while all members are in the same epoch. It depends on the epoch's
+        # quota, and after this entry some members may enter the next epoch earlier than others.
         self._has_garbage = keys.compactor.has_work
         self.in_entry = False
 
     def lookup(self, envelope: Envelope, body: EnvelopeBody) -> Outcome | Refusal | None:
         """Look up the answer to a request without executing it.
 
-        Returns an Outcome if the request was executed, a Refusal if it never will be, and None
-        otherwise. This replica may be behind, so only facts are returned that no later entry can
-        change.
+        Returns an Outcome if the request was executed, and a Refusal if it can never be executed.
+        Returns None if the answer is still open. This replica may be behind the others, so it gives
+        an answer only if no later entry can change that answer.
         """
         if self.is_fetching_state or self._results.expected is not None:
             return None
@@ -311,7 +331,10 @@ class Store:
         return self.guarded(partial(self.lookup, envelope, body)) is not None
 
     def guarded(self, work: Callable[[], _Result]) -> _Result | None:
-        """Call `work`, which must change nothing if it fails. Returns None after an exception."""
+        """Call `work`, and return None if it raises a non-fatal exception.
+
+        Nothing is undone here, so `work` must leave the state unchanged when it fails.
+        """
         try:
             return work()
         except FATAL:
@@ -321,18 +344,18 @@ class Store:
             return None
 
     def read(self, client: bytes, operations: Sequence[Read]) -> tuple[int, bytes]:
-        """Execute a client's reads without the log. Returns the revision and the encoded results.
+        """Execute read-only operations outside the log. Returns (revision, encoded results).
 
-        The limits are those of one envelope.
+        The same limits apply as for the operations of one envelope.
         """
         assert not self.is_fetching_state, "the state is being fetched"
         results = self.guarded(lambda: encode(self._run_all(operations, client)))
         return self.revision, results or encode((failures.INTERNAL,) * len(operations))
 
     def check(self, envelope: Envelope, body: EnvelopeBody) -> Refusal | None:
-        """Check whether an envelope can ever be executed, in any state. Returns None if it can.
+        """Check an envelope's sender, size and form. Returns None if the envelope is acceptable.
 
-        The caller checks the signature.
+        The caller must verify the signature.
         """
         if self._too_new and self._too_new & set(map(type, body.operations)):
             return malformed(Reason.OPERATION_TOO_NEW)
@@ -375,7 +398,7 @@ class Store:
         self.storage.set_target(target)
 
     def end_transfer(self) -> None:
-        """End a state transfer. The records must be those of its checkpoint."""
+        """End a state transfer. The records must now match the checkpoint that was fetched."""
         assert self.storage.target is not None, "a transfer was begun"
         index, state = self.storage.target
         assert self.storage.digest() == state, "the records are not those of the checkpoint"
@@ -384,7 +407,7 @@ class Store:
         assert self.applied_index == index, f"a state of {self.applied_index} at {index}"
 
     def _save(self) -> None:
-        """Write everything into the records that is kept in memory for speed."""
+        """Flush the changes that are cached in memory into the records."""
         self._keys.save()
         self.modes.save()
         self.failed.save()
@@ -411,7 +434,7 @@ class Store:
         return encode(root)
 
     def _load(self) -> None:
-        """Load the state from the records. If they are empty, this is the initial state."""
+        """Load the state from the records. Without any records, start from the initial state."""
         self._sessions = Sessions(self._limits.sessions)
         self.applied_index = self._first_record.start_index
         self._clock = StoreClock()
@@ -494,9 +517,10 @@ class Store:
         try:
             result = step()
             for part in parts:
-                part.flush()  # so that no `keep` can fail
+                part.flush()  # do this now, so that `keep` below cannot fail
             if self.modes.state is not modes_before:
-                # If the state cannot be encoded, fail now. At a checkpoint it is too late to undo.
+                # Test the encoding while we can still undo the step. Otherwise an error would show
+                # up only when the state is saved.
                 encode(self.modes.state)
         except Exception:
             self.modes.restore(modes_before)
@@ -522,7 +546,7 @@ class Store:
             self.failed.pause(name, self._clock.stamp_ms)
 
     def _fail(self, envelope: Envelope) -> Outcome:
-        """Answer an envelope that failed as a whole, now or before."""
+        """Answer an envelope whose whole step has failed, in this entry or in an earlier one."""
         request = envelope.digest()
         if request not in self.failed.state.requests:
             self.failed.refuse(request)
@@ -531,13 +555,15 @@ class Store:
 
     def _execute(self, envelope: Envelope) -> Outcome:
         request = envelope.digest()
-        # The client was told that it failed. A leader may order it again after the bug is fixed.
+        # The client was told that this request failed. So it must fail again if a leader puts it
+        # into the log a second time, even if the bug has been fixed since.
         if request in self.failed.state.requests:
             return self._fail(envelope)
         body = self._decode(envelope)
         if body is None:
             return self._refuse(envelope.client, _NO_BODY, request, malformed().failure)
-        # Admission has checked this, but a lying leader can put any signed envelope into the log.
+        # Honest members check an envelope when it arrives. We check again, because a lying leader
+        # can put any signed envelope into the log.
         if (refusal := self.check(envelope, body)) is not None:
             return self._refuse(envelope.client, body, request, refusal.failure)
         if not self._keys.access.knows(envelope.client):
@@ -573,7 +599,8 @@ class Store:
             body = decode_body(envelope.body)
         except msgspec.DecodeError:
             return None
-        # Members with older code cannot decode a later operation, and all must get the same result.
+        # Members with older code cannot decode an operation that is newer than the cluster version.
+        # All members must get the same result, so we treat such an operation as undecodable too.
         if self._too_new and self._too_new & set(map(type, body.operations)):
             return None
         return body
@@ -607,12 +634,14 @@ class Store:
         self.trail.users = body.users
         results = self._run_all(body.operations, client, is_small=is_small, failing=failing)
         self._keys.compactor.make_room()
-        # A request on the small budget is free. Otherwise a client that repeats its deferred
+        # A client that has recently caused much work gets only a small budget. We do not add such a
+        # request to the client's recent work. Otherwise a client that keeps resending its deferred
         # operations might never get its full budget back.
         cost = 0 if is_small else meter.used - used_before
         if failing := _first_failed(results):
             self.failed.add((self.applied_index, self._step.place, failing), revision)
-            # Use a fixed cost, because a member that skips the operation measures less work.
+            # All members must record the same cost. A member that knows of the failure in advance
+            # skips the operation and measures less work, so we use a fixed cost.
             cost = limits.entry_budget + 1
         outcome = self._outcome(client, body, request, encode(results))
         read_only = all(map(reads_only, body.operations))
@@ -629,11 +658,14 @@ class Store:
         is_small: bool = False,
         failing: int = 0,
     ) -> tuple[Result, ...]:
-        """Execute the operations of one request, until its shared budget is used up.
+        """Execute the operations of one request. When its budget is used up, defer the rest.
 
-        Unrelated callers share a request. Each operation therefore gets its own full budget, or is
-        deferred: its result never depends on how much the others have used. With `is_small`, only
-        cheap operations are executed. Operation number `failing` is not executed, but fails.
+        A client may combine operations from unrelated callers in one request. An operation must not
+        fail just because earlier operations were expensive. So each operation either runs with a
+        full budget of its own, or is deferred.
+
+        If `is_small` is set, only cheap operations are executed. `failing` is the number of an
+        operation that must fail without being executed, or 0.
         """
         limits = self._limits
         meter = self._keys.meter
@@ -645,7 +677,7 @@ class Store:
         for number, operation in enumerate(operations, 1):
             is_spent = has_stopped or size_bytes > limits.shared_bytes or meter.used > used_max
             result: Result = failures.INTERNAL
-            try:  # like `guarded`, without the cost of its calls
+            try:  # this is `guarded`, inlined for speed
                 if is_spent and type(operation) is not CloseSession:
                     result = _DEFERRED
                 elif number != failing:
@@ -695,7 +727,7 @@ class Store:
             return failures.PERMISSION_DENIED, 0
         if self._results.skips_commands(self.applied_index):
             self._results.skip_command(self._keys.quota)
-            return CommandResult(b"", b""), 0  # no client sees the answers in a recovery
+            return CommandResult(b"", b""), 0  # this happens in a restore, where no client listens
         moment = Moment(self.applied_index, self._clock.stamp_ms, self._keys.access.of(client).name)
         answer = self.machine.apply(
             self._machine_setting, payload, moment, self._keys, self._signature

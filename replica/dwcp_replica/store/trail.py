@@ -1,15 +1,20 @@
-"""The audit trail: who changed what, without values. It is part of the replicated state.
+"""Writes the audit trail, which tells who changed what. The trail never contains the keys' values.
 
-The store calls `Trail.record` around each request, and `Trail.note` after each of its operations.
-This module turns the operations into rows, and trail_logs.py stores them. Rows are written like
-keys, so they are undone if the request fails with an exception.
+The store runs each request through `Trail.record`, and calls `Trail.note` after each operation of
+the request. This module turns the operations into *rows*, and trail_logs.py stores the rows. The
+trail is part of the replicated state. If a request fails with an exception, its rows are undone
+together with its other changes.
 
-Each client has its own *logs* of rows, so that a busy client cannot push out the rows of the
-others. A row goes to the client that signed the request. A gateway can also name the user for whom
-it acts, but users get no logs, because any client can invent them.
+Each client has its own *logs* of rows, so that a busy client cannot push out the rows of other
+clients. A row goes into a log of the client that signed the request. If several organizations run
+the cluster, the logs are also grouped by organization (*site*).
 
-Nobody signs the expiry of a lease, so its rows go to an extra log of the lease's owner. If they
-went to the owner's usual log, other clients could flood that log by attaching keys to the lease.
+A client such as a gateway can state that it acts for a particular user. Users get no logs of their
+own, because a client could invent any number of users.
+
+When a lease expires, its keys are deleted without a request from any client. The rows for these
+keys go into a separate log for the lease's owner. If they went into the owner's usual log, other
+clients could flood that log by attaching keys to the lease.
 """
 
 from __future__ import annotations
@@ -58,14 +63,21 @@ class Trail:
         self._records = tables.records
         self._access = tables.access
         self._shares: dict[int, Share] = {}
-        """The writer for each kind of row. It is loaded late, when no state transfer is running."""
+        """The writer for each kind of row.
+
+        Writers are created on first use, because they read the state. At an earlier time, this
+        replica might still be copying the state from others.
+        """
         self.users: Sequence[bytes] = ()
-        """The user that the current request names for each of its operations."""
+        """For each operation of the current request, the user on whose behalf it was sent."""
         self.noted: list[TrailChange] = []
-        """The rows of the latest step."""
+        """The rows that were noted during the latest call of `record`."""
 
     def enter(self, record: EpochRecord) -> None:
-        """Use an epoch's clients and quota, after `Tables.enter`. This changes no state."""
+        """Switch to the clients and the quota of a new configuration.
+
+        Call `Tables.enter` first. This does not change the replicated state.
+        """
         sites = sites_of(record)
         site_of = dict(sites.owners()) if sites else {}
         self.names = {
@@ -79,7 +91,7 @@ class Trail:
         self._shares.clear()
 
     def record(self, request: Request, step: Callable[[], _Result]) -> _Result:
-        """Run a step, such as one request, and store the rows that it notes."""
+        """Call `step`, which usually executes one request. Then store the rows that were noted."""
         self.noted = []
         self.users = ()
         result = step()
@@ -99,7 +111,7 @@ class Trail:
         return result
 
     def undone(self) -> None:
-        """Reset the caches after a step of `record` was undone."""
+        """Reset the caches after the changes of a `record` call were undone."""
         self._shares.clear()
 
     def note(self, position: int, operation: wire.Operation, result: wire.Result) -> None:
@@ -126,7 +138,7 @@ class Trail:
         changed.clear()
 
     def note_switch(self) -> TrailChange:
-        """Note when the configuration changed. The next epoch's record says what has changed."""
+        """Add a row for a configuration change. The details are in the next `EpochRecord`."""
         change = TrailChange(self._keys.revision, "switch")
         self.noted.append(change)
         return change
@@ -148,7 +160,7 @@ class Trail:
     def _of_refused_transaction(
         self, txn: wire.TxnRequest, failure: wire.Failure
     ) -> list[TrailChange]:
-        """Make a row for each write in both branches, since any of them can cause the refusal."""
+        """Make a row for each write in both branches. Any write may have caused the refusal."""
         writes = _writes(txn)
         rows = []
         for write in writes[:AUDITED_KEYS_MAX]:
@@ -167,7 +179,8 @@ class Trail:
             )
         for change in rows:
             change.detail = (Detail.TXN_REFUSED, "")
-        # Charge for the rows, so that a client without any rights cannot cause this work for free.
+        # Count the rows as work done for this client. Otherwise even a client without any rights
+        # could keep the members busy at no cost to its work budget.
         self._keys.meter.charge(TRAIL_ROW_UNITS * len(rows))
         return rows
 
@@ -192,7 +205,7 @@ class Trail:
     # --- reading ---------------------------------------------------------------------------------
 
     def backlogs(self) -> Backlogs:
-        """Take a snapshot for the metrics, without changing the caches that writes use."""
+        """Take a snapshot of the logs' sizes for the metrics, without touching the caches."""
         rooms_bytes: dict[Log, int] = {}
         for kind, bytes_max in enumerate(self._bytes_max):
             rooms_bytes |= Share(self._records, kind, bytes_max, self._current).rooms_bytes()
@@ -206,14 +219,15 @@ def _expiry_names(owner: bytes) -> tuple[str, str]:
 
 
 def _outcome(failure: wire.Failure) -> str:
-    # Record only the code. The message of a user's state machine may quote the command's payload.
+    # Store only the error code. An error message from a user-defined state machine may quote the
+    # request's data, which must stay out of the trail.
     return Code(failure.code).name.lower()
 
 
 def _idle_deletes(
     txn: wire.TxnRequest, result: wire.TxnResponse
 ) -> Iterator[tuple[wire.Operation, wire.Result]]:
-    """The deletes that a transaction ran, and that found no key."""
+    """Yield (operation, response) for each delete that ran but found no keys."""
     branch = txn.success if result.succeeded else txn.failure
     for operation, response in zip(branch, result.responses, strict=True):
         if type(response) is wire.DeleteRangeResponse and not response.deleted:
@@ -234,7 +248,7 @@ def _writes(txn: wire.TxnRequest) -> list[_Write]:
 
 
 def _interval_around(writes: list[_Write]) -> tuple[bytes, bytes]:
-    """The `key` and the `range_end` of an interval that has all keys of these writes."""
+    """Return (key, range_end) for an interval that contains all keys of these writes."""
     keys = [write.key for write in writes]
     ends = [write.range_end for write in writes if type(write) is wire.DeleteRangeRequest]
     end = FROM_KEY if FROM_KEY in ends else max([max(keys) + b"\0", *ends])

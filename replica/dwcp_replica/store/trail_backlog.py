@@ -1,15 +1,16 @@
-"""Measures how close the audit trail is to dropping rows that are not archived yet, for metrics.
+"""Computes a metric that warns before the audit trail drops rows that are not archived yet.
 
-The trail records who changed what, in separate *logs* for each client. The logs of one kind have a
-common size limit, called their *share*. When the share is full, the largest log drops its oldest
-rows. Auditors copy the rows to an archive before that happens.
+The audit trail tells who changed what. Each client has two kinds of *logs* in the trail: one for
+its changes, and one for its attempts that changed nothing. All logs of one kind have a common size
+limit, called their *share*. When the share is full, the largest log drops its oldest rows. Auditors
+should copy the rows to an archive before that happens.
 
-A busy trail is always full, mostly of archived rows, so its size says nothing about the danger. We
-report the higher of two ratios instead:
+In a busy cluster the trail is always full, but most of its rows are already archived. So the
+trail's size says nothing about the danger. We report the higher of two ratios instead:
 
 - A log's unarchived bytes, divided by its *room*: the size at which the log begins to drop rows.
-- The unarchived bytes of all logs, divided by their share. This warns earlier when many logs grow
-  at once, because the room of each then shrinks quickly.
+- The unarchived bytes of all logs of one kind, divided by their share. This ratio warns earlier
+  when many logs grow at the same time, because those logs take room away from each other.
 """
 
 from __future__ import annotations

@@ -1,25 +1,29 @@
 """Stores the rows of the audit trail, and decides which ones to drop when it is full.
 
-The trail records who changed what; trail.py makes the rows. There are two *kinds* of rows: changes,
-and *attempts*, which changed nothing. Each kind has a size limit, called its *share*.
+The audit trail tells who changed what, and trail.py makes its rows. There are two *kinds* of rows.
+A *change* describes a write that took effect, and an *attempt* describes a write that changed
+nothing. Each kind has a size limit, called its *share*.
 
-Each client has one *log* of each kind. A log is a series of blocks, each named by its byte offset.
-A block holds the rows of many requests. Hashing and storing each request alone would cost more than
-the write that it describes.
+Each client has one *log* of each kind. A log is a series of blocks, and each block is identified by
+its byte offset in the log. A block holds the rows of many requests. Hashing and storing the rows of
+each request separately would cost more than executing the request.
 
 *Fairness.* A *site* is one of the organizations that run a cluster together. When a share is full,
 we take the site with the most bytes, and drop the oldest block of its largest log. For example,
-with two sites of five logs each, every log can keep a tenth of the share, whatever the others
-send. A site's former clients count as one client. Otherwise they would crowd out the current ones.
+with two sites of five logs each, every log is guaranteed a tenth of the share. All former clients
+of a site together count as one client. Otherwise they would crowd out the current clients.
 
-*Forgetting.* Even an empty log has an `Extent`, which tells readers that rows were dropped. Clients
-come and go, so the logs of former clients must eventually be forgotten. To keep the loss visible,
-each site has a placeholder log named FORGOTTEN. It has no rows, but its offsets advance by the
-length of each forgotten log. New logs start at its end, so a client that returns never reuses an
-offset.
+*Forgetting.* When all rows of a log have been dropped, we still keep the log's offsets (its
+`Extent`). From those offsets, a reader can tell that it has missed rows. But clients come and go,
+so we must eventually forget the logs of former clients completely.
 
-*Cost.* Most requests write only their block. The sizes of the logs are cached in memory, and are
-compared only to drop a block or to start a log.
+Readers must still notice such a loss. So each site has a placeholder log named FORGOTTEN, which has
+no rows. Whenever we forget a log, we add that log's length to the placeholder's offsets. A new log
+starts at the placeholder's end offset. So if a former client is added again, its old offsets are
+never reused.
+
+*Cost.* Most requests write only one block. The sizes of the logs are cached in memory. We compare
+the logs only when we drop a block or start a new log.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ _EXTENTS: Final = TRAIL + b"\xfe"
 
 
 class Point(Struct, frozen=True, array_like=True, order=True, gc=False):
-    """The log entry, the revision and the time of a row."""
+    """Tells when a row was written: the consensus log's index, the revision and the time."""
 
     index: int
     revision: int
@@ -59,7 +63,7 @@ class Extent(Struct, frozen=True, array_like=True, gc=False):
     - `start`: the offset at which the log began.
     - `first`: the oldest block that is still stored. Earlier blocks were dropped.
     - `last`: the newest block, which can still grow. In an empty log, that block does not exist.
-    - `lost`: the newest dropped row. The log has all rows of later entries and later revisions.
+    - `lost`: when the newest dropped row was written. The log is complete after that point.
     """
 
     start: int = 0
@@ -82,7 +86,7 @@ def read_logs(records: ReadableRecords) -> dict[Log, Extent]:
 
 
 def read_block(records: ReadableRecords, log: Log, offset: int) -> bytes:
-    """The block that begins at an offset. It is empty if there is none."""
+    """Return the block that begins at `offset`, or b"" if there is no such block."""
     return records.get(_block_key(log, offset)) or b""
 
 
@@ -97,7 +101,7 @@ def block_from(records: ReadableRecords, log: Log, offset: int) -> int | None:
 
 @dataclass(slots=True)
 class _SiteSizes:
-    """The stored bytes of each log of one site and one kind."""
+    """The sizes in bytes of one site's logs, for one kind of row."""
 
     current: dict[Log, int] = field(default_factory=dict)
     former: dict[Log, int] = field(default_factory=dict)
@@ -108,7 +112,8 @@ class _SiteSizes:
     def log_to_shorten(self) -> Log:
         longest_bytes = max(self.current.values(), default=0)
         sizes = self.former if sum(self.former.values()) >= longest_bytes else self.current
-        # The name breaks a tie, because the order of a dict differs after a restart.
+        # Break ties by the log's name. All members must choose the same log, and the order of this
+        # dict can change when a member restarts.
         _, log = max(zip(sizes.values(), sizes, strict=True))
         return log
 
@@ -121,7 +126,10 @@ class _SiteSizes:
 
 
 def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
-    """How far each size can grow within a total, if the largest one is always cut first."""
+    """For each item in `sizes`, compute how large it can grow before it is shortened.
+
+    The items share `total_bytes`. When they exceed that total, the largest item is shortened.
+    """
     ascending = sorted(sizes)
     rooms = {}
     for size_bytes in set(sizes):
@@ -129,7 +137,8 @@ def _rooms_bytes(sizes: list[int], total_bytes: int) -> list[int]:
         others.remove(size_bytes)
         left_bytes = total_bytes
         sharers = len(sizes)
-        # The small ones keep what they have, and the rest is shared equally.
+        # An item keeps its size if it needs less than its fair portion. The larger items divide the
+        # rest equally.
         for other_bytes in others:
             if other_bytes * sharers >= left_bytes:
                 break
@@ -154,7 +163,7 @@ class Share:
     ) -> None:
         self._records = records
         self._kind = kind
-        # With a tiny quota, even a single log would keep dropping its newest block.
+        # Enforce a minimum size. In a tiny share, even a single log would lose its newest block.
         self._bytes_max = max(bytes_max, TRAIL_BLOCKS_MIN * TRAIL_BLOCK_BYTES)
         self._current = current
         self._extents = {
@@ -184,13 +193,14 @@ class Share:
             self._set_extent(log, extent)
             key = _block_key(log, extent.last)
             block = b""
-        # A block is a MessagePack array: the byte dd, four bytes for its length, and the records.
+        # A block is a MessagePack array: the byte 0xdd, a four-byte item count, and the items.
         count = int.from_bytes(block[1:5], "big") + 1
         longer = b"".join((b"\xdd", count.to_bytes(4, "big"), memoryview(block)[5:], record))
         self._records.set(key, longer)
         self._count(log, len(longer) - len(block))
         if self._size_bytes > self._bytes_max:
-            # Shrink gradually. After the quota was lowered, the excess is too much for one request.
+            # Shrink gradually. If the quota was just lowered, dropping all the excess in one
+            # request would take too long.
             step_bytes = TRAIL_SHRINK_FACTOR * len(longer)
             self._shrink_to(max(self._bytes_max, self._size_bytes - step_bytes))
 
@@ -220,7 +230,8 @@ class Share:
     def _start(self, log: Log) -> Extent:
         counts = [(len(sizes.former), site) for site, sizes in self._sites.items()]
         if sum(count for count, _ in counts) >= FORMER_LOGS_MAX:
-            # A site that keeps renaming its clients must not push out another site's logs.
+            # Forget a log of the site that has the most former clients. That way, a site that keeps
+            # renaming its clients pushes out only its own logs.
             _, site = max(counts)
             self._forget(min(sorted(self._sites[site].former), key=self._newest_row))
         start = self._extents.get((self._kind, log[1], FORGOTTEN), Extent()).last

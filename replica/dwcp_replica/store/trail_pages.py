@@ -1,12 +1,13 @@
-"""Reads the audit trail in pages, in the order of execution.
+"""Reads the audit trail page by page, in the order in which the requests were executed.
 
-The audit trail records who changed what. It has separate *logs* for each client, which drop their
-oldest rows when the trail is full (trail_logs.py). This module merges the logs for auditors and
-archives. A log is stored in blocks, and each *record* in a block has rows of one request.
+The audit trail is a list of rows that tell who changed what. Each client's rows are stored in
+separate *logs* (trail_logs.py). This module merges the logs for auditors, who read or archive the
+trail. A log consists of blocks, and a block consists of *records*. All rows in a record come from
+the same request.
 
-A reader has a *cursor* in each log: the byte offset up to which it has read. If a log has dropped
-rows after that offset, the page reports a *gap*. Offsets are never reused, so every lost row shows
-as a gap, and no gap is reported without a loss.
+A reader has a *cursor* in each log: the byte offset up to which it has read. When the trail is
+full, old rows are dropped. If the reader had not read those rows yet, the page reports a *gap*.
+Offsets are never reused, so the page reports a gap exactly when the reader has missed rows.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ _decode_record = decoder(tuple[Request, list[TrailChange]])
 
 
 class _Record(NamedTuple):
-    """A record of a log, and the cursor after it."""
+    """One record from a log, with a cursor that points just past it."""
 
     request: Request
     changes: list[TrailChange]
@@ -58,7 +59,7 @@ class _Record(NamedTuple):
 
 
 def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log, Cursor]:
-    """A reader's cursor in each log that exists now. It may point at dropped rows."""
+    """Return a reader's cursor for each existing log. A cursor may point at dropped rows."""
     cursors = {
         log: Cursor(log, extent.start, extent.start, extent.start) for log, extent in logs.items()
     }
@@ -68,8 +69,9 @@ def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log,
             cursors[cursor.log] = cursor
         else:
             forgotten.append(cursor)
-    # When a former client's log is forgotten, its rows count as dropped from the log FORGOTTEN.
-    # Move the cursor in that log past the rows that this reader has seen, as they are not a gap.
+    # The log of a former client is eventually deleted. Its bytes then count as dropped from a
+    # placeholder log named FORGOTTEN. This reader may already have read some of those bytes.
+    # Advance its cursor in the placeholder by that amount, so that we do not report a false gap.
     for cursor in forgotten:
         kind, site, _ = cursor.log
         if (heir := cursors.get((kind, site, FORGOTTEN))) is not None:
@@ -80,14 +82,14 @@ def cursors_in(logs: Mapping[Log, Extent], position: TrailPosition) -> dict[Log,
 
 
 class TrailPages:
-    """Answers requests for pages of the trail, and charges the work to a meter."""
+    """Answers requests for pages of the trail. `meter` limits the work of each request."""
 
     def __init__(self, records: ReadableRecords, meter: WorkMeter) -> None:
         self._records = records
         self._meter = meter
 
     def read(self, request: TrailRequest) -> TrailPage:
-        """The page after a position. Raises OverBudgetError."""
+        """Read the page that begins at the request's position. Raises OverBudgetError."""
         before = request.position
         cursors, gaps = self._begin(request)
         taken, following = self._take(list(cursors.values()))
@@ -98,7 +100,8 @@ class TrailPages:
             times_ms = [record.request.wall_ms for record in taken]
             spans.append(Span(min(revisions), max(revisions), min(times_ms), max(times_ms)))
         span = Span.around(spans) if spans else None
-        # The store's revision could be too high: the current request's rows are not stored yet.
+        # Find the revision up to which the reader now has all rows. The store's current revision
+        # could be too high, because the rows of the running request are not stored yet.
         revision = span.revision_max if span else 0
         if following is not None:
             revision = following.changes[0].revision - 1
@@ -117,7 +120,10 @@ class TrailPages:
         )
 
     def _begin(self, request: TrailRequest) -> tuple[dict[Log, Cursor], list[Gap]]:
-        """Move the cursors past the rows that are dropped or not wanted."""
+        """Return the cursors at which the page begins, and the gaps before them.
+
+        The cursors skip dropped rows. On the first page, they also skip ahead to `from_revision`.
+        """
         position = request.position
         logs = dict(sorted(read_logs(self._records).items()))
         self._meter.charge(SEEK_UNITS + len(logs) + len(position.cursors))
@@ -137,7 +143,7 @@ class TrailPages:
         return cursors, gaps
 
     def _seek(self, log: Log, extent: Extent, revision: int) -> int:
-        """The offset of a block shortly before a revision, by bisection."""
+        """Use binary search to find the offset of a block that begins shortly before `revision`."""
         found = extent.first
         high = extent.last
         while high - found > TRAIL_BLOCK_BYTES:
@@ -168,7 +174,8 @@ class TrailPages:
         offset = cursor.block
         while block := self._block(cursor.log, offset):
             block_end = offset + len(block)
-            # A client can invent a cursor beyond its block. Do not search the whole log for it.
+            # The cursor comes from a client, so its offset may lie far beyond the block that it
+            # names. Give up in that case, instead of scanning the whole log.
             if block_end < cursor.offset:
                 return
             records = _split_block(block) if block_end > cursor.offset else []

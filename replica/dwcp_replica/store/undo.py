@@ -7,8 +7,9 @@ wraps that map with savepoints, which are called marks:
     records.set(key, value)
     records.undo()  # or records.keep()
 
-It also counts the size of the records for the quota. The size of the *history*, which is the part
-that a compaction can delete, is counted separately.
+`UndoRecords` also tracks the total size of the records, which the store's quota limits. A second
+counter tracks the size of the *history*: the records with old versions, which a compaction can
+delete.
 """
 
 from __future__ import annotations
@@ -20,18 +21,21 @@ from dwcp_replica.store.layout import HISTORY, LIVE, record_bytes
 from dwcp_replica.store.records import BulkRecords
 
 Join = Callable[[bytes, int, Sequence[bytes]], bytes]
-"""`join(value, number, parts)` appends parts to a value. `number` is the first part's number."""
+"""`join(value, number, parts)` appends numbered parts to a value. Numbering starts at `number`."""
 _Growing = tuple[bytes, int, bytes, Join]
-"""The record that `extend` is adding to: (key, number of the next part, value so far, join)."""
+"""The record that `extend` is appending to.
+
+The fields are (key, number of the first part that is not joined yet, value so far, join function).
+"""
 _NOTHING: _Growing = (b"", 0, b"", lambda value, *_: value)
 
 
 class UndoRecords:
-    """Records that remember old values between `mark` and its `keep` or `undo`. Marks nest.
+    """Wraps the records, and remembers old values while a mark is open. Marks can be nested.
 
-    Within a mark, changes are buffered, because writing them together is much faster. The buffer is
-    flushed before a scan, and when the outermost mark ends. Until then, read the records only
-    through this object.
+    While a mark is open, changes are buffered, because writing them together is much faster. The
+    buffer is flushed before a scan, and when the outermost mark ends. The wrapped records can thus
+    be outdated, so always read through this object while a mark is open.
     """
 
     def __init__(self, records: BulkRecords, size_bytes: int = 0, history_bytes: int = 0) -> None:
@@ -39,7 +43,11 @@ class UndoRecords:
         self.size_bytes = size_bytes
         self.history_bytes = history_bytes
         self.replaced_bytes = 0
-        """The total added to the history. It restarts at 0, so members share only its growth."""
+        """The number of bytes added to the history since this object was created.
+
+        Members start at different times, so their values differ. But each operation increases the
+        value by the same amount on all members.
+        """
         self._before: list[tuple[bytes, bytes | None]] = []
         """The undo log: each written key with its previous value, oldest first."""
         self._marks: list[tuple[int, int, int, int, _Growing, tuple[bytes, ...]]] = []
@@ -47,7 +55,7 @@ class UndoRecords:
         """The buffered changes. None stands for a removed record."""
         self._growing = _NOTHING
         self._parts: tuple[bytes, ...] = ()
-        """Parts that `extend` has counted in the sizes, but not yet joined to their record."""
+        """The parts that are not joined to their record yet. The sizes already include them."""
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of a key, or None."""
@@ -93,8 +101,9 @@ class UndoRecords:
     def extend(self, key: bytes, number: int, part: bytes, join: Join) -> None:
         """Append a numbered part to a record of the history.
 
-        Consecutive parts are collected and joined in one call, to avoid copying the record for
-        each. `join` must lengthen an existing value by exactly the size of the parts.
+        Appending each part separately would copy the record each time. So consecutive parts are
+        collected, and are later passed to `join` together. `join` must lengthen an existing value
+        by exactly the size of the parts.
         """
         growing, first, _, _ = self._growing
         if key == growing and number == first + len(self._parts):
@@ -115,9 +124,10 @@ class UndoRecords:
         self.set(key, None)
 
     def move_to_history(self, data: Mapping[bytes, bytes], history: Mapping[bytes, bytes]) -> None:
-        """Remove the `data` records, which have these values, and add new `history` records.
+        """Remove the records in `data`, and add the new records in `history`.
 
-        This is faster than `set`, which has to read the old values.
+        `data` must contain the current values. That makes this method faster than `set`, which has
+        to read each old value.
         """
         self.flush()
         if self._marks:
@@ -131,14 +141,14 @@ class UndoRecords:
 
     @property
     def added_bytes(self) -> tuple[int, int]:
-        """How much the size and the history have grown since the last `mark`."""
+        """The growth of (`size_bytes`, `history_bytes`) since the last `mark`."""
         _, size_bytes, history_bytes, *_ = self._marks[-1]
         return self.size_bytes - size_bytes, self.history_bytes - history_bytes
 
     def flush(self) -> None:
         """Write the buffered changes to the wrapped records. They can still be undone."""
         self._join_parts()
-        if None in self._held.values():  # `update` removes only records that exist
+        if None in self._held.values():  # `update` must not be asked to remove a missing record
             held = self._held.items()
             get = self._records.get
             self._held = {key: new for key, new in held if new is not None or get(key) is not None}
