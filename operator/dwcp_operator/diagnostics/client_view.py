@@ -1,8 +1,15 @@
 """Computes a cluster's status for `dwcp status`, if the user has only a client's directory.
 
-It asks the members for their signed reports, and evaluates them with the operator's rules. But a
-client sees no processes and no manifest, and cannot tell a stopped member from a broken link. So
-the status omits some fields, and shows some conditions as unknown.
+A client's directory holds the files that an application needs to connect to the cluster. With these
+files, this module asks the members for their signed reports. It then evaluates the reports by the
+same rules as the operator.
+
+A client knows less than the operator. It sees neither the processes nor the manifest, and cannot
+distinguish a stopped member from a broken link. The status therefore omits some fields, and shows
+some conditions as unknown.
+
+An *epoch record* is a signed list of the cluster's members and settings. Each change of
+configuration adds a record. The first record is called the *genesis*.
 """
 
 from __future__ import annotations
@@ -49,15 +56,19 @@ from dwcp_operator.status.conditions import (
 from dwcp_operator.status.sites import site_status
 
 CHECK_EVERY_S: Final = 10.0
-"""How long a successful test request counts. Each one opens a session and adds log entries."""
+"""How long we reuse the result of a successful test request.
+
+We avoid frequent tests, because each test opens a session and adds log entries.
+"""
 _UNKNOWN_CONDITIONS: Final = ("Progressing", "ZonesSpread", "NodesSpread")
 _UNKNOWN_FIELDS: Final = ("observedGeneration", "selector", "replicas", "clients")
 
 
 class ClientView:
-    """Asks the members of the cluster that a client's directory names. Raises NoClusterError.
+    """Queries a cluster's members, using only the files in a client's directory.
 
-    It keeps its connections, so use it in one event loop, and call `close` at the end.
+    The constructor raises NoClusterError if it cannot use those files. Connections stay open
+    between calls, so use the object in a single event loop, and call `close` at the end.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -103,7 +114,7 @@ class ClientView:
         return {member.name: answers[member.name] for member in self._chain.current.members}
 
     async def _current_answers(self) -> dict[str, Report | str]:
-        """Ask the current members. First fetch newer epoch records, if there may be any."""
+        """Get the current members' reports. Also fetch newer epoch records, if any may exist."""
         if not self._has_followed:
             await self._follow()
             return await self._answers()
@@ -138,7 +149,7 @@ class ClientView:
         ]
 
     async def _check(self, record: EpochRecord) -> RequestResult:
-        """Send a request through the log. It changes no key."""
+        """Test whether the cluster can commit a request. The request changes no stored data."""
         if time.monotonic() < self._checked_until_s:
             return RequestResult()
         timeout_ms = max(TIMEOUT_MS_MIN, REQUEST_TIMEOUTS * record.settings.request_timeout_ms)
@@ -147,7 +158,8 @@ class ClientView:
             async with client_of(files, deadline_ms=timeout_ms) as client:
                 await client.execute(PROBE)
         except errors.DWCPError as error:
-            # A revoked or rotated key says nothing about the cluster.
+            # A request also fails if this client's signing key was revoked or rotated. Such a
+            # failure says nothing about the cluster's health.
             is_refused = isinstance(error, errors.BadCluster | errors.Refused)
             is_ours = is_refused or not record.has_client(client.public_key)
             return RequestResult(str(error), was_sent=not is_ours)
@@ -161,7 +173,10 @@ def situation_of(
     answers: Mapping[str, Report | str],
     request: RequestResult | None,
 ) -> Situation:
-    """Turn the answers into the operator's view. A string says why a member gave no report."""
+    """Convert the members' answers to a `Situation`, from which the status is computed.
+
+    Each value in `answers` is either a member's report, or a message that says why there is none.
+    """
     reports = {name: answer for name, answer in answers.items() if isinstance(answer, Report)}
     members = tuple(
         MemberObserved(
@@ -184,7 +199,7 @@ def status_of(
     answers: Mapping[str, Report | str],
     request: RequestResult | None,
 ) -> dict[str, Any]:
-    """The status that follows from the members' answers, and from the result of one request."""
+    """Compute the status from the members' answers and the result of the test request."""
     seen = situation_of(genesis, record, answers, request)
     status = cluster_status(
         seen, generation=0, cluster_id=genesis.cluster_id.hex(), before=None, now=utc_now()
@@ -231,7 +246,10 @@ def status_of(
 def _doubts(
     seen: Situation, silent: Mapping[str, str], request: RequestResult | None
 ) -> dict[str, dict[str, str]]:
-    """For each condition that a client cannot decide, the fields to overwrite."""
+    """Find the conditions that a client cannot determine reliably.
+
+    Returns the fields to overwrite in each of these conditions, keyed by the condition's type.
+    """
     need = seen.quorum
     votes = f"{len(seen.good)} of {seen.n} members are seen to vote"
     why = {}

@@ -1,4 +1,7 @@
-"""Collects logs and versions in one archive for `dwcp report`, and removes secrets from them."""
+"""Builds the archive of `dwcp report`, which users attach to a bug report.
+
+The archive contains logs, events and version numbers. Secrets are removed from every file.
+"""
 
 from __future__ import annotations
 
@@ -25,25 +28,31 @@ COMMAND_S_MAX: Final = 60
 LOG_BYTES_MAX: Final = 20 * 1024 * 1024
 """The size limit for each member's log."""
 LOG_LINES_MAX: Final = 50_000
-"""Limits a log to its last lines. kubectl's limit in bytes alone would keep the beginning."""
+"""How many lines we fetch from the end of a Pod's log.
+
+With only a byte limit, kubectl would return the oldest part of the log.
+"""
 SECRET: Final = re.compile(
     r"(?i)((?:passw|secret|token|private.?key)[\w.-]{0,64}[\"']?\s*[:=]\s*)"
     r"(\"[^\"\n]*\"|'[^'\n]*'|[^\s,}]+)"
 )
-"""Matches a field whose name suggests a secret. Names are bounded, so hostile logs stay fast."""
+"""Matches a field whose name suggests a secret.
+
+The pattern limits the length of the name, so that a crafted log cannot make matching slow.
+"""
 URL_USER: Final = re.compile(r"(://)[^\s/@]{1,256}(?=@)")
 CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 REMOVED: Final = "(removed)"
 ABOUT: Final = """\
-Made by `dwcp report` for a bug report. It holds none of DWCP's keys and none of your data, but
-names of hosts, clients and members, and the logs of containers that you added to the Pods.
+Made by `dwcp report` for a bug report. It holds none of DWCP's keys and none of your data. It does
+hold names of hosts, clients and members, and the logs of containers that you added to the Pods.
 Look through the files before you send them.
 
 """
 
 
 def local_files(data: Path) -> Iterator[tuple[str, str]]:
-    """The name and text of each file about a local cluster."""
+    """Yield the report's files for a local cluster, as (name, text)."""
     try:
         manifest = yaml.safe_load((data / "manifest.yaml").read_bytes())
     except yaml.YAMLError:  # its message would quote the file
@@ -55,7 +64,7 @@ def local_files(data: Path) -> Iterator[tuple[str, str]]:
 
 
 def client_files(directory: Path) -> Iterator[tuple[str, str]]:
-    """The name and text of each file that a client can collect. Raises AdminError."""
+    """Yield the files that a client can collect, as (name, text). Raises AdminError."""
     from dwcp_operator.diagnostics.client_view import ClientView
 
     view = ClientView(directory)
@@ -71,7 +80,10 @@ def client_files(directory: Path) -> Iterator[tuple[str, str]]:
 def kubernetes_files(
     cluster: str, namespace: str, kubectl: Sequence[str]
 ) -> Iterator[tuple[str, str]]:
-    """The name and text of each file about a cluster on Kubernetes. `kubectl` may have flags."""
+    """Yield the report's files for a cluster on Kubernetes, as (name, text).
+
+    `kubectl` is the command that runs kubectl, including any flags.
+    """
     run = partial(output_of, *kubectl, f"--namespace={namespace}")
     ours = f"--selector=dwcp.dev/cluster={cluster}"
     yield "resource.json", run("get", "dwcpcluster", cluster, "--output=json")
@@ -86,7 +98,7 @@ def kubernetes_files(
 
 
 def output_of(*command: str) -> str:
-    """A command's output. A failure goes into the report instead of aborting it."""
+    """Run a command and return its output. If the command fails, return the error text."""
     try:
         done = subprocess.run(  # noqa: S603 - no shell
             command, capture_output=True, errors="replace", timeout=COMMAND_S_MAX, check=False
@@ -97,7 +109,7 @@ def output_of(*command: str) -> str:
 
 
 def _end_of(path: Path) -> str:
-    """The last part of a log, from the beginning of a line."""
+    """Read the end of a log file. If the size limit cuts a line in two, skip that line."""
     with path.open("rb") as file:
         file.seek(max(0, path.stat().st_size - LOG_BYTES_MAX))
         data = file.read()
@@ -106,7 +118,7 @@ def _end_of(path: Path) -> str:
 
 
 def merge_logs(logs: Mapping[str, str]) -> str:
-    """The lines of all logs in the order of their times, each after its member's name."""
+    """Merge the members' logs by timestamp, and prefix each line with its member's name."""
 
     def entries(name: str, text: str) -> Iterator[tuple[str, str]]:
         stamp = ""
@@ -126,9 +138,10 @@ def _versions() -> str:
 
 
 def _without_values(node: object) -> object:
-    """Remove the free text that users put into Pod templates from Kubernetes objects.
+    """Return a copy of a Kubernetes object without the fields in which users can write any text.
 
-    A variable's name does not tell whether its value is a secret, so no value is kept.
+    Examples are command lines and the values of environment variables. We remove every such value,
+    because a variable's name does not show whether its value is a secret.
     """
     if isinstance(node, list):
         return [_without_values(item) for item in node]

@@ -16,12 +16,19 @@ from dwcp.wire.quorum import agreed_highest, liars
 from dwcp.wire.status import StatusView
 
 PATIENCE_S: Final = 0.5
-"""How long to wait for the rest after a quorum has answered. Giving up closes their connections."""
+"""How long to wait for the remaining members after a quorum has answered.
+
+Cancelling their requests at once would close connections that we want to reuse.
+"""
 
 
 @dataclass(frozen=True)
 class Speed:
-    """The store's revision, which counts writes, and the commit time that the leader reports."""
+    """One measurement of a cluster's speed.
+
+    `revision` is the store's revision, which grows with every write. `commit_ms` is the commit
+    latency, as reported by the leader.
+    """
 
     at_s: float
     revision: int
@@ -37,8 +44,10 @@ async def ask_speed(
 ) -> Speed | None:
     """Ask the members for their figures; None if no quorum answers.
 
-    `reachable` gives the URL at which this machine reaches a member's endpoint. `chain` has the
-    records with the members' keys, and gets the newer ones that `status` calls for.
+    `reachable` translates a member's endpoint into a URL that works from this machine.
+
+    `chain` holds the cluster's signed configurations, one per epoch. They list the public keys with
+    which we verify the answers. If `status` shows a newer epoch, we first update `chain`.
     """
     leader = status["leader"]
     members = (member for member in status["members"] if member.get("endpoint"))
@@ -57,7 +66,8 @@ async def ask_speed(
     reports, _ = await ask_statuses(chain, clients, is_enough=is_enough, patience_s=PATIENCE_S)
     if not is_quorum(record, reports):
         return None
-    # Skip as many of the highest revisions as members may lie. The result is between honest ones.
+    # Up to f members may lie, so ignore the f highest revisions and take the next highest. That
+    # revision is within the range of the honest members' answers.
     revisions = (report.revision for report in reports.values())
     revision = agreed_highest(revisions, liars(len(record.members), record.trust), 0)
     modes = reports[leader].modes if leader in reports else None

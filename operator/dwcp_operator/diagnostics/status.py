@@ -1,8 +1,10 @@
 """Reads the status of a local cluster, or of one on Kubernetes, as `dwcp status` prints it.
 
-A local cluster is run by a *supervisor*, the process that `dwcp up` starts. It saves the status in
-the cluster's directory. If that file is stale, or we have only a client's directory, we ask the
-members. The modules for that are imported late, so that the usual case starts quickly.
+A local cluster is run by a *supervisor*, the process that `dwcp up` starts. The supervisor saves
+the status to a file in the cluster's directory, and usually we just read that file.
+
+We query the members instead if the file is stale, or if the user has only a client's files. The
+code for these queries is imported on demand, so that the command usually starts quickly.
 """
 
 from __future__ import annotations
@@ -24,7 +26,10 @@ from dwcp_operator.cluster.freshness import status_to_show
 from dwcp_operator.errors import StoreError, UnreadableError
 
 LOCAL_AGE_S_MAX: Final = 2.5
-"""A supervisor touches its status after every round, and a round takes up to 2 s."""
+"""The age at which the status file becomes stale.
+
+The supervisor touches the file after every pass of its loop, and a pass takes up to 2 s.
+"""
 
 
 def is_available(status: dict[str, Any]) -> bool:
@@ -33,21 +38,24 @@ def is_available(status: dict[str, Any]) -> bool:
 
 
 def is_clients_directory(data_dir: Path) -> bool:
-    """True for a directory with a client's files, and False for the one where the cluster runs."""
+    """True if the directory holds only a client's files, and is not a cluster's own directory."""
     return (data_dir / "genesis.msgpack").exists() and not (data_dir / "cluster.json").exists()
 
 
 @contextmanager
 def status_reader(data_dir: Path) -> Iterator[Callable[[], dict[str, Any]]]:
-    """Yield a function that reads the status. Entering and reading can raise AdminError."""
+    """Yield a function that reads the status.
+
+    Both this context manager and the function can raise AdminError.
+    """
     if not is_clients_directory(data_dir):
         yield lambda: local_status(data_dir)
         return
     from dwcp_operator.diagnostics.client_view import ClientView
 
     view = ClientView(data_dir)
-    # `dwcp top` reads in threads, and has an event loop of its own. With a factory, the runner
-    # does not make its loop the current one.
+    # `dwcp top` has its own event loop, and calls `read` from other threads. Passing `loop_factory`
+    # prevents the runner from replacing the current event loop.
     runner = asyncio.Runner(loop_factory=asyncio.new_event_loop)
     lock = threading.Lock()
 
@@ -82,10 +90,12 @@ def local_status(data_dir: Path) -> dict[str, Any]:
 
 
 def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
-    """The saved status. None if no supervisor runs, or if it has just started, fails or hangs.
+    """Read the status that the supervisor has saved.
 
-    The supervisor writes every change at once, and progress each second. Reading that takes a third
-    of the time of asking the members.
+    Returns None if the supervisor is not running, has only just started, is failing, or is stuck.
+
+    The supervisor saves each change of state at once, and updates the progress figures every
+    second. Reading its file is three times as fast as asking the members.
     """
     try:
         state_format = json.loads((data_dir / "cluster.json").read_bytes())["format"]
@@ -94,7 +104,8 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
         age_s = abs(time.time() - (data_dir / "status.json").stat().st_mtime)
     except (OSError, ValueError, KeyError):
         return None
-    if state_format != STATE_FORMAT:  # don't show a cluster as healthy that other commands refuse
+    # Other commands refuse a directory in another format, so don't show that cluster as healthy.
+    if state_format != STATE_FORMAT:
         return None
     is_current = age_s <= LOCAL_AGE_S_MAX and psutil.pid_exists(supervisor["pid"])
     is_working = is_current and status["conditions"] and not supervisor.get("problem")
@@ -102,7 +113,7 @@ def _supervisors_status(data_dir: Path) -> dict[str, Any] | None:
 
 
 def resource_status(resource: dict[str, Any], now_s: float) -> dict[str, Any]:
-    """The status in a DWCPCluster that was read from Kubernetes, shaped like a local one."""
+    """Extract the status from a DWCPCluster, in the same format as a local cluster's status."""
     status = status_to_show(resource, now_s)
     members = [{"pid": None, "role": "follower", **member} for member in status.get("members", [])]
     return {
