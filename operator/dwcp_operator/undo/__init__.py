@@ -1,13 +1,15 @@
-"""Puts old values back into a running cluster, as an ordinary client.
+"""Implements `dwcp undo`, which reverts mistaken writes in a running cluster.
 
-Writing old values back takes room, and the store may make that room by compacting the history from
-which they come. So an undo first saves all of them, and only then writes:
+An undo acts as an ordinary client, and writes the old values back. These writes need space. To free
+space, the store may compact its history, which would destroy the old values that we still need. So
+an undo saves all old values before it writes anything:
 
-1. sources.py saves the old values from the history or from a backup in a *plan*, a file on this
-   machine (plan.py). A plan is complete or absent. If it exists, this step is skipped.
+1. sources.py reads the old values from the history or from a backup. It saves them atomically in
+   a local file, the *plan* (plan.py). If the plan already exists, this step is skipped.
 2. apply.py compares each key of the plan with the cluster. The user sees the result.
 3. apply.py writes the keys, each on the condition that it has not changed since step 2.
 
-After a crash, the same request finds its plan. Step 2 then sees which keys are back already, so it
-does not matter whether the last writes were answered or recorded.
+After a crash, the user runs the same command again, and the command finds the saved plan. Step 2
+then detects which keys already have their old values. So the undo need not know whether its last
+writes before the crash succeeded.
 """

@@ -1,13 +1,16 @@
 """Carries out `dwcp undo`: compares a plan with the cluster, and writes the old values back.
 
-The *plan* is a local file with a row for each key and its old value (plan.py).
+An undo reverts the writes that a user has made by mistake. The *plan* is a local file that lists
+each affected key with its old value (plan.py).
 
-`compare` reads each key's newest change, to find the keys that were changed after the mistake.
-Unlike a transaction's condition, this also finds a key that was created and deleted again, unless
-the deletion is compacted.
+By default, we skip keys that somebody has changed since the mistake. To find them, `compare` looks
+up each key's latest change in the store's history. A transaction's condition would not be enough,
+because it misses a key that was created and then deleted again. (After the history is compacted,
+`compare` misses such a key too.)
 
-`write` sends a transaction for each batch of keys. If some keys have changed meanwhile, it sends
-the rest again. A refusal does not name its key, so the keys of a refused batch are sent one by one.
+`write` sends one transaction for each batch of keys. If a key has changed since `compare`, the
+transaction fails, and we send the batch again without that key. The cluster may also refuse a
+batch, without saying which key is the cause. We then send each key of that batch separately.
 """
 
 from __future__ import annotations
@@ -41,14 +44,14 @@ IN_FLIGHT_MAX: Final = 16
 FREEING_POLL_S: Final = 0.25
 FREEING_POLLS_MAX: Final = 1200
 _ABOUT_ONE_KEY: Final = (Code.PERMISSION_DENIED, Code.FAILED_PRECONDITION, Code.NOT_FOUND)
-"""Refusals that one key can cause: a missing right, an append-only prefix, or an ended lease."""
+"""Errors that a single key can cause: no permission, an append-only prefix, or an expired lease."""
 
 
 class Undo:
-    """One run of a complete plan. Methods raise DWCPError and UndoError.
+    """Applies a fully saved plan to the cluster. Methods raise DWCPError and UndoError.
 
-    With `overwrite`, it also undoes keys that have changed after the mistake. With `without_lease`,
-    it also puts back keys whose lease has ended.
+    With `overwrite`, a key is restored even if it has changed since the mistake. With
+    `without_lease`, a key is restored even if its lease has ended. That key then has no lease.
     """
 
     def __init__(self, plan: Plan, *, overwrite: bool, without_lease: bool) -> None:
@@ -91,7 +94,8 @@ class Undo:
     def _compare_row(self, row: Row, last: LastChange) -> None:
         row.seen_revision = last.revision if last.value_hash else 0
         if last.revision > self._plan.revision:
-            row.mod_revision = NO_REVISION  # remember the change, in case it is compacted later
+            # Mark the key as changed. A later run may no longer find this change in the history.
+            row.mod_revision = NO_REVISION
         has_changed = row.seen_revision != row.mod_revision
         row.reason = ""
         if self._is_as_before(row, last):
@@ -126,7 +130,7 @@ class Undo:
         except UndoError:
             if not is_freeing:
                 raise
-            # The user has just compacted, as we advised, but the room appears only gradually.
+            # The store is full, but a recent compaction is still freeing space. Wait, then retry.
             await _wait_until_freed(client, compacted)
             await self._write_all(client)
 
@@ -179,7 +183,7 @@ class Undo:
         return unchanged
 
     async def _send_largest(self, client: Client, row: Row) -> None:
-        """Handle a value that fills a request, and leaves no room for a condition."""
+        """Handle a value so large that the request has no room for a transaction's condition."""
         if not self._overwrite:
             reason = "too large for a transaction: --overwrite writes it without a condition"
             self._finish([row], State.REFUSED, reason)
@@ -194,7 +198,9 @@ class Undo:
             row.state = state
             row.reason = reason
             if state is not State.REFUSED:
-                row.mod_revision = NO_REVISION  # if it is deleted again, that is a new change
+                # If a later run finds that the key differs from its old value, it must treat that
+                # as a new change, and not as the original mistake.
+                row.mod_revision = NO_REVISION
         self._record(rows)
 
     def _operation_for(self, row: Row) -> PutRequest | DeleteRangeRequest:
@@ -221,9 +227,10 @@ class Undo:
 async def _in_parallel(
     batches: Iterator[list[Row]], handle: Callable[[list[Row]], Awaitable[None]]
 ) -> None:
-    """Handle several batches at a time. After an error, finish only those that have begun.
+    """Handle several batches at a time. After an error, start no new batches.
 
-    Cancelling them would lose the answers to writes that are executed anyway.
+    Running batches may finish. If we cancelled them, their writes could still happen, and we would
+    not learn the results.
     """
     failures: list[Exception] = []
 
@@ -251,7 +258,8 @@ async def _no_room_text(client: Client) -> str:
     store = await client.store_status()
     revision = store.header.revision
     problem = "the store has no room for the remaining keys"
-    # With sites, no client may compact.
+    # Don't suggest compaction if it would free nothing, or if the cluster spans several sites. Such
+    # a cluster does not let clients compact.
     if client.record.has_sites or store.status.compact_revision == revision:
         return f"{problem}. Delete other keys, or raise the quota: see `dwcp status`"
     return (

@@ -1,8 +1,11 @@
 """The *plan* of `dwcp undo`: a private SQLite file with the old values, and the state of each key.
 
-The cluster may compact its history while an undo writes. So sources.py first saves all old values
-here, and apply.py then writes them back. The file stays until every key is undone, so that the same
-command can continue after a crash.
+An undo reverts a *mistake*: writes that the user wants to take back. The old values usually come
+from the cluster's history, which may be compacted while the undo runs. So sources.py first saves
+all old values in the plan, and apply.py then writes them back to the cluster.
+
+The file is kept until every key is restored. After a crash, the user can run the same command again
+to continue.
 """
 
 from __future__ import annotations
@@ -23,11 +26,12 @@ from dwcp_runtime.files import make_directory, write_once
 from dwcp_runtime.gitignore import ignore_data_directory
 
 BATCH_BYTES_MAX: Final = 256 * 1024
-"""The size of the keys and values in one transaction. A larger row is sent alone."""
+"""The size limit for the keys and values in one transaction. A larger row is sent alone."""
 UNSAVED_ROWS_MAX: Final = 4096
-"""States are synced to the disk after this many changes."""
+"""We sync the file to disk after this many rows have been updated."""
 
-# The values have their own table, or SQLite would rewrite a value whenever its key's state changes.
+# Values and states are in separate tables. Otherwise SQLite would rewrite a large value each time
+# that we update the key's state.
 _SCHEMA: Final = """
 PRAGMA locking_mode = EXCLUSIVE;
 PRAGMA synchronous = FULL;
@@ -48,7 +52,7 @@ WHERE states.key > ? AND state IN ({states}) ORDER BY states.key LIMIT ?
 
 
 class State(StrEnum):
-    """What an undo will do with a key, or has done."""
+    """The state of a key in the plan: either the planned action, or the outcome."""
 
     PUT = "put"
     DELETE = "delete"
@@ -65,7 +69,7 @@ class State(StrEnum):
 TO_WRITE: Final = (State.PUT, State.DELETE, State.OVERWRITE)
 LEFT_ALONE: Final = (State.CHANGED, State.LEASE_ENDED, State.REFUSED)
 NO_REVISION: Final = -1
-"""No key has this `mod_revision`, so a row with it always counts as changed after the mistake."""
+"""A `mod_revision` that matches no real revision. It marks a key as changed since the mistake."""
 
 
 @dataclass(slots=True)
@@ -98,7 +102,7 @@ class Plan:
         self.revision: int = saved[0] if saved else 0
         """The last revision to undo. Later changes are only overwritten if the user asks."""
         self.source_version: str = saved[1] if saved else ""
-        """Identifies the backup file with the old values, in case it is replaced later."""
+        """The version of the backup file that we read. With it, we detect a replaced file."""
 
     @property
     def is_complete(self) -> bool:
@@ -107,16 +111,21 @@ class Plan:
 
     @property
     def is_needed(self) -> bool:
-        """True if the plan is complete, and has keys that are not undone."""
+        """True if the plan is complete, and some keys have not been restored yet."""
         return self.is_complete and self.count(*TO_WRITE, *LEFT_ALONE) > 0
 
     def add(self, changes: Iterable[KeyChange]) -> None:
-        """Add changes, oldest first. A key keeps its first old value, and its last revision."""
+        """Add changes to the plan. They must be ordered from oldest to newest.
+
+        If a key changes several times, we keep the value from before the first change, and the
+        revision of the last change.
+        """
         for change in changes:
             old = (change.key, change.old_value, change.old_lease)
             inserted = self._database.execute("INSERT OR IGNORE INTO old VALUES (?, ?, ?)", old)
             self.added_rows += inserted.rowcount
-            state = (change.key, change.mod_revision, State.CHANGED.value)  # until it is compared
+            # CHANGED is a safe initial state: the key is not written until it has been compared.
+            state = (change.key, change.mod_revision, State.CHANGED.value)
             self._database.execute("REPLACE INTO states VALUES (?, ?, 0, ?, '')", state)
 
     def complete(self, revision: int, source_version: str = "") -> None:
@@ -127,7 +136,7 @@ class Plan:
         self.source_version = source_version
 
     def update(self, rows: list[Row]) -> None:
-        """Record the states of rows. A crash may lose the newest ones."""
+        """Store the new states of these rows. A crash may lose the most recent updates."""
         self._database.executemany(
             "REPLACE INTO states VALUES (?, ?, ?, ?, ?)",
             (
@@ -156,7 +165,10 @@ class Plan:
             yield from batch
 
     def batches(self, *states: State) -> Iterator[list[Row]]:
-        """Like `rows`, in groups that fit a transaction. The caller may update rows meanwhile."""
+        """Like `rows`, but yield batches that each fit into one transaction on the cluster.
+
+        The caller may update rows while it iterates.
+        """
         last_key = b""
         while batch := self._batch_after(last_key, states):
             last_key = batch[-1].key
@@ -180,7 +192,7 @@ class Plan:
 
 @contextmanager
 def open_plan(name: str) -> Iterator[Plan]:
-    """Open or create a plan, and lock it. Afterwards, delete it unless it is still needed.
+    """Open or create a plan, and lock it. On exit, delete the file if it is no longer needed.
 
     Raises UndoError.
     """
@@ -207,7 +219,8 @@ def open_plan(name: str) -> Iterator[Plan]:
 
 
 def _create_file(name: str) -> Path:
-    # We cannot use the cluster's directory. It may be read-only, and the kubectl plugin has none.
+    # We cannot store the plan in the cluster's directory. That directory may be read-only, and
+    # users of the kubectl plugin do not have one.
     state_home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
     folder = Path(state_home, "dwcp", "undo")
     path = folder / f"{name}.plan"

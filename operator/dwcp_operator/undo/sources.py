@@ -1,6 +1,7 @@
-"""Finds the old values that `dwcp undo` puts back, and saves them in its *plan*, a local file.
+"""Finds the old values that `dwcp undo` needs to revert a user's mistaken writes.
 
-`Revisions` takes them from the running cluster's history, and `Backup` from a backup.
+There are two sources. The class `Revisions` reads the running cluster's history, and the class
+`Backup` reads a backup. Both save the values in a local file, called the *plan*.
 """
 
 from __future__ import annotations
@@ -28,12 +29,15 @@ from dwcp_operator.undo.errors import UndoError
 from dwcp_operator.undo.plan import Plan
 
 WithClient = Callable[[Callable[[Client], Coroutine[Any, Any, Any]]], Any]
-"""Connects a client, calls a function with it, and returns the result."""
+"""A function that connects a client, passes it to a callback, and returns the callback's result."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The cluster and the prefixes that an undo may change, and the revision when it began."""
+    """The cluster and the key prefixes that an undo may change.
+
+    `revision` is the store's revision at the start of the undo.
+    """
 
     trusted: TrustedHistory
     prefixes: tuple[bytes, ...]
@@ -49,7 +53,7 @@ class Target:
 
 
 async def find_target(client: Client, prefix: bytes) -> Target:
-    """The part of a prefix that the client may read. Raises Refused if there is none."""
+    """Narrow `prefix` to the parts that the client may read. Raises Refused if there are none."""
     rights = await client.rights()
     readable = tuple(sorted(text.encode() for text in rights.read))
     prefixes = tuple(narrower for narrower in readable if narrower.startswith(prefix))
@@ -63,7 +67,7 @@ async def find_target(client: Client, prefix: bytes) -> Target:
 
 @dataclass(frozen=True, slots=True)
 class Revisions:
-    """The revisions from `first` to `last`. None stands for the newest one."""
+    """The revisions from `first` to `last`. If `last` is None, the range ends at the newest one."""
 
     first: int
     last: int | None
@@ -74,7 +78,7 @@ class Revisions:
         return f"revisions {self.first}..{self.last or ''}"
 
     def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
-        """Complete the plan with the values that these revisions replaced. Raises UndoError."""
+        """Fill the plan with the values from before these revisions. Raises UndoError."""
         last = self.last or target.revision
         highest = max(self.first, last)
         if highest > target.revision:
@@ -105,7 +109,7 @@ class Revisions:
         if self.first <= store.status.compact_revision:
             raise UndoError(
                 f"the values before revision {self.first} have been compacted. If an earlier undo "
-                "has saved them, give exactly its revisions and prefix. To get them from a "
+                "has saved them, repeat that command exactly. To get them from a "
                 "backup, leave out the revision, and use --prefix PREFIX --from BACKUP"
             )
         raise refusal(page, request, client.record)
@@ -113,7 +117,11 @@ class Revisions:
 
 @dataclass(frozen=True, slots=True)
 class Backup:
-    """One stored backup, or a location with backups and the point in time `at`."""
+    """A backup as the source of old values.
+
+    `name` is either a single backup or a location with several backups. In the second case, `at`
+    selects a backup by time.
+    """
 
     name: str
     at: datetime | None
@@ -126,12 +134,14 @@ class Backup:
         return name if self.at is None else f"{name} at {self.at.isoformat()}"
 
     def save(self, plan: Plan, target: Target, with_client: WithClient) -> None:
-        """Complete the plan with the backup's keys. Raises BackupError, OSError, UndoError.
+        """Fill the plan with the backup's keys and values. Raises BackupError, OSError, UndoError.
 
-        A backup does not say which of the later changes was the mistake. So by default only missing
-        keys are put back. A key that exists and differs from the backup needs --overwrite.
+        We cannot know which of the changes since the backup were mistakes. So by default, an undo
+        restores only keys that are missing. To revert existing keys too, the user must pass
+        `--overwrite`.
         """
-        from dwcp_operator.backups.sources import Sources  # it imports most of a replica
+        # Imported here because it is slow to load: it pulls in most of the replica's code.
+        from dwcp_operator.backups.sources import Sources
 
         sources = Sources(
             target.trusted,
@@ -143,7 +153,8 @@ class Backup:
         file_version = self._file_version()
         stored = sources.read_keys(self.name, target.prefixes)
         plan.add(KeyChange(kv.key, kv.value, kv.lease) for kv in stored)
-        if not plan.added_rows:  # probably the wrong backup, and we would offer to delete all keys
+        # This is probably the wrong backup. If we continued, we would offer to delete every key.
+        if not plan.added_rows:
             raise UndoError(
                 f"{self} has nothing in {target}: check the prefix, or use a backup from before "
                 "the mistake"
@@ -161,7 +172,10 @@ class Backup:
         with_client(partial(_add_newer_keys, plan, target))
 
     def _file_version(self) -> str:
-        """The size and time of a local file. Empty for other backups, whose names are unique."""
+        """The size and modification time of a local backup file, to detect its replacement.
+
+        Other backups have unique names and need no such check. For them, the result is empty.
+        """
         path = Path(self.name)
         if not path.is_file():
             return ""
