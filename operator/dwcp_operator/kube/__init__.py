@@ -1,1 +1,1 @@
-"""Clusters on Kubernetes, and the operator that watches them there."""
+"""The Kubernetes operator, which runs DWCP clusters and their backups as Pods."""

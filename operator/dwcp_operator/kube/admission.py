@@ -1,7 +1,8 @@
-"""Decides whether the operator may create a Pod with a user's image, template and claims.
+"""Checks the images, Pod templates and volume claims that users specify for DWCP's Pods.
 
-The operator creates Pods with its own rights, for users who may not create Pods themselves. Without
-these checks, such a user could read a member's keys or borrow the rights of a ServiceAccount.
+The operator creates Pods with its own permissions, even for users who are not allowed to create
+Pods. Without these checks, such a user could read a member's private keys, or gain the permissions
+of a ServiceAccount.
 
 The API server has already applied the rules of the CRD. This module checks them again. It also
 checks the rules that depend on the operator's settings or on other objects.
@@ -34,12 +35,19 @@ from dwcp_operator.resource.template import PodOverrides
 
 ACCOUNT_LABEL: Final = "dwcp.dev/allow-pod-templates"
 TEMPLATE_BYTES_MAX: Final = 32 * 1024
-"""The status keeps a copy of the members' template, and is written every few seconds."""
+"""The size limit for a Pod template.
+
+The cluster's status holds a copy of the members' template, and is written every few seconds.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class _Role:
-    """A kind of Pod: its template's field, our container, and the names and numbers of ports."""
+    """One kind of Pod: member, gateway or backup job.
+
+    `field` is the path of the Pod's template in the DWCPCluster. `container` is the name of DWCP's
+    own container. `ports` lists the port names and numbers that DWCP reserves.
+    """
 
     field: str
     container: str
@@ -75,7 +83,10 @@ class PodPolicy:
 
     @classmethod
     def of(cls, api: KubeApi, settings: PodSettings, snapshot: KubeSnapshot) -> Self:
-        """Create the checks from a snapshot, which saves the request for the ServiceAccount."""
+        """Create the checks from a snapshot of the cluster's Kubernetes objects.
+
+        If the snapshot contains the cluster's ServiceAccount, we need not fetch the account again.
+        """
         self = cls(api, settings, snapshot.subject)
         self._owns_account = snapshot.find(ACCOUNT, snapshot.subject.account) is not None
         return self
@@ -91,7 +102,7 @@ class PodPolicy:
         return tuple(dict.fromkeys(problems))
 
     async def member(self, template: PodTemplate | None = None) -> None:
-        """Check a revision of the members' Pods, by default the one in the resource."""
+        """Check a template for the members' Pods. The default is the DWCPCluster's template."""
         template = template or self._subject.cluster.template
         self._image(template.image, "spec.image")
         await self._template(template.pod_template, _MEMBER)
@@ -103,7 +114,10 @@ class PodPolicy:
             await self._template(self._spec.gateway.pod_template, _GATEWAY)
 
     async def job(self, store: BackupStore | None = None) -> None:
-        """Check a Pod that writes or serves a backup, and its access to the backups."""
+        """Check a Pod that writes a backup, or that sends a backup to members during a restore.
+
+        If `store` is given, also check how the Pod accesses the backups' volume or bucket.
+        """
         self._image(self._spec.job_image, "spec.image")
         await self._template(self._spec.job_pod_template, _JOB)
         if store is None:
@@ -115,8 +129,8 @@ class PodPolicy:
 
     def _require_job_account(self) -> None:
         """Refuse a job that would use a bucket with the rights of the default ServiceAccount."""
-        # Clouds grant roles by an account's name, so the default account may have such a role.
-        # But nobody has agreed that this user may use it.
+        # Cloud providers grant roles to a ServiceAccount by name, so the default account may have
+        # access to the bucket. But nobody has allowed this user to use that access.
         template = self._spec.job_pod_template or PodOverrides()
         if "serviceAccountName" not in (template.spec or {}):
             raise RefusedError(
@@ -179,14 +193,15 @@ class PodPolicy:
             raise RefusedError(f"{place} {name} {rules.OWN_CLAIM}")
 
     async def _account(self, name: str, place: str) -> None:
-        """Refuse a ServiceAccount unless its owner has allowed it with a label."""
+        """Refuse a ServiceAccount that its owner has not marked with `ACCOUNT_LABEL`."""
         # The operator cannot find out which rights an account has, in Kubernetes or in a cloud.
         labels = await self._labels(ACCOUNT, name) or {}
         if labels.get(ACCOUNT_LABEL) != "true":
             raise RefusedError(
-                f"{place} is {name}, which is missing or not allowed in templates. If everyone who "
-                "may edit a DWCPCluster or DWCPBackup here may have its rights, run: kubectl label "
-                f"serviceaccount {name} {ACCOUNT_LABEL}=true -n {self._subject.namespace}"
+                f"{place} is {name}, which is missing or not allowed in templates. To give its "
+                "rights to everyone who can edit a DWCPCluster or DWCPBackup in this namespace, "
+                f"run: kubectl label serviceaccount {name} {ACCOUNT_LABEL}=true "
+                f"-n {self._subject.namespace}"
             )
 
     async def _default_account(self) -> None:
@@ -205,7 +220,7 @@ class PodPolicy:
     async def _labels(self, kind: Kind, name: str) -> Mapping[str, str] | None:
         """An object's labels, or None if it does not exist."""
         if not re.fullmatch(rules.OBJECT_PATTERN, name):
-            return None  # such a name could lead the request to another object
+            return None  # such a name could form the URL of a different object
         existing = await self._api.get(kind, self._subject.namespace, name)
         if existing is None:
             return None

@@ -30,7 +30,11 @@ from dwcp_operator.resource import backups
 from dwcp_operator.resource.cluster import API_VERSION, KIND
 
 REQUEST_TIMEOUT_S: Final = 4.0
-"""A request must end before another operator can take over the Lease: see process/elector.py."""
+"""The timeout of each request.
+
+It must be short, so that our requests end before another operator process can become the leader.
+See process/elector.py.
+"""
 IN_CLUSTER: Final = "KUBERNETES_SERVICE_HOST"
 """An environment variable that Kubernetes sets in every Pod."""
 NO_ANSWER: Final = 0
@@ -58,7 +62,7 @@ class ApiError(ActionError):
 
     @property
     def is_invalid(self) -> bool:
-        """True when the object that would result does not pass validation."""
+        """True when the API server rejected the new or changed object as invalid."""
         return self.status == 422
 
     @property
@@ -127,8 +131,9 @@ class KubeApi:
     """One connection pool to the API server; use it in `async with`. Methods raise ApiError."""
 
     def __init__(self, configuration: Configuration) -> None:
-        # Otherwise aiohttp looks up a proxy in the environment and a password in the home directory
-        # for each request, in a thread. That is a fifth of a request's cost.
+        # With `trust_env`, aiohttp starts every request by searching the environment for a proxy
+        # and the home directory for a password. These searches run in a thread, and make up a fifth
+        # of the cost of a request.
         configuration.client_session_kwargs = {"trust_env": False}
         configuration.proxy = configuration.proxy or proxy_for(configuration.host)
         self._client = ApiClient(configuration)
@@ -168,7 +173,7 @@ class KubeApi:
         The API server records `manager` as the field manager of that client's writes.
         """
         own = self._client.configuration
-        # With credentials of our own, a request could succeed that the user may not make.
+        # If we also sent credentials of our own, the user could act with our permissions.
         assert not any((own.api_key, own.cert_file)), "our credentials would override the token"
         other = copy(self)
         other._headers = {**self._headers, "Authorization": f"Bearer {token}"}
@@ -297,14 +302,16 @@ class KubeApi:
     async def delete(self, existing: Mapping[str, Any]) -> None:
         """Delete exactly the object that was read. It is not an error if it is already gone."""
         metadata = existing["metadata"]
-        # Names are reused. Without preconditions, a late request could delete the successor.
+        # Names are reused. Without preconditions, a delayed request could delete a newer object
+        # that has the same name.
         preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
         await self._unless_missing("delete", _path_of(existing), {"preconditions": preconditions})
 
     async def evict(self, pod: Mapping[str, Any]) -> None:
-        """Remove exactly the Pod that was read, unless its disruption budget forbids it now.
+        """Evict exactly the Pod that was read, and not a newer Pod with the same name.
 
-        The budget also counts the evictions of a node drain. A refusal has the status 429.
+        Fails with status 429 if the PodDisruptionBudget allows no eviction now. Node drains use the
+        same budget.
         """
         metadata = pod["metadata"]
         preconditions = {"uid": metadata["uid"], "resourceVersion": metadata["resourceVersion"]}
@@ -369,7 +376,7 @@ class KubeApi:
 
 
 def proxy_for(url: str) -> str | None:
-    """The proxy that the environment names for a server."""
+    """The proxy to use for `url`, according to the environment variables."""
     parts = urlsplit(url)
     if not parts.hostname or proxy_bypass(parts.hostname):
         return None

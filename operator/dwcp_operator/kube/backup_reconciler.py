@@ -1,19 +1,23 @@
 """Reconciles one DWCPBackup: starts a Pod for each attempt, and records the result.
 
-Each round reads the resource and its Pods, and takes one step:
+A *round* is one pass of the reconcile loop. It reads the resource and its Pods, and then acts:
 
     no Pod, and a backup is due  -->  create a permit and a Pod
     the Pod runs                 -->  show its progress, and renew its permit when that is due
     the Pod has ended            -->  write its result into the status; delete the permit and Pod
 
-The Pod does not get the cluster's admin key. It gets a permit: a note, signed with that key, that
-allows backups for 15 minutes. A permit that lasted for the whole attempt could be replayed for
-hours. The Pod also gets the genesis, the cluster's first signed record, to verify what members
-send. A restore does not trust the Pod's report, and verifies the file itself.
+The Pod does not get the cluster's admin key. It gets a *permit*: a token that is signed with the
+admin key and allows backups for 15 minutes. We renew the permit while the Pod runs. If one permit
+covered the whole attempt, an attacker could replay it for hours.
 
-With spec.auditClient, an attempt archives the audit trail instead. Its Pod gets that client's key
-and no permit, so it cannot read values. An archive needs its own DWCPBackup, because it must run
-more often than backups, and must continue while backups fail.
+The Pod also gets the *genesis*, the cluster's signed initial configuration. The Pod needs the
+genesis to verify the data from the members. A later restore verifies the backup file again, and
+does not rely on the Pod's report.
+
+If `spec.auditClient` is set, an attempt archives the audit trail instead of taking a backup. The
+Pod then gets the signing key of that client. It gets no permit, so it cannot read stored values.
+Archiving needs a separate DWCPBackup, because it must run more often than backups, and must
+continue while backups fail.
 """
 
 from __future__ import annotations
@@ -72,7 +76,7 @@ _STARTED: Final = "an attempt has started"
 
 
 class BackupReconciler:
-    """Reconciles one DWCPBackup. Call `round` repeatedly (loops.Loop)."""
+    """Reconciles one DWCPBackup. Implements `loops.Loop`: call `round` repeatedly."""
 
     def __init__(
         self,
@@ -91,13 +95,13 @@ class BackupReconciler:
         self._metrics = metrics
 
     def touch(self) -> None:
-        """Do nothing: every round reads everything."""
+        """Do nothing. There is no cache to invalidate, because each round reads all objects."""
 
     async def close(self) -> None:
         """Do nothing. The metrics stay, because alerts need them if this loop has crashed."""
 
     async def report_failure(self, problem: str) -> None:
-        """Show in the status that rounds fail."""
+        """Report in the resource's status that reconciling keeps failing."""
         if raw := await self._writer.api.get(BACKUP, self._namespace, self._name):
             await self._write_stalled(raw, "ActionFailed", problem)
 
@@ -126,7 +130,8 @@ class BackupReconciler:
         if pods and time.monotonic() >= self._renew_at_s:
             self._renew_at_s = time.monotonic() + RENEW_S
             for pod in pods:
-                # Without a renewal, the attempt fails, and the next one reports what is missing.
+                # We can ignore these errors. The permit then expires and this attempt fails. The
+                # next attempt reports the cause.
                 with suppress(StoreError, UnreadableError, KeyError, msgspec.DecodeError):
                     await self._renew(build.BackupJob(wanted, self._uid, pod["metadata"]["name"]))
         for pod in pods:
@@ -151,7 +156,8 @@ class BackupReconciler:
                 overdue_s = since_s  # no backup will come
             deadline_s = overdue_s + build.DEADLINE_S
             self._metrics.show_backup(self._metrics.backup_deadline, labels, deadline_s)
-        if spec.audit_client is not None:  # a suspended archive loses rows too
+        # Do this even while archiving is suspended, because audit rows can still be lost.
+        if spec.audit_client is not None:
             archive = _archive_of(last)
             found_s = _unix_s(archive.gap_found_at) if archive.gap_found_at else 0
             self._metrics.show_backup(self._metrics.audit_gap, (*labels, archive.id), found_s)
@@ -177,7 +183,7 @@ class BackupReconciler:
     async def _finish_attempt(self, raw: Object, pod: Object) -> None:
         """Record an attempt's result, then remove its Pod and its permit."""
         before = _status_of(raw)
-        if is_terminating(pod):  # it may still write, so the next attempt waits
+        if is_terminating(pod):  # the Pod may still write, so the next attempt must wait
             if problem := why_not_gone(pod):
                 await self._write_stalled(raw, "PodStuck", problem)
             await self._delete_permit(pod)
@@ -192,7 +198,7 @@ class BackupReconciler:
         outcome = _outcome(ended) if failure is None else {"error": failure}
         taken = _taken(outcome, before.last) if ended.get("exitCode") == 0 else None
         if taken is not None:
-            # A backup knows its revision only if the Pod has made a trial restore.
+            # The Pod reports a revision only if it has tested the backup with a trial restore.
             is_tested = taken.archive is None and taken.revision is not None
             tested = taken if is_tested else before.tested
             after = before.model_copy(
@@ -201,7 +207,7 @@ class BackupReconciler:
             await self._write_status(raw, _tried(after), _success(taken, outcome.get("warning")))
         else:
             why = str(
-                outcome.get("error") or pod["status"].get("message") or "its Pod says nothing"
+                outcome.get("error") or pod["status"].get("message") or "its Pod gave no reason"
             )
             after = before.model_copy(update={"failures": before.failures + 1})
             await self._write_status(raw, _tried(after), Verdict("False", "Failed", why))
@@ -210,12 +216,17 @@ class BackupReconciler:
 
     async def _delete_permit(self, pod: Object) -> None:
         permit = await self._writer.api.get(SECRET, self._namespace, pod["metadata"]["name"])
-        # Check the owner. Otherwise a forged Pod could make us delete any Secret with its name.
+        # Check the owner. Otherwise an attacker could make us delete any Secret, by forging a Pod
+        # with the same name as that Secret.
         if permit is not None and controller_of(permit) == self._uid:
             await self._writer.delete(permit)
 
     async def _show_progress(self, raw: Object, pod: Object) -> None:
-        """Report an unfinished attempt. The previous result stays, unless the Pod cannot run."""
+        """Update the status while an attempt is in progress.
+
+        The status keeps showing the previous attempt's result. But if the new Pod cannot run, the
+        status shows that problem instead.
+        """
         before = _status_of(raw)
         cause = await cause_of(self._writer.api, pod)
         if cause is not None and not cause.may_pass:
@@ -304,7 +315,8 @@ class BackupReconciler:
         except ApiError as error:
             if not error.is_refusal:
                 raise
-            # Each attempt has a new name. A new message would wake this loop again at once.
+            # Remove the attempt's name from the message, because the name changes with every retry.
+            # Each new message would cause another write of the status.
             return str(error).replace(attempt.name, f"{self._name}-*")
         return None
 
@@ -315,21 +327,25 @@ class BackupReconciler:
         if attempt.backup.spec.from_volume is None:
             key = await self._key(subject, status)
         else:
-            # Only members check the permit, and a backup from a volume asks no member.
+            # Any key will do. Only members check the permit, and a backup from a volume does not
+            # contact the members.
             key = Ed25519Signer.generate()
         secret = await self._writer.create(_permit(attempt, key, status))
         try:
             pod = build.backup_pod(attempt, subject, self._settings.pod)
             await self._writer.create_pod(pod)
         except (ApiError, TakenError):
-            await self._writer.delete(secret)  # each retry would leave another one behind
+            await self._writer.delete(secret)  # each retry would leave another Secret behind
             raise
 
     async def _admit_auditor(self, subject: Subject, name: str) -> None:
-        """Raise RefusedError unless the client may only audit, and its Secret exists."""
+        """Check that the client has only the `audit` right, and that its Secret exists.
+
+        Raises RefusedError otherwise.
+        """
         if ClientSpec(name=name, audit=True) not in subject.cluster.spec.clients:
             raise RefusedError(
-                "spec.auditClient must be a client with the right audit and no other: DWCPCluster "
+                "spec.auditClient must be a client that has only the `audit` right: DWCPCluster "
                 f"{subject.name} needs the entry {{name: {name}, audit: true}} in spec.clients"
             )
         secret = subject.client_secret(name)
@@ -339,7 +355,7 @@ class BackupReconciler:
             )
 
     async def _key(self, subject: Subject, status: Object) -> Ed25519Signer:
-        """The key that permits backups. Raises StoreError."""
+        """Read the private key with which we sign permits. Raises StoreError."""
         has_sites = "version" in status.get("policy", {})
         name = SITE if has_sites else ADMIN
         held = await self._writer.api.get(SECRET, self._namespace, subject.secret(name))
@@ -378,10 +394,13 @@ class BackupReconciler:
     ) -> None:
         """Write the status if it has changed, or if its `lastSeen` is due for renewal.
 
-        `complete` is the new condition Complete. Without it, that condition stays as it is.
-        `problem` replaces the condition Ready, and makes the resource Stalled.
-        `is_over` means that no attempt will follow. The status then gets no `lastSeen`, because
-        finished backups pile up, and renewing all of them would cost many writes.
+        `complete` is the new value of the `Complete` condition. None keeps the old value.
+
+        `problem` replaces the `Ready` condition, and sets the `Stalled` condition.
+
+        `is_over` means that no further attempt is planned. The status then gets no `lastSeen`
+        timestamp. Finished DWCPBackups pile up, and renewing all their timestamps would cost many
+        writes.
         """
         old = {str(condition.type): condition for condition in status.conditions}
         generation = raw["metadata"].get("generation", 0)
@@ -464,7 +483,7 @@ def _outcome(ended: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _taken(outcome: dict[str, Any], before: BackupTaken | None) -> BackupTaken | None:
-    """What a Pod reports as its result, or None if the report is not valid."""
+    """Parse the result that a Pod has reported. Returns None if the report is not valid."""
     try:
         return BackupTaken(
             file=str(outcome["file"]).rpartition("/")[2],
@@ -490,11 +509,12 @@ def _file_fields(outcome: dict[str, Any]) -> dict[str, Any]:
 def _archive_fields(outcome: dict[str, Any], before: BackupTaken | None) -> dict[str, Any]:
     """The status of an audit archive. A gap is a range of rows that the archive lacks."""
     known = _archive_of(before)
-    # The Pod counts the gaps of the whole archive, so a lost report cannot hide a gap.
-    # A restore counts as a gap too: it drops the audit trail, including rows not yet archived.
+    # The Pod reports the total number of gaps in the archive. So we notice a new gap even if we
+    # missed an earlier report. We treat each restore of the cluster as a gap too, because a restore
+    # drops the audit trail, including rows that were not yet archived.
     gaps = int(outcome["gaps"]) + int(outcome["restores"])
-    # If the storage was emptied or the cluster is new, the archive starts again with no gaps.
-    # Rows are missing all the same, so compare the ids too.
+    # If the storage was emptied or the cluster was recreated, a new archive begins. It reports no
+    # gaps, although rows are missing. We detect this case by comparing the ids.
     is_same_archive = known.id in (NO_ARCHIVE, outcome["archive"])
     is_same_cluster = before is None or before.genesis_hash == outcome["genesis"]
     is_continued = is_same_archive and is_same_cluster and gaps <= known.gaps
@@ -509,7 +529,7 @@ def _archive_of(last: BackupTaken | None) -> ArchiveStatus:
 
 
 def _success(taken: BackupTaken, warning: object) -> Verdict:
-    """The condition Complete after a successful attempt."""
+    """The value of the `Complete` condition after a successful attempt."""
     if taken.archive is not None:
         message = f"up to revision {taken.revision}: {taken.file}"
         if taken.archive.gap_found_at is None:

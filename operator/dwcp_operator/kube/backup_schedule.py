@@ -1,9 +1,9 @@
-"""When the next backup is due, and when it is overdue. All times are Unix seconds.
+"""Computes when the next backup is due, and when it is overdue. Times are Unix seconds.
 
 The reconciler of a DWCPBackup uses this module. Schedules have the syntax of a Kubernetes CronJob.
 
-When an attempt ends, the next one is due at the next scheduled time. So attempts never overlap, and
-one attempt makes up for any number of missed ones.
+The next attempt is due at the first scheduled time after the previous attempt has ended. Attempts
+therefore never overlap. If several scheduled times were missed, only one attempt is made.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Schedule:
         if next(times, None) is None:
             raise ScheduleError(f'spec.schedule "{text}" is never due: choose a date that exists')
         self.runs_per_day = len(times.hours) * len(times.minutes)
-        """The number of runs on a day that the schedule includes."""
+        """How many backups are scheduled per day, on the days that have any."""
 
     def _times_after(self, after_s: float) -> CronSim:
         return CronSim(self._expression, datetime.fromtimestamp(after_s, self._zone))
@@ -96,9 +96,11 @@ def due_in_s(
 ) -> float | None:
     """Seconds until the next attempt: 0 if it is due, None if there will be none.
 
-    `tried_s` is when the last attempt ended, None before the first. A failed attempt is retried
-    after 10 s, doubling to 10 minutes, but never later than the next scheduled one. If the last
-    attempt seems to be in the future, a clock was wrong, and the next one is due at once.
+    `tried_s` is the time at which the last attempt ended, or None if there has been no attempt. If
+    `tried_s` is in the future, a clock was wrong, and the next attempt is due at once.
+
+    A failed attempt is retried after 10 s. This delay doubles with each failure, up to 10 minutes.
+    A retry never waits beyond the next scheduled time.
     """
     if tried_s is None:
         return 0

@@ -1,13 +1,15 @@
 """Explains why a Pod does not run, for the status of a cluster or a backup.
 
 Most causes are in the Pod's status. Problems with volumes appear only in Events, so we also read
-the Events of a Pod that has been pending for a while. Our messages contain no counts or times. They
-stay the same from one attempt to the next, and the status can group Pods with the same message.
+the Events of a Pod that has been pending for a while.
 
-In a cloud, a healthy Pod may wait minutes for a new node, or for its disk to be created, detached
-and attached. Kubernetes reports such waits just like failures. We mark these causes as `may_pass`
-until the Pod is older than spec.upgrade.stepDeadline. A missing object, such as a Secret, counts as
-a failure at once.
+We put no counters or timestamps into our messages. A message then stays the same across retries,
+and the status can group the Pods that have the same problem.
+
+In a cloud, a healthy Pod may wait minutes for a new node or for its disk. Kubernetes reports such
+delays just like failures. We mark them with `may_pass`, which means that the problem may go away by
+itself. They become failures when the Pod is older than `spec.upgrade.stepDeadline`. A missing
+object, such as a Secret, is a failure from the start.
 """
 
 from __future__ import annotations
@@ -35,10 +37,13 @@ JOB_PATIENCE_S: Final = 300
 ENDING_S_MAX: Final = 60
 """How long a deleted Pod may outlast its grace period on a working node."""
 SHORT_RUN_S: Final = 600
-"""A longer run is not part of a crash loop. The kubelet uses the same limit."""
+"""A container that ran for this long is not in a crash loop. The kubelet uses the same limit."""
 DETAIL_LENGTH_MAX: Final = 400
 PODS_MAX: Final = 64
-"""Limits our requests: each pending Pod costs one, and anybody can give Pods our labels."""
+"""The most Pods that we examine per cluster.
+
+Each pending Pod costs an API request, and anybody can create more Pods with our labels.
+"""
 
 _IMAGE: Final = frozenset(
     {"ErrImagePull", "ImagePullBackOff", "InvalidImageName", "ErrImageNeverPull"}
@@ -54,7 +59,7 @@ _BACK_OFF: Final = re.compile(r'^Back-off pulling image "[^"]*"(: ErrImagePull)?
 
 
 async def read_causes(api: KubeApi, snapshot: KubeSnapshot, *, gateways: bool) -> dict[str, Cause]:
-    """Why a cluster's Pods do not run, by their names. Raises ApiError."""
+    """Explain why a cluster's Pods do not run. The result is keyed by Pod name. Raises ApiError."""
     subject = snapshot.subject
     pods = [pod for (kind, _), pod in snapshot.objects.items() if kind == POD.kind]
     if gateways:
@@ -70,7 +75,7 @@ async def read_causes(api: KubeApi, snapshot: KubeSnapshot, *, gateways: bool) -
 
 
 async def fault_of(api: KubeApi, pod: Object) -> Cause | None:
-    """Why the Pod of a recovery is not ready, unless it may only need more time."""
+    """Like `cause_of`, but return None if the problem may go away by itself."""
     cause = await cause_of(api, pod)
     return None if cause is None or cause.may_pass else cause
 
@@ -78,9 +83,10 @@ async def fault_of(api: KubeApi, pod: Object) -> Cause | None:
 async def cause_of(
     api: KubeApi, pod: Object, claim: Object | None = None, patience_s: float = JOB_PATIENCE_S
 ) -> Cause | None:
-    """Why the Pod is not ready. Returns None if it is ready, or if no cause is known.
+    """Explain why the Pod is not ready. Returns None if it is ready, or if no cause is known.
 
-    `claim` is the claim of the Pod's data volume. Waiting is normal for the first `patience_s`.
+    `claim` is the PersistentVolumeClaim for the Pod's data. Delays are considered normal until the
+    Pod is `patience_s` seconds old.
     """
     status = pod.get("status", {})
     if "deletionTimestamp" in pod["metadata"] or condition_of(pod, "Ready").get("status") == "True":
@@ -105,7 +111,7 @@ async def cause_of(
         text = f"no node can run the Pod: {detail}"
         return _wait(CauseReason.UNSCHEDULABLE, text, is_early=is_early)
     if condition_of(pod, "PodReadyToStartContainers").get("status") == "True":
-        return None  # its volumes are mounted, whatever happened before
+        return None  # the volumes are mounted, so earlier warnings no longer apply
     return _of_warning(await _last_warning(api, pod), is_early=is_early)
 
 
@@ -123,7 +129,7 @@ def _wait(reason: CauseReason, text: str, *, is_early: bool) -> Cause:
 
 
 def why_not_gone(pod: Object) -> str | None:
-    """What to do about a Pod that was deleted long ago. None for any other Pod."""
+    """Return advice if the Pod was deleted long ago but still exists. Otherwise return None."""
     metadata = pod["metadata"]
     due = metadata.get("deletionTimestamp")
     if due is None or time.time() - datetime.fromisoformat(due).timestamp() < ENDING_S_MAX:
@@ -144,7 +150,11 @@ def is_being_provisioned(claim: Object) -> bool:
 
 
 def age_s(resource: Mapping[str, Any]) -> float:
-    """The age of an object. A timestamp from the future counts as old, so that no wait hangs."""
+    """The age of an object.
+
+    If a wrong clock has put the creation time in the future, we return the distance to that time.
+    With a negative age, a caller's timeout might never be reached.
+    """
     created = resource["metadata"].get("creationTimestamp")
     return abs(time.time() - datetime.fromisoformat(created or "2000-01-01T00:00:00Z").timestamp())
 
@@ -174,12 +184,12 @@ def _of_containers(pod: Object) -> Iterator[Cause]:
 
 
 def _of_exit(container: Object) -> Iterator[Cause]:
-    """Why a container last ended, unless it has started successfully since."""
+    """Yield the reason why a container last exited, if that exit is still a problem."""
     name = container.get("name")
     state = container.get("state", {})
     ended = state.get("terminated") or container.get("lastState", {}).get("terminated")
-    # The member has refused the user's state machine. Report that even if it has started again,
-    # because it may replay its log for a while before it refuses again.
+    # The member exited because it rejected the user's custom state machine. Report this even if the
+    # member is running again: it may replay its log for a while, and then exit again.
     if ended and (name, ended.get("exitCode")) == (CONTAINER, EXIT_MACHINE):
         yield machine_cause(ended.get("message") or "")
     if not ended or container.get("started"):

@@ -3,8 +3,9 @@
 Gateways serve the etcd API over TLS. If the user provides no certificate, gateways.py creates one
 with this module, and stores it in a Secret.
 
-A certificate is renewed 30 days before it expires, and the authority a year before. The authority
-keeps its key and name, so clients can keep using its old certificate.
+A gateway's certificate is renewed 30 days before it expires. The authority's own certificate is
+renewed a year before it expires. The authority keeps its key and name, so clients that trust its
+old certificate continue to work.
 
 Every certificate is valid from a fixed date in the past, not from the time when it was issued. So
 clients accept it even if the operator's clock was ahead.
@@ -63,13 +64,14 @@ class Authority:
         return _pem(self.certificate)
 
     def data(self) -> dict[str, bytes]:
-        """The data for its Secret."""
+        """The data to store in the authority's Secret."""
         return {AUTHORITY: self.pem, AUTHORITY_KEY: _key_pem(self.key)}
 
     def issue(self, name: str, hosts: Sequence[str], now: datetime) -> dict[str, bytes]:
         """Issue a key and certificate in cert-manager's layout.
 
-        With `hosts`, this is a server certificate. Without, it is a client certificate for `name`.
+        If `hosts` is empty, the result is a client certificate for `name`. Otherwise it is a server
+        certificate for those hosts.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         usage = ExtendedKeyUsageOID.SERVER_AUTH if hosts else ExtendedKeyUsageOID.CLIENT_AUTH
@@ -127,7 +129,10 @@ def renewed(
 
 
 def _is_due(data: Mapping[str, bytes], ca: Authority, hosts: Sequence[str], now: datetime) -> bool:
-    """True if a certificate is damaged, expiring, for other names, or from an unknown issuer."""
+    """True if the certificate must be replaced.
+
+    That is the case if it is damaged, expires soon, lists the wrong hosts, or has another issuer.
+    """
     try:
         certificate = x509.load_pem_x509_certificate(data[CERTIFICATE])
         key = serialization.load_pem_private_key(data[PRIVATE_KEY], password=None)

@@ -1,7 +1,8 @@
 """Extracts keys and certificates from a cluster's Kubernetes Secrets.
 
-These functions make no requests. They use the snapshot: the objects that the reconcile loop last
-read. If a Secret is missing or incomplete, they produce a message that tells the user what to do.
+These functions make no API requests. They use the *snapshot*, which holds the objects from the
+reconcile loop's last read. If a Secret is missing or incomplete, the error message tells the user
+what to do.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from dwcp_runtime.expiry import Validity, validity_of
 
 
 def as_secret(subject: Subject, name: SecretId, held: Object | None) -> Secret:
-    """Convert the Kubernetes Secret `held`, which is None if it is missing, to our own type."""
+    """Convert the Kubernetes Secret `held` to our own `Secret` type. Pass None if it is missing."""
     place = f"the Secret {subject.secret(name)}"
     if held is None:
         return Secret(name, place, {}, problem=MISSING)
@@ -29,7 +30,10 @@ def as_secret(subject: Subject, name: SecretId, held: Object | None) -> Secret:
 
 
 def secret_in(snapshot: KubeSnapshot, name: SecretId) -> Secret:
-    """Look up one of the cluster's secrets. If it has another owner, the result has no files."""
+    """Look up one of the cluster's Secrets.
+
+    If a Secret with that name belongs to somebody else, the result has a `problem` and no data.
+    """
     subject = snapshot.subject
     secret = as_secret(subject, name, snapshot.find(SECRET, subject.secret(name)))
     if secret.problem and (SECRET.kind, subject.secret(name)) in snapshot.taken:
@@ -42,7 +46,11 @@ def secret_in(snapshot: KubeSnapshot, name: SecretId) -> Secret:
 def given_secret(
     snapshot: KubeSnapshot, name: str, field: str, keys: tuple[str, ...]
 ) -> dict[str, bytes]:
-    """The data of the user's Secret that `field` names. Raises StoreError if a key is missing."""
+    """Return the data of a Secret that the user provides.
+
+    Raises StoreError if the Secret is missing or lacks one of the entries in `keys`. The message
+    mentions `field`, which is the field of the spec that refers to the Secret.
+    """
     secret = snapshot.given.get(name)
     if secret is None:
         raise StoreError(f"the Secret {name}, which {field} names, is missing: create it")

@@ -59,7 +59,10 @@ class Events:
     async def post(
         self, raw: Object, reason: EventReason, note: str, *, kind: EventKind = "Normal"
     ) -> None:
-        """Post an Event about a DWCPCluster. `raw` is a dict, so invalid resources work too."""
+        """Post an Event about a DWCPCluster.
+
+        `raw` is the unparsed resource, so that we can also post Events about an invalid one.
+        """
         metadata = raw["metadata"]
         where = f"{metadata['namespace']}/{metadata['name']}"
         _log.info("event", extra={"cluster": where, "reason": str(reason), "note": note})

@@ -1,11 +1,12 @@
 """Reconciles a cluster's gateways: their certificates, Deployment, Service and disruption budget.
 
-A gateway serves the etcd API, and forwards requests to the members as one of the cluster's clients.
-Its Pod mounts the Secrets of those clients. The operator publishes these Secrets once the cluster
-has been founded, and creates no gateway before that.
+A gateway serves the etcd API, and forwards each request to the members. It signs the request with
+the private key of one of the cluster's clients, so its Pod mounts the clients' Secrets. The
+operator *publishes* (writes) these Secrets after the cluster has been bootstrapped. It creates no
+gateway before then.
 
-In this module, `asked` is the resource's spec.gateway, and `snapshot` has the objects that the
-reconcile loop last read. kube/platform.py runs the actions.
+In this module, `asked` is the DWCPCluster's `spec.gateway`. A *round* is one pass of the reconcile
+loop, and `snapshot` holds the Kubernetes objects as the loop last read them.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def gateway_status(snapshot: KubeSnapshot) -> GatewayStatus | None:
 
 
 def _load_balancer(snapshot: KubeSnapshot) -> list[str]:
-    """The DNS names and IP addresses that the Service's load balancer has."""
+    """The DNS names and IP addresses of the Service's load balancer."""
     service = snapshot.find(SERVICE, snapshot.subject.gateway_name) or {}
     entries = service.get("status", {}).get("loadBalancer", {}).get("ingress") or ()
     hosts = {entry.get(field) for entry in entries for field in ("hostname", "ip")}
@@ -91,7 +92,8 @@ class Gateways:
         deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name)
         if deployment is None or not _key_annotations(snapshot, asked):
             return True
-        # A new client gets into the Deployment only in the round after its Secret was written.
+        # After a new client's Secret is written, it takes another round to add that Secret to the
+        # Deployment.
         if not build.mounts_clients(deployment, snapshot.subject, asked):
             return True
         status = deployment.get("status", {})
@@ -104,7 +106,10 @@ class Gateways:
         return not is_current or counts != {deployment["spec"]["replicas"]}
 
     def concerns(self, snapshot: KubeSnapshot, deadline_s: float) -> Iterator[Concern]:
-        """Report why gateways do not run. If no cause is known, report only after `deadline_s`."""
+        """Report why gateways are not running.
+
+        If no cause is known, wait `deadline_s` seconds before reporting that they are not ready.
+        """
         if not self.is_waiting(snapshot):
             self._waiting_since_s = None
             return
@@ -125,8 +130,9 @@ class Gateways:
     ) -> Iterator[Awaitable[object]]:
         """Yield the actions that create, update or remove the objects. Each may raise ActionError.
 
-        `published` says whether the clients' Secrets have been published. `pending_clients` are
-        the clients whose changes have not taken effect in the cluster yet.
+        The caller, kube/platform.py, awaits each action. `published` is True if the clients'
+        Secrets have been written. `pending_clients` lists each client that was changed in the spec,
+        but not yet in the running cluster.
         """
         subject = snapshot.subject
         asked = snapshot.subject.cluster.spec.gateway
@@ -137,8 +143,9 @@ class Gateways:
                 yield self._authority(snapshot)
                 yield self._certificates(snapshot, asked)
             yield self._service(snapshot, asked)
-            # One edit can restrict a client's rights and give that client to the gateways. The
-            # gateways must not get its key before the restriction is in effect.
+            # A single edit of the spec can both restrict a client's rights and assign that client
+            # to the gateways. The gateways must not get the client's key before the restriction
+            # applies.
             is_early = any(name in pending_clients for name in build.clients(subject, asked))
             if not is_early or subject.cluster.spec.hibernate:
                 yield self._deployment(snapshot, asked)
@@ -197,10 +204,11 @@ class Gateways:
         _require_admitted(snapshot)
 
     async def _deliver_keys(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
-        """Annotate the Pods with the public keys, so that the kubelet updates their Secrets now.
+        """Make the kubelet refresh the clients' keys in the running gateway Pods.
 
-        Without a change to the Pod, the kubelet takes a minute or more. After a key rotation, the
-        gateway would use an invalid key for that long.
+        The kubelet normally takes a minute or more to refresh a mounted Secret. After a key
+        rotation, a gateway would use an invalid key for that long. But any change to a Pod triggers
+        a refresh at once, so we write the public keys into the Pod's annotations.
         """
         keys = _key_annotations(snapshot, asked)
         if not keys or keys == self._delivered_keys:
@@ -235,7 +243,7 @@ class Gateways:
                 await self._events.post(
                     snapshot.raw, EventReason.AUTHORITY_REPLACED, note, kind=kind
                 )
-        self._ca = new  # only a stored authority may sign certificates
+        self._ca = new  # set last, so that we never sign with an authority that was not saved
 
     async def _certificates(self, snapshot: KubeSnapshot, asked: Gateway) -> None:
         """Create or renew the gateways' server certificate and their users' client certificate."""
@@ -261,8 +269,9 @@ class Gateways:
 
 def _key_annotations(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, str]:
     """Annotations with the public keys of the gateways' clients. Empty if any key is missing."""
-    # `secret_in` also checks the owner, because the Secrets of two clusters can have the same
-    # name. An example is a cluster "web" with a client "client", and a cluster "web-client".
+    # `secret_in` also checks who owns the Secret, because two clusters can want the same name. For
+    # example, cluster "web" uses "web-client-client" for a client called "client". Cluster
+    # "web-client" uses that name for its first client.
     clients = build.clients(snapshot.subject, asked)
     mounted = {client: secret_in(snapshot, SecretId("published", client)) for client in clients}
     if not all(secret.valid_key() for secret in mounted.values()):
@@ -274,7 +283,10 @@ def _key_annotations(snapshot: KubeSnapshot, asked: Gateway) -> dict[str, str]:
 
 
 def _require_admitted(snapshot: KubeSnapshot) -> None:
-    """Raise ActionError if the API server refuses the Pods. Only their Deployment shows that."""
+    """Raise ActionError if the API server refuses to create the gateways' Pods.
+
+    We don't create these Pods ourselves, so we find the error in the Deployment's status.
+    """
     deployment = snapshot.find(DEPLOYMENT, snapshot.subject.gateway_name) or {}
     for condition in deployment.get("status", {}).get("conditions", ()):
         if (condition["type"], condition["status"]) == ("ReplicaFailure", "True"):

@@ -1,11 +1,14 @@
 """Finds Secrets that are missing or damaged, and reports those that cannot be repaired.
 
 The operator has no permission to watch Secrets, so it polls each one by name. Only the user can
-restore the admin key, a site's key, or a Secret that the user has provided. Each such loss becomes
-a Concern, which the cluster's status shows.
+restore the following Secrets. Their loss is shown in the cluster's status, as a `Concern`.
 
-Other modules repair the rest: platform.py the Secrets that clients mount, gateways.py the gateways'
-certificates, and cluster/keys.py the clients' keys.
+- The admin key, which signs changes to the cluster's configuration.
+- The site key, which replaces the admin key if several operators each run a part of the cluster.
+- Any Secret that the user has provided, such as a TLS certificate.
+
+The operator can recreate the other Secrets. See platform.py for the Secrets that clients mount,
+gateways.py for the gateways' certificates, and cluster/keys.py for the clients' signing keys.
 """
 
 from __future__ import annotations
@@ -34,12 +37,12 @@ from dwcp_operator.status.concerns import Concern
 from dwcp_operator.status.events import EventReason
 
 ISSUING_S_MAX: Final = 45
-"""The time for cert-manager to write the Secret of a new Certificate."""
+"""How long we give cert-manager to write the Secret of a new Certificate."""
 TLS_KEYS: Final = (secrets.CERTIFICATE, secrets.PRIVATE_KEY, secrets.AUTHORITY)
 
 
 async def have_changed(api: KubeApi, snapshot: KubeSnapshot) -> bool:
-    """Whether a Secret was changed or deleted after the snapshot was taken. Raises ApiError."""
+    """True if a Secret has changed or vanished since `snapshot` was read. Raises ApiError."""
     ours = {
         name: secret for (kind, name), secret in snapshot.objects.items() if kind == SECRET.kind
     }
@@ -56,7 +59,7 @@ def _version(secret: Object | None) -> str | None:
 def concerns(snapshot: KubeSnapshot, *, begun: bool) -> Iterator[Concern]:
     """Report the lost Secrets that only the user can restore.
 
-    `begun` says whether the cluster has been founded. Before that, no admin key can be lost.
+    `begun` is True if the cluster has been bootstrapped. We check the admin key only from then on.
     """
     messages = list(_admin_problem(snapshot)) if begun else []
     messages.extend(_given_problems(snapshot))
@@ -109,13 +112,13 @@ def is_being_issued(snapshot: KubeSnapshot, certificate: str) -> bool:
     tls = spec.tls if is_members or spec.gateway is None else spec.gateway.tls
     if tls is None or tls.issuer is None:
         return False
-    if asked is None:  # the operator creates the Certificate in its first round with this spec
+    if asked is None:  # the operator creates the Certificate when it first processes this spec
         return snapshot.status is None or snapshot.status.observed_generation < snapshot.generation
     return age_s(asked) < ISSUING_S_MAX
 
 
 def members_tls_problem(snapshot: KubeSnapshot) -> str | None:
-    """Why a member could not start with the Secret that spec.tls names."""
+    """An error message if members cannot start with the Secret in `spec.tls`, or else None."""
     return _tls_problem(snapshot, snapshot.subject.tls_secret, "spec.tls")
 
 
@@ -142,7 +145,7 @@ def _tls_problem(snapshot: KubeSnapshot, name: str | None, field: str) -> str | 
 
 
 def lost_tokens(snapshot: KubeSnapshot) -> Iterator[tuple[str, Object]]:
-    """Yield each member, with its Pod, whose one-time enrollment token is missing or empty."""
+    """Yield (member, Pod) for each member whose one-time enrollment token is missing or empty."""
     for member in snapshot.subject.everyone:
         pod = snapshot.find(POD, member)
         if pod is None or not mounts_token(pod) or "deletionTimestamp" in pod["metadata"]:

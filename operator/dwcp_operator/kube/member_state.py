@@ -1,10 +1,12 @@
 """Reads a member's state from its Pod and its volume claim.
 
-The planner decides the operator's next steps, and knows nothing of Kubernetes. `member_state`
-translates the objects into the planner's terms, such as "running", "serving" and "volume absent".
+The *planner* is the part of the operator that decides what to do next. It knows nothing about
+Kubernetes. `member_state` translates Kubernetes objects into the planner's terms, such as
+"running", "serving" and "volume absent".
 
-A claim is blank until the operator admits its replica to the cluster. A blank claim holds no data
-or votes, so it is safe to delete. `is_discarded` decides when to do that.
+A new replica's claim is marked as *blank* until the operator admits the replica to the cluster. A
+blank claim holds no data and no votes, so it is safe to delete. `is_discarded` decides when to
+delete such a claim.
 """
 
 from __future__ import annotations
@@ -29,11 +31,13 @@ from dwcp_operator.resource.rules import size_bytes
 from dwcp_runtime.addresses import join_address
 
 GROWS_ONLINE_MS: Final = 180_000
-"""A kubelet checks volumes about once a minute, and most drivers expand them while in use. A
-volume that has not grown after this long needs a restart."""
+"""How long we wait for a volume to grow before we restart its Pod.
+
+Most drivers can expand a mounted volume, but the kubelet checks volumes only about once a minute.
+"""
 ENDED_PHASES: Final = frozenset({"Failed", "Succeeded"})
 STARTING_MS: Final = 20_000
-"""How long a new process may need until it answers."""
+"""How long a new process may take to start answering requests."""
 FORGET_S: Final = 3600.0
 _ABOUT_THE_CLAIM: Final = (CauseReason.UNBOUND, CauseReason.MOUNT)
 
@@ -42,7 +46,11 @@ _Age = Callable[[str, str | None], int]
 
 
 class _Sighting(NamedTuple):
-    """A timestamp, the moment that it stands for, and when we last read it (both monotonic)."""
+    """Our last reading of a timestamp field.
+
+    `began_s` is the timestamp, converted to our monotonic clock. `looked_s` is the time of the
+    reading, on the same clock.
+    """
 
     timestamp: str | None
     began_s: float
@@ -53,8 +61,10 @@ class Ages:
     """The ages of Kubernetes' timestamps, by this process's monotonic clock.
 
     Timestamps come from the clocks of other machines, and any wall clock can jump. So we compare a
-    timestamp with the wall clock only once, when it first appears. Even then, we never date it
-    earlier than our previous reading of that field.
+    timestamp with our wall clock only when we first see it, and use the monotonic clock afterwards.
+
+    We also limit that first estimate. If the field still had a different value 5 s ago, then the
+    new timestamp is at most 5 s old.
     """
 
     def __init__(self) -> None:
@@ -91,7 +101,7 @@ def pod_url(pod: Mapping[str, Any], port: int) -> str | None:
 
 
 def has_ended(pod: Mapping[str, Any]) -> bool:
-    """True for a Pod that was evicted or ended otherwise: its container never starts again."""
+    """True if the Pod has ended for good, for example because it was evicted."""
     return pod.get("status", {}).get("phase") in ENDED_PHASES
 
 
@@ -101,13 +111,16 @@ def is_terminating(resource: Mapping[str, Any] | None) -> bool:
 
 
 def container_status(pod: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    """The status of one container, or an empty one. The Pod may have sidecars, in any order."""
+    """Find a container's status by name, as the Pod may have sidecars. Empty if there is none."""
     statuses: list[Mapping[str, Any]] = pod.get("status", {}).get("containerStatuses") or []
     return next((status for status in statuses if status["name"] == name), {})
 
 
 def container_exit(pod: Mapping[str, Any], name: str) -> Mapping[str, Any]:
-    """How a container has ended; empty if it has not. A sidecar can keep its Pod running."""
+    """The details of a container's exit. Empty if the container has not exited.
+
+    The Pod's phase may not show the exit, because a sidecar can keep the Pod running.
+    """
     ended: Mapping[str, Any] = container_status(pod, name).get("state", {}).get("terminated", {})
     return ended
 
@@ -124,16 +137,19 @@ def termination_message(pod: Mapping[str, Any], container: str) -> str:
 def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = None) -> bool:
     """True if this replica's claim is blank and should be deleted.
 
-    Either the replica is no longer needed, or its claim needs another class, node or size, which
-    takes a new claim. We keep a claim that could still work, because a manually created
-    PersistentVolume can be bound only once.
+    There are two reasons to delete a blank claim. Either the replica is no longer needed, or it
+    needs a new claim with a different storage class, node or size.
+
+    We keep any claim that could still work. Its PersistentVolume may have been created by hand, and
+    such a volume cannot be bound to a second claim.
     """
     subject = snapshot.subject
     claim = snapshot.find(CLAIM, subject.claim(name))
     if claim is None or (generation := blank_generation(claim)) is None:
         return False
-    # A claim that was restored from a backup may be marked as blank although it was used later.
-    # So the cluster's records must also show that this replica has never been a member.
+    # The mark alone is not enough. A claim may have been backed up while it was blank, then used,
+    # and then restored with the old mark. So we also check the cluster's membership history: this
+    # replica must never have been a member.
     is_founded = (
         subject.present is not None
         or subject.adopted_id is not None
@@ -141,8 +157,8 @@ def is_discarded(snapshot: KubeSnapshot, name: str, node: NodeState | None = Non
     )
     if is_founded and (subject.used is None or name in subject.used):
         return False
-    # Retry only after a change of the spec or the loss of the node, because the next claim may
-    # fail in the same way.
+    # Replace the claim only if the spec has changed, or if the node is gone or cordoned. Otherwise
+    # a new claim would probably fail in the same way.
     is_due = generation != str(snapshot.generation) or node in (NodeState.GONE, NodeState.CORDONED)
     is_outdated = is_due and _is_wrong(snapshot, name, claim)
     return is_outdated or name not in subject.everyone or is_terminating(claim)
@@ -154,7 +170,9 @@ def _is_wrong(snapshot: KubeSnapshot, name: str, claim: Mapping[str, Any]) -> bo
     wanted = snapshot.subject.cluster.spec.storage
     is_unbound = cause is not None and cause.reason is CauseReason.UNBOUND
     if is_unbound and wanted.storage_class_name is None:
-        return True  # the edit may have removed a wrong class, and there is no volume to lose
+        # The user may just have removed a wrong storage class from the spec. The claim has no
+        # volume yet, so replacing it loses nothing.
+        return True
     return (
         wanted.storage_class_name not in (None, claim["spec"].get("storageClassName"))
         or _storage(claim["spec"]["resources"]["requests"]) != size_bytes(wanted.size)
@@ -169,10 +187,10 @@ def _may_be_to_blame(cause: Cause) -> bool:
 
 
 def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) -> MemberObserved:
-    """Describe a member's Pod and volume. `begun` says whether the cluster has been founded.
+    """Describe a member's Pod and volume. `begun` is True if the cluster has been bootstrapped.
 
-    A Pod or volume that is still terminating is reported as a process that has just ended. The
-    planner then waits instead of starting a second Pod.
+    While the Pod or the claim is terminating, we report that the member's process has just exited.
+    The planner then waits instead of starting a second Pod.
     """
     if is_discarded(snapshot, name):
         return MemberObserved(name=name, volume=Volume.PRESENT, attempts=1)
@@ -195,7 +213,8 @@ def member_state(snapshot: KubeSnapshot, name: str, ages: Ages, *, begun: bool) 
     member = _with_claim(member, claim or {}, pod or {}, age_ms, size)
     is_outdated = pod is not None and not begun and not has_first_secrets(snapshot.subject, pod)
     must_restart = is_outdated or sites.must_restart(snapshot, name)
-    # "unknown" matches no revision, so the planner restarts the member.
+    # `revision` is the hash of the Pod's template. "unknown" never equals the desired hash, so the
+    # planner restarts the member.
     return replace(member, revision="unknown") if must_restart else member
 
 
@@ -228,13 +247,13 @@ def _is_starting(pod: Object, age_ms: _Age) -> bool:
 def _with_claim(
     member: MemberObserved, claim: Object, pod: Object, age_ms: _Age, size: str
 ) -> MemberObserved:
-    """Add a volume's requested size, whether it has that size, and whether it needs a restart."""
+    """Return `member` with the size of its volume and the progress of any resizing."""
     requested_bytes = _storage(claim.get("spec", {}).get("resources", {}).get("requests"))
     capacity_bytes = _storage(claim.get("status", {}).get("capacity"))
     wanted_bytes = size_bytes(size) or 0
     is_growing = 0 < capacity_bytes < requested_bytes
     if is_growing and requested_bytes > wanted_bytes:
-        # The user has taken back an increase that did not happen.
+        # The user asked for a larger volume, but lowered the size again before the volume grew.
         requested_bytes = capacity_bytes
         is_growing = False
     pending = condition_of(claim, "FileSystemResizePending")
@@ -246,7 +265,7 @@ def _with_claim(
         volume_bytes=requested_bytes,
         growing=is_growing,
         storage_class=claim.get("spec", {}).get("storageClassName"),
-        # A Pod created after the volume began to wait counts as the required restart.
+        # If the Pod is newer than the pending resize, the restart has already happened.
         needs_restart=waits and GROWS_ONLINE_MS <= waited_ms < pod_age_ms,
     )
 

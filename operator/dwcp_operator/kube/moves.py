@@ -1,15 +1,16 @@
 """Limits how often the operator moves members, so that it does not fight a node autoscaler.
 
-The operator moves members apart so that fewer of them fail together. An autoscaler may pack them
-together again to save nodes. Without a limit, the two would restart members forever.
+The operator spreads members over nodes and zones, so that one failure affects fewer members. An
+autoscaler may pack them together again to save nodes. Without a limit, the operator and the
+autoscaler would keep restarting members forever.
 
-A move should lower the number of pairs of members that share a node or a zone. If a zone later has
-as many pairs as before, the move has failed or was undone. The operator then waits longer before
-each attempt, and finally gives up on that zone. The count of attempts starts again if the spec
-changes, or if an improvement lasts for six hours.
+We measure how crowded a zone is by counting the pairs of members in it. A pair on the same node
+counts twice. A move should lower this number. If the number is later as high as before, the move
+has failed or was undone. The operator then waits longer before each new attempt, and finally gives
+up on that zone. It forgets the attempts if the spec changes, or if an improvement lasts six hours.
 
-Moves are counted by zone, because nodes and members get new names. The counts are stored in an
-annotation of the cluster's genesis ConfigMap, so they survive a restart of the operator.
+We track moves per zone, because nodes and members get new names when they are replaced. To survive
+a restart of the operator, this state is stored in an annotation on one of the cluster's ConfigMaps.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ LASTING_S: Final = 6 * 3600
 
 
 class _Move(msgspec.Struct, frozen=True, rename="camel"):
-    """The last move from a node of one zone."""
+    """The most recent move that started in a given zone."""
 
     pod_uid: str
     generation: int
@@ -49,7 +50,7 @@ class _Move(msgspec.Struct, frozen=True, rename="camel"):
 
 
 class Moves:
-    """The last move of each zone. To store a change, the caller applies `patch()`."""
+    """Tracks the most recent move in each zone. To save changes, the caller applies `patch()`."""
 
     def __init__(self, snapshot: KubeSnapshot, observe: Callable[[str], MemberObserved]) -> None:
         self._snapshot = snapshot
@@ -65,11 +66,14 @@ class Moves:
         return [self._observe(name) for name in self._snapshot.subject.members]
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones whose members stay where they are for now."""
+        """The zones in which no member may be moved at the moment."""
         return frozenset(zone or None for zone in self._last if self._must_rest(zone))
 
     def add(self, member: MemberObserved) -> bool:
-        """Record that this member leaves its node. Returns True if this is the last attempt."""
+        """Record that this member is being moved off its node.
+
+        Returns True if this move uses up the last attempt that is allowed for the member's zone.
+        """
         zone = member.zone or ""
         last = self._last.get(zone)
         pod = self._snapshot.find(POD, member.name)

@@ -21,16 +21,22 @@ REQUIRED: Final = "requiredDuringSchedulingIgnoredDuringExecution"
 DRAIN_TAINTS: Final = frozenset(
     {"ToBeDeletedByClusterAutoscaler", "karpenter.sh/disrupted", "karpenter.sh/disruption"}
 )
-"""Autoscalers set these instead of cordoning a node. The last one is from Karpenter before 1.0."""
+"""Taints that autoscalers set on a node instead of cordoning it.
+
+Karpenter used the last of these names before version 1.0.
+"""
 UNNEEDED_TAINT: Final = "DeletionCandidateOfClusterAutoscaler"
 AGE_S_MIN: Final = 5.0
 NODES_PER_S: Final = 10
-"""The cache lasts a second for this many nodes, so a large cluster causes no higher read rate."""
+"""Limits how many nodes we read per second, on average.
+
+The more nodes there are, the longer we cache the list: with 1,000 nodes, for 100 s.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class KubeNode:
-    """What placement needs to know of a Node."""
+    """The parts of a Kubernetes Node that matter for placing Pods."""
 
     labels: Mapping[str, str]
     taints: list[Object]
@@ -43,7 +49,7 @@ class KubeNode:
         return any(taint["key"] == UNNEEDED_TAINT for taint in self.taints)
 
     def has(self, labels: Mapping[str, str]) -> bool:
-        """True if a node selector selects this node."""
+        """True if this node has all the given labels."""
         return labels.items() <= self.labels.items()
 
     def suits(self, spec: Object) -> bool:
@@ -91,10 +97,10 @@ def _tolerates(toleration: Object, taint: Object) -> bool:
 
 
 class NodeCache:
-    """Reads the nodes when somebody asks for them and the last list is too old.
+    """Caches the list of nodes, and reads it again on demand when it is too old.
 
-    Nodes are not watched: kubelets update them all the time, and kopf would keep each one in
-    memory.
+    We do not watch the nodes. Kubelets update them all the time, and our operator framework, kopf,
+    would keep every Node object in memory.
     """
 
     def __init__(self) -> None:
@@ -105,8 +111,8 @@ class NodeCache:
     async def read(self, api: KubeApi) -> Mapping[str, KubeNode]:
         """Return the nodes by name.
 
-        The result is empty if the operator may not list nodes. After any other error, it is the
-        previous list.
+        The result is empty if the operator has no permission to list nodes. If the request fails
+        for another reason, the previous result is returned.
         """
         async with self._lock:
             if time.monotonic() >= self._due_s:

@@ -1,7 +1,8 @@
 """Reconciles a cluster's optional objects for the Prometheus operator, Grafana and cert-manager.
 
-An object is created when the spec asks for it, and deleted when the spec no longer does. If the
-program that provides its API is not installed, the operator warns once and checks again later.
+An object is created when the spec enables it, and deleted when the spec disables it. Most of these
+objects need a CRD from another project. If that CRD is not installed, the operator posts one
+warning, and checks again later.
 """
 
 from __future__ import annotations
@@ -46,7 +47,10 @@ class OptionalObjects:
         """When each missing API was last checked."""
 
     def actions(self, snapshot: KubeSnapshot) -> Iterator[Awaitable[object]]:
-        """The pending actions. Each may raise ApiError or TakenError."""
+        """Yield the actions that create, update or delete the optional objects.
+
+        Each action may raise ApiError or TakenError when it is awaited.
+        """
         subject = snapshot.subject
         asked = extra_objects(subject, only_asked=True)
         for kind, name in extra_objects(subject, only_asked=False):

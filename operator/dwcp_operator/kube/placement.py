@@ -1,17 +1,19 @@
 """Tracks the node and zone of each member, and steers new Pods to the places chosen for them.
 
-The planner spreads members over zones and nodes. It chooses a place for each new member: a zone,
-and the nodes to avoid there. But only the Kubernetes scheduler knows whether that place has room:
+The operator spreads members over zones and nodes. Its planner chooses a *place* for each new
+member. A place consists of a zone and a list of nodes to avoid. But only the Kubernetes scheduler
+knows whether the Pod fits there, so we find out by trying:
 
 1. `pinned` restricts the member's first Pod to the place, with node affinity.
-2. If the Pod cannot start in time, `update` counts the place as refused. The nodes of that place
+2. If the Pod cannot start in time, `update` marks the place as *refused*. The place's nodes
    are left out of `usable` for a while.
 3. `located` then reports the Pod as ended, so the operator replaces it.
 
 Refusals are kept only in memory. After a restart, the operator tries each place once more.
 
-The Pod of a member that moves is pinned only to a zone. Its anti-affinity leads it to the node with
-the fewest members there. It can return to its old node if no other node has room.
+When an existing member is moved, its new Pod is pinned only to a zone. Within that zone, the Pod's
+anti-affinity favors the node with the fewest members. The Pod can return to its old node if no
+other node has room.
 """
 
 from __future__ import annotations
@@ -41,11 +43,12 @@ PLACE: Final = "dwcp.dev/place"
 ROOM_WAIT_S: Final = 15
 """How long a pinned Pod may wait for a node.
 
-That is long enough for the cluster autoscaler to see the Pod. If it adds a node later, a member
-moves there. Karpenter ignores Pods that avoid nodes by name, so it acts on the next, unpinned Pod.
+This is long enough for the cluster autoscaler to notice the pending Pod. If the autoscaler's new
+node arrives too late for this Pod, we move a member there afterwards. Karpenter ignores Pods that
+avoid nodes by name. It adds a node only after we have replaced the Pod with an unpinned one.
 """
 START_WAIT_S: Final = 300
-"""How long a pinned Pod that has a node may fail to start there."""
+"""How long we wait for a pinned Pod to start, if it has been assigned to a node."""
 RETRY: Final = Backoff(120_000, 3_600_000)
 
 
@@ -78,11 +81,11 @@ class Places:
         self._asked: dict[str, _Attempt] = {}
         """The pinned Pods that do not exist yet, by member."""
         self._retries: dict[Node, _Retry] = {}
-        """Has an entry for each node that the spec allows."""
+        """The retry state of every node that the spec allows."""
         self._reaches: dict[str, Reach | None] = {}
         """Where each member's volume can be used. None if that is unknown."""
         self._destinations: dict[str, Place] = {}
-        """Where the next Pod must run, for a member that was stopped in order to move."""
+        """The destination of a member that was stopped for a move, by the member's name."""
 
     def update(
         self,
@@ -97,7 +100,7 @@ class Places:
             self._last = {
                 member.name: Node(member.node, member.zone) for member in snapshot.status.members
             }
-        if self._generation != snapshot.generation:  # the new spec may need less room
+        if self._generation != snapshot.generation:  # with the new spec, a Pod may fit
             self._generation = snapshot.generation
             self._retries = {}
             self._refused = set()
@@ -149,7 +152,7 @@ class Places:
 
     def _suitable(self, snapshot: KubeSnapshot) -> list[Node]:
         if is_local(snapshot.subject):
-            return []  # the members of such a site must all run on one node
+            return []  # with `externalTrafficPolicy: Local`, all members must share one node
         spec = _template(snapshot)
         known = self._nodes
         nodes = [Node(name, self._zone(n.labels)) for name, n in known.items() if n.suits(spec)]
@@ -168,7 +171,7 @@ class Places:
         return next(names, None)
 
     def _refused_place(self, snapshot: KubeSnapshot, name: str) -> Place | None:
-        """The place to which this member is pinned, if we should give that place up."""
+        """Return the member's place if we should give up on that place. Otherwise return None."""
         if attempt := self._asked.get(name):  # a quota or an admission policy may refuse the Pod
             waited_s = time.monotonic() - attempt.since_s
             return attempt.place if waited_s >= ROOM_WAIT_S else None
@@ -177,7 +180,9 @@ class Places:
             return None
         node = pod["spec"].get("nodeName")
         if node in self._nodes and self._zone(self._nodes[node].labels) != place.zone:
-            return place  # zones overlap, and the next try would end in the same way
+            # The zones in the spec overlap, and the Pod's node is counted in another zone than we
+            # intended. Trying this place again would have the same result.
+            return place
         is_late = age_s(pod) >= (START_WAIT_S if node else ROOM_WAIT_S)
         cause = snapshot.causes.get(name)
         if cause is None or (cause.may_pass and cause.reason is not CauseReason.UNSCHEDULABLE):
@@ -185,7 +190,10 @@ class Places:
         return place if is_late else None
 
     def located(self, snapshot: KubeSnapshot, member: MemberObserved) -> MemberObserved:
-        """The member with its node and zone. A Pod whose place was refused counts as ended."""
+        """Return `member` with its node and zone filled in.
+
+        If the place of its Pod was refused, the member is reported as not running.
+        """
         pod = snapshot.find(POD, member.name) or {"metadata": {}, "spec": {}}
         place = _place_of(pod)
         last = self._last.get(member.name, Node(None, None))
@@ -209,7 +217,8 @@ class Places:
         if place and not name and member.name in snapshot.subject.joining:
             member = replace(member, cause=None)  # it is normal that the first place has no room
         if place and member.is_unschedulable and member.name in (snapshot.subject.present or ()):
-            member = replace(member, running=False)  # a voter does not wait for a better place
+            # The cluster needs this member's vote. Replace the Pod with an unpinned one at once.
+            member = replace(member, running=False)
         return replace(
             member,
             node=name,
@@ -234,8 +243,8 @@ class Places:
         elif place:
             _require(spec, "matchExpressions", [[_is(ZONE_LABEL, zone)]])
         elif not member.node:
-            # A member that already has a node outside the zones gets no restriction. It must be
-            # able to restart on that node until it has moved.
+            # Restrict only a member that has no node yet. An existing member may be on a node
+            # outside the allowed zones, and must be able to restart there until we move it.
             zones = [[_is(*label) for label in labels.items()] for labels in self._zones.values()]
             _require(spec, "matchExpressions", zones)
         if place:
@@ -265,12 +274,14 @@ def _is(key: str, value: str | None) -> Object:
 
 
 def _require(spec: Object, field: str, choices: list[list[Object]]) -> None:
-    """Add to a Pod's node affinity that the node must meet all rules of one of the `choices`."""
+    """Narrow a Pod's node affinity.
+
+    Each entry of `choices` is a list of rules. A node must satisfy at least one entry completely.
+    """
     if choices and all(choices):
         required = spec["affinity"].setdefault("nodeAffinity", {}).setdefault(REQUIRED, {})
         terms = required.get("nodeSelectorTerms") or [{}]
-        # Kubernetes accepts a node that matches any term, so each of the user's terms needs our
-        # rules.
+        # A node needs to match only one term, so we must add our rules to each of the user's terms.
         required["nodeSelectorTerms"] = [
             {**term, field: [*term.get(field, ()), *rules]} for term in terms for rules in choices
         ]

@@ -1,17 +1,22 @@
 """Runs a cluster on Kubernetes, by implementing `Platform` (dwcp_operator/platform.py).
 
-The reconcile loop first calls `read`, which takes a snapshot of the cluster's objects. The loop
-plans from that snapshot, and then calls actions such as `start_member`. `upkeep` yields the actions
-that need no plan, such as repairing a Service.
+Each pass of the reconcile loop is called a *round*. The loop first calls `read`, which takes a
+snapshot of the cluster's objects. From that snapshot it decides what to do, and then calls methods
+such as `start_member`. `upkeep` yields routine actions that need no decision, such as repairing a
+Service.
+
+The parts of a cluster map to Kubernetes objects as follows:
 
     a member                                     a Pod and a PersistentVolumeClaim
-    a key                                        a Secret
-    a token, which enrolls a new replica once    a Secret
+    a signing key                                a Secret
+    a new replica's one-time enrollment token    a Secret
     the epoch records                            a ConfigMap, and a copy in each client's Secret
 
-Epoch records are the signed history of the cluster's members and settings. The first record is the
-genesis. A cluster has "begun" once it has been founded with a genesis. A site is one operator's
-part of a cluster that spans several Kubernetes clusters.
+*Epoch records* are the signed history of the cluster's members and settings. The first record is
+the *genesis*. A cluster has *begun* when it has been bootstrapped with a genesis. To *publish* the
+records means to copy them into the clients' Secrets.
+
+A cluster can span several Kubernetes clusters. Each part is a *site*, with its own operator.
 """
 
 from __future__ import annotations
@@ -151,9 +156,12 @@ class KubePlatform:
         self._refused_pods: set[str] = set()
         """The replicas whose Pods do not exist, because we could not create them."""
         self._named: set[str] = set()
-        """The replicas that may have a token. We track them because we may not list Secrets."""
+        """The replicas that may have a token. We remember them because we cannot list Secrets."""
         self._records: tuple[bytes, bytes | None] | None = None
-        """The verified genesis and epochs that we last published. They repair the ConfigMap."""
+        """The verified genesis and later records that we last published.
+
+        If the ConfigMap is lost or damaged, we restore it from this copy.
+        """
         self._refusals: tuple[str, ...] = ()
         self._ignored_fields: list[str] = []
         self._is_drainable = False
@@ -196,9 +204,11 @@ class KubePlatform:
     async def read(self) -> bool:
         """Read everything. Returns False if the resource was deleted or recreated.
 
-        Raises ApiError when any part cannot be read, UndecidedError and UnreadableError.
+        Raises ApiError if a request fails, and UnreadableError if the resource cannot be used.
+        Raises UndecidedError if the user must decide what to do with an earlier cluster's volumes.
         """
-        # Look for unwanted objects once, and then for as long as any remain.
+        # Optional objects may be left over from an older spec. Look for them in the first round,
+        # and keep looking while any optional objects exist.
         extras = self._snapshot is None or has_optional_objects(self._snapshot)
         api = self._writer.api
         before = self._snapshot
@@ -215,14 +225,15 @@ class KubePlatform:
         pod_refusals = await self._admission(snapshot).refusals()
         self._refusals = tuple(filter(None, (snapshot.subject.refusal, *pod_refusals)))
         if before is None:
-            # The previous operator may have left the disruption budget open, or a token behind.
+            # Pick up the state of the previous operator process. Its disruption budget may still
+            # allow an eviction, and it may have left tokens that we must delete.
             self._is_drainable = sites.is_budget_open(snapshot)
             self._named = {*snapshot.subject.everyone, *snapshot.orphans, *snapshot.retained}
         gateways = self._gateways.is_waiting(snapshot)
         causes = await read_causes(self._writer.api, snapshot, gateways=gateways)
         snapshot = replace(snapshot, causes=causes)
         nodes = await self._nodes.read(api)
-        # An operator that may not list nodes may not read volumes either.
+        # Without permission to list nodes, we have no permission to read PersistentVolumes either.
         volumes = await self._volumes.read(api, snapshot) if nodes else {}
         self._places.update(snapshot, nodes, volumes)
         self._remember(snapshot)
@@ -240,7 +251,7 @@ class KubePlatform:
         return changed or await self._pull_secret.is_outdated(self._subject)
 
     def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
-        """The status without details."""
+        """The shortened form of the status that we store in the DWCPCluster."""
         return status.brief()
 
     async def write_status(self, status: ClusterStatus) -> bool:
@@ -254,7 +265,7 @@ class KubePlatform:
         await self._events.post(self._current.raw, reason, note, kind=kind)
 
     async def report_unusable(self, reason: EventReason, problem: str) -> None:
-        """Post an Event, once, and show the problem in the condition Degraded."""
+        """Show the problem in the `Degraded` condition. Post an Event if the problem is new."""
         raw = await self._writer.api.get(CLUSTER, self._namespace, self._name)
         if raw is None:
             return
@@ -332,7 +343,7 @@ class KubePlatform:
                 yield f"volume of {member}", self._discard(member)
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """Report lost or nearly full Secrets, and gateways or a restore server that cannot run."""
+        """Report problems with Secrets, the site's load balancer, the restore Pod, and gateways."""
         snapshot = self._current
         name = self._subject.restore_name
         yield from lost_secrets.concerns(snapshot, begun=self.state.genesis is not None)
@@ -348,7 +359,7 @@ class KubePlatform:
             yield from self._gateways.concerns(snapshot, seen.desired.rolling.deadline_ms / 1000)
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
-        """Make the cluster wait until its gateways are ready."""
+        """Report that the cluster is still waiting, if its gateways are not ready yet."""
         if seen.begun and self._gateways.is_waiting(self._current):
             yield WaitFor(WaitReason.GATEWAYS, ())
 
@@ -372,7 +383,7 @@ class KubePlatform:
             await self._writer.delete(member_pod)
 
     def _used_tokens(self) -> Iterator[tuple[str, Awaitable[None]]]:
-        """Remove a token once the genesis is published and no Pod mounts it."""
+        """Delete a member's token if the member's Pod no longer mounts it."""
         for member in self._subject.members:  # a joining member still needs its token
             token = self._current.find(SECRET, self._subject.token_secret(member))
             running = self._current.find(POD, member)
@@ -408,7 +419,7 @@ class KubePlatform:
         urls: Mapping[str, str] | None = None,
         used: frozenset[str] | None = None,
     ) -> None:
-        """Set the members from the newest epoch record; None before there is one."""
+        """Set the members from the newest epoch record. `members` is None without a record."""
         subject = replace(
             self._subject, present=members, joining=joining, used=used, urls=urls or {}
         )
@@ -421,7 +432,7 @@ class KubePlatform:
         return self._places.located(self._current, member)
 
     def contact(self, name: str) -> MemberContact:
-        """The member's addresses. Records use DNS names, and the operator uses the Pod's IP."""
+        """The member's addresses: DNS names for the epoch records, and the Pod's IP for us."""
         url = sites.client_url(self._current, name)
         running = self._current.find(POD, name)
         return MemberContact(
@@ -431,10 +442,10 @@ class KubePlatform:
         )
 
     def genesis_on_volume(self, name: str) -> bytes | None:
-        """None: the operator cannot read volumes on Kubernetes."""
+        """Always return None, because the operator cannot read volumes on Kubernetes."""
 
     async def ensure_volume(self, name: str) -> None:
-        """Create the member's PersistentVolumeClaim, or request the size in the resource."""
+        """Create the member's PersistentVolumeClaim, or resize it to `spec.storage.size`."""
         subject = self._subject
         claim = self._current.find(CLAIM, self._subject.claim(name))
         if claim is None or self.member(name).volume is Volume.ABSENT:
@@ -444,14 +455,18 @@ class KubePlatform:
             await self._writer.merge(claim, storage.growth_patch(subject, claim))
 
     async def keep_volume(self, name: str) -> None:
-        """Mark the claim as used. A deletion that is under way then fails its precondition."""
+        """Mark the claim as used, so that it is no longer deleted as an empty claim.
+
+        This changes the claim's resourceVersion, so a delete request that is still in flight fails.
+        """
         claim = self._current.find(CLAIM, self._subject.claim(name))
         if claim is not None and storage.blank_generation(claim) is not None:
             await self._patch(claim, {"metadata": {"annotations": {storage.BLANK: None}}})
 
     async def _discard(self, name: str) -> None:
         """Delete a replica's Pod and claim."""
-        # Delete the claim last. After a crash, it shows the next operator that work is left.
+        # Delete the claim last. If we crash before that, the next operator process finds the claim
+        # and repeats the cleanup.
         claim = self._current.find(CLAIM, self._subject.claim(name))
         await self.stop_member(name)
         if claim is not None and not is_terminating(claim):
@@ -467,7 +482,11 @@ class KubePlatform:
         next_members: tuple[str, ...] = (),
         place: Place | None = None,
     ) -> None:
-        """Create the member's Pod. A Pod that has ended is deleted, and replaced next round."""
+        """Create the member's Pod.
+
+        If the old Pod has ended but still exists, only delete it. A later round creates the new
+        Pod.
+        """
         subject = self._subject
         existing = self._current.find(POD, name)
         if existing is not None:
@@ -491,7 +510,8 @@ class KubePlatform:
         try:
             self._remember(self._current.with_object(await self._writer.create_pod(body)))
         except ApiError as error:
-            # Replacing the member would solve a conflict, because its successor gets another name.
+            # Members in `_refused_pods` are not replaced, because the replacement's Pod would be
+            # refused too. That is not true of a name conflict, since a replacement gets a new name.
             if not error.is_conflict:
                 self._refused_pods.add(name)
             if error.is_refusal:
@@ -520,7 +540,7 @@ class KubePlatform:
         return is_missing and lost_secrets.is_being_issued(snapshot, subject.name)
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
-        """Evict the member's Pod, once the API server would accept its successor."""
+        """Evict the member's Pod, after checking that the API server would accept the new Pod."""
         existing = self._current.find(POD, name)
         if existing is None or is_terminating(existing):
             return False
@@ -528,7 +548,7 @@ class KubePlatform:
         if (problem := lost_secrets.members_tls_problem(self._current)) is not None:
             raise StoreError(f"it would not start again, because {problem}")
         body = self._pod(self._subject, name, template, with_token=False)
-        # Without the dry run, a spec that admission refuses would leave the member down.
+        # Without this dry run, we might stop the member and then be unable to create its new Pod.
         body["metadata"]["name"] = f"{name}-trial"
         try:
             await self._writer.api.create(body, dry_run=True)
@@ -536,14 +556,15 @@ class KubePlatform:
             if not fits_without(error.message, existing):
                 raise ActionError(with_advice(str(error), "spec.resources")) from None
         if self._subject.has_other_sites:
-            # An eviction would need an open budget, and a drain could then stop a second member.
+            # A site's disruption budget normally forbids evictions. If we relaxed it for this
+            # restart, a node drain could stop a second member. So delete the Pod instead.
             await self._writer.delete(existing)
         else:
             await self._writer.evict(existing)
         return True
 
     async def note_move(self, name: str, place: Place | None) -> None:
-        """Count the move, and pin the member's next Pod."""
+        """Record that the member is moving, and restrict its next Pod to `place`."""
         if place is not None:
             self._places.send(name, place)
         moves = self._moves()
@@ -568,9 +589,12 @@ class KubePlatform:
             await self._patch(moves.config_map, patch)
 
     async def allow_drain(self, *, is_allowed: bool) -> bool:
-        """Open or close a site's disruption budget. `upkeep` reports a failure."""
+        """Make the site's disruption budget allow one eviction, or none.
+
+        Errors are ignored here. `upkeep` also writes the budget, and reports any failure.
+        """
         if is_allowed != self._is_drainable:
-            self._is_drainable = True  # a failed request may still have opened it
+            self._is_drainable = True  # if the request fails, assume that evictions are allowed
             with suppress(ActionError):
                 body = disruption.site_budget(self._subject, is_open=is_allowed)
                 await self._writer.ensure(self._current, body)
@@ -578,7 +602,7 @@ class KubePlatform:
         return is_allowed
 
     async def stop_member(self, name: str) -> bool:
-        """Delete the member's Pod, and the token of a replica that will never be a member."""
+        """Delete the replica's Pod. Keep its token only if it is a current or joining member."""
         existing = self._current.find(POD, name)
         subject = self._subject
         is_running = existing is not None and not is_terminating(existing)
@@ -598,7 +622,7 @@ class KubePlatform:
     async def put_secret(
         self, name: SecretId, files: Mapping[str, bytes], request: str | None = None
     ) -> None:
-        """Write the Secret in one request. That fails if it was created or changed since `read`."""
+        """Write the Secret in one request. Fails if somebody else has written it since `read`."""
         if held := self._current.find(SECRET, self._subject.secret(name)):
             await self._patch(held, secrets.replacing_patch(held, name, files, request))
         else:
@@ -622,9 +646,9 @@ class KubePlatform:
         self._remember(self._current.with_object(await self._writer.merge(existing, patch)))
 
     def authority(self) -> bytes | None:
-        """`ca.crt` from the Secret that spec.tls names. Raises StoreError.
+        """Read `ca.crt` from the Secret given in `spec.tls`. Raises StoreError.
 
-        While that Secret is missing or damaged, the clients' copy is used.
+        If that Secret is missing or damaged, use the copy of `ca.crt` in the first client's Secret.
         """
         name = self._subject.tls_secret
         if name is None:
@@ -658,11 +682,14 @@ class KubePlatform:
         )
 
     async def store_genesis(self, record: bytes, epochs: bytes | None) -> None:
-        """Create the ConfigMap: the API server lets exactly one creation succeed."""
+        """Create the genesis ConfigMap. If two processes try this at once, only one succeeds."""
         await self._writer.create(genesis.genesis_map(self._subject, record, epochs))
 
     async def store_history(self, history: bytes) -> None:
-        """Store the history in the genesis ConfigMap, which is kept as long as the volumes."""
+        """Store the highest log position that the operator has verified.
+
+        It goes into the genesis ConfigMap, which we keep for as long as we keep the volumes.
+        """
         kept = self._current.find(CONFIG_MAP, self._subject.genesis_map)
         if kept is None:
             raise ActionError(f"the ConfigMap {self._subject.genesis_map} is missing")
@@ -683,7 +710,8 @@ class KubePlatform:
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
         """Create or update the Secrets that clients mount.
 
-        Raises ActionError. If the epoch records do not fit, everything else is still updated.
+        If the epoch records are too large for a Secret, this updates all other files, and then
+        raises ActionError.
         """
         authority = self.authority()
         shared = dict(files)
@@ -693,7 +721,8 @@ class KubePlatform:
         if epochs_bytes > EPOCHS_BYTES_MAX:
             del shared[EPOCHS_FILE]
         changed = await self._keep_records(files[GENESIS_FILE], shared.get(EPOCHS_FILE))
-        # The first client comes last, because `_genesis` takes its Secret to mean "published".
+        # Write the first client's Secret last. When `_genesis` finds the genesis in that Secret, it
+        # assumes that all clients' Secrets have been written.
         for client in reversed(clients):
             key = self.secret(SecretId("client", client))
             copy = self.secret(SecretId("published", client))
@@ -712,11 +741,11 @@ class KubePlatform:
     # --- starting from a backup ------------------------------------------------------------------
 
     async def served_backup(self, *, begun: bool) -> ServedBackup:
-        """The state of the backup server."""
+        """The state of the restore Pod, from which a new cluster's members download a backup."""
         return await restore.served_backup(self._http, self._current, begun=begun)
 
     async def serve_backup(self) -> None:
-        """Create the Pod that serves the backup, but never without its NetworkPolicy."""
+        """Create the restore Pod. First create the NetworkPolicy that protects it."""
         subject = self._subject
         await self._writer.ensure(self._current, backup.restore_policy(subject))
         if self._current.find(POD, subject.restore_name) is None:
@@ -724,5 +753,5 @@ class KubePlatform:
             await recovery.serve(self._writer, self._current, self._settings.pod)
 
     async def drop_backup(self) -> None:
-        """Delete the Pods that serve the backup. Their Service stays as long as the resource."""
+        """Delete the Pods that serve the backup. Their Service is deleted with the DWCPCluster."""
         await recovery.stop(self._writer, self._current)

@@ -1,8 +1,10 @@
 """Copies the operator's registry credentials into a cluster's namespace.
 
-A Pod can use only Secrets in its own namespace. All of the operator's pull secrets are merged into
-one copy with a fixed name. There are two reasons: a Pod's list of pull secrets cannot change, and
-the operator may not list Secrets to find copies with other names.
+The copy is needed because a Pod can use only Secrets in its own namespace.
+
+All of the operator's pull secrets are merged into one copy with a fixed name, for two reasons.
+First, an existing Pod's list of pull secrets cannot be changed. Second, the operator has no
+permission to list Secrets, so it could not find old copies under other names.
 """
 
 from __future__ import annotations
@@ -47,8 +49,8 @@ class PullSecret:
         elif not is_ours(subject, copy):
             raise TakenError(SECRET.kind, subject.pull_secret)
         elif copy.get("data") != wanted["data"] or controller_of(copy) is None:
-            # A copy from an earlier resource has no owner. Without one, the credentials would stay
-            # behind when the cluster is deleted.
+            # A copy from an earlier DWCPCluster has no owner. Set the owner, so that the
+            # credentials are deleted together with the cluster.
             version = {"resourceVersion": copy["metadata"]["resourceVersion"]}
             metadata = {**version, "ownerReferences": [subject.owner()]}
             await self._writer.merge(copy, {"metadata": metadata, "data": wanted["data"]})
@@ -74,7 +76,7 @@ class PullSecret:
         return secrets.pull(subject, registries)
 
     async def _registries(self, name: str) -> dict[str, Any]:
-        """The credentials by registry. Nothing else in the Secret leaves its namespace."""
+        """Read the credentials for each registry. We copy nothing else from the Secret."""
         namespace = self._settings.namespace
         secret = await self._writer.api.get(SECRET, namespace, name)
         data = {} if secret is None else secrets.data_of(secret)

@@ -1,8 +1,10 @@
 """Starts the Pods that serve a new cluster's initial data.
 
-The data comes from a backup or, in a recovery, from the volumes of an earlier cluster. Those
-volumes are usually in different zones, so no single Pod can mount them all. Each volume therefore
-gets a reader: a Pod that serves the volume's content as a backup.
+The new members download their data from the *restore Pod*. That Pod reads either a backup or the
+volumes of an earlier cluster. The second case is called a *recovery*.
+
+The old volumes are usually in different zones, so no single Pod can mount them all. Each volume
+therefore gets a *reader*: a Pod that serves the volume's content in the format of a backup.
 
     old volume --> reader --+
     old volume --> reader --+--> restore Pod --> new members
@@ -35,7 +37,10 @@ from dwcp_operator.kube.writer import Writer
 
 
 async def serve(writer: Writer, snapshot: KubeSnapshot, settings: PodSettings) -> None:
-    """Create the readers, then the restore Pod if they are ready. Raises ActionError, ApiError."""
+    """Create the readers. If all readers are ready, also create the restore Pod.
+
+    Raises ActionError and ApiError.
+    """
     subject = snapshot.subject
     old = replace(subject, adopted_id=subject.recovered_from)
     old_pods = sorted(name for name in snapshot.sources if (POD.kind, name) in snapshot.taken)
@@ -74,7 +79,10 @@ async def _check_not_stuck(writer: Writer, namespace: str, names: list[str]) -> 
 
 
 async def _records_map_of(writer: Writer, namespace: str, genesis_hash: str) -> str | None:
-    """The ConfigMap with the newest records of the cluster that was backed up, if there is one."""
+    """Find the ConfigMap with the membership history of the backup's original cluster.
+
+    If there are several, return the name of the most up-to-date one. If there is none, return None.
+    """
     epochs: dict[str, int] = {}
     for kept in await writer.api.list(CONFIG_MAP, namespace, {MANAGER_LABEL: MANAGER}):
         records = records_in(kept)
@@ -84,7 +92,10 @@ async def _records_map_of(writer: Writer, namespace: str, genesis_hash: str) -> 
 
 
 async def follow_readers(writer: Writer, snapshot: KubeSnapshot, server_pod: Object) -> None:
-    """Delete a restore Pod that waits for a reader at an old address. Raises ApiError."""
+    """Delete the restore Pod if it is waiting for a reader whose address has changed.
+
+    `serve` then creates the Pod again with the new addresses. Raises ApiError.
+    """
     subject = snapshot.subject
     containers = str(server_pod["spec"]["containers"])
     expected_urls = set(re.findall(r"(https://[^/]+)/backup#", containers))
@@ -115,10 +126,10 @@ def advice(pod: Object, claim: str) -> str:
 
 
 async def _url(writer: Writer, claim: str, pod: Object) -> str:
-    """Where a reader serves its volume, or "" if it is still starting. Raises ActionError."""
+    """The reader's URL, or "" if the reader is still starting. Raises ActionError."""
     url = pod_url(pod, SERVE_PORT)
     if url and container_status(pod, backup.CONTAINER).get("ready") and not is_terminating(pod):
-        return f"{url}/backup#{claim}"  # so that errors name the volume
+        return f"{url}/backup#{claim}"  # the fragment puts the claim's name in error messages
     if problem := why_not_gone(pod):
         raise ActionError(problem)
     cause = await fault_of(writer.api, pod)

@@ -1,8 +1,10 @@
-"""Looks after the restore server: the Pod from which a new cluster's members download a backup.
+"""Manages the restore server: the Pod from which a new cluster's members download a backup.
 
-recovery.py starts that Pod. This module reconciles its Service, its NetworkPolicy, and the Secret
-with the TLS keys of the server and the members. It also asks the server for the backup's origin,
-which identifies the restored state. The new cluster is founded with that origin.
+recovery.py starts that Pod. This module reconciles the server's Service and NetworkPolicy, and the
+Secret with the TLS keys for the download.
+
+It also asks the server for the backup's *origin*, which identifies the data in the backup. The
+origin becomes part of the new cluster's initial configuration.
 """
 
 from __future__ import annotations
@@ -62,14 +64,14 @@ def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Await
 
 
 def _is_outdated(subject: Subject, server_pod: Object) -> bool:
-    """True if the server was started with other restore settings than the spec has now."""
+    """True if the spec's restore settings have changed since the server was started."""
     annotations: dict[str, str] = server_pod["metadata"].get("annotations", {})
     return annotations.get(SPEC_HASH) != backup.restore_hash(subject)
 
 
 async def _remove(writer: Writer, subject: Subject) -> None:
-    """Delete the objects of a restore that was cancelled before the cluster was founded."""
-    # The NetworkPolicy goes last, because `actions` retries for as long as it exists.
+    """Delete the objects of a restore that was cancelled before the cluster was bootstrapped."""
+    # Delete the NetworkPolicy last. As long as it exists, `actions` repeats this cleanup.
     for kind in (POD, SECRET, SERVICE, POLICY):
         name = subject.restore_secret if kind is SECRET else subject.restore_name
         existing = await writer.api.get(kind, subject.namespace, name)
@@ -101,8 +103,8 @@ async def served_backup(
 ) -> ServedBackup:
     """Report whether the server is ready, and which backup it serves.
 
-    The server has checked that the backup is from the expected cluster. `begun` says that the new
-    cluster is already founded, so the origin is no longer needed.
+    The server itself checks that the backup comes from the expected cluster. `begun` is True if the
+    new cluster has already been bootstrapped. We then no longer need the origin.
     """
     name = snapshot.subject.restore_name
     server_pod = snapshot.find(POD, name)

@@ -1,7 +1,7 @@
 """Finds out whether a DWCPCluster starts a new cluster, or continues an earlier one.
 
-Volumes and keys can be retained when a resource is deleted, or restored by a tool such as Velero. A
-new resource with the same name then has three options:
+A cluster's volumes and private keys can outlive its DWCPCluster resource. They can also be restored
+by a backup tool such as Velero. A new resource with the same name then has three options:
 
 - It adopts the earlier cluster, which continues with the same id on the same volumes.
 - It recovers the data into a new cluster.
@@ -10,9 +10,12 @@ new resource with the same name then has three options:
 A member may continue only on its original volume. A copy may lack the member's latest votes, so the
 member could vote twice.
 
-This module collects the facts, and plan/adoption.py decides. The decision is stored in the labels
-of every object that the resource creates. Once the first object exists, neither a crash nor the
-loss of the status can change it. A `Subject` is the resource together with that decision.
+This module collects the facts, and plan/adoption.py chooses the option. The operator stores that
+decision in the labels of every object that it creates for the resource. As soon as one such object
+exists, the decision survives a crash of the operator and the loss of the resource's status.
+
+A `Subject` is the resource together with that decision. A cluster can span several *sites*, each
+with its own operator and its own resource.
 """
 
 from __future__ import annotations
@@ -65,7 +68,7 @@ def controller_of(resource: Mapping[str, Any]) -> str | None:
 
 
 def is_left(resource: Mapping[str, Any]) -> bool:
-    """True for an object that nobody controls, and that is not being deleted."""
+    """True if the object was left behind: it has no controller, and is not being deleted."""
     return controller_of(resource) is None and "deletionTimestamp" not in resource["metadata"]
 
 
@@ -73,14 +76,14 @@ def is_left(resource: Mapping[str, Any]) -> bool:
 
 
 class _Decision(NamedTuple):
-    """The decision as an object's labels record it."""
+    """The decision, as stored in an object's labels."""
 
     cluster_id: str
     recovered_from: str | None
 
 
 def id_in(status: Mapping[str, Any]) -> str | None:
-    """The id with which the resource's objects are labelled, according to its status."""
+    """The value of the objects' cluster-id label, according to the resource's status."""
     # A site creates its objects before it learns the cluster's id, so it has an id of its own.
     policy = status.get("policy") or {}
     cluster_id: str | None = policy.get("siteId") or status.get("clusterId")
@@ -90,7 +93,9 @@ def id_in(status: Mapping[str, Any]) -> str | None:
 async def identify(
     api: KubeApi, raw: Object, subject: Subject, objects: Sequence[Object]
 ) -> Subject:
-    """Return the subject with its cluster's id. `objects` are those labelled with its name.
+    """Decide which cluster the resource stands for, and return `subject` with that cluster's id.
+
+    `objects` are all objects whose cluster label has the resource's name.
 
     Raises ApiError, and UndecidedError if the user has to decide.
     """
@@ -108,18 +113,20 @@ async def identify(
         return bound(subject, best.cluster_id, best.recovered_from)
     if subject.cluster_id == own.cluster_id and status.get("genesisHash"):
         return own
-    # A backup tool may restore Secrets before claims. We may not list Secrets, but we know the name
-    # of the first client's.
+    # A backup tool may restore Secrets before claims, so a Secret may be the only sign of an
+    # earlier cluster. We have no permission to list Secrets, but we can fetch the first client's
+    # Secret by name.
     first_client = own.cluster.spec.client_names[0]
     secret = await api.get(SECRET, own.namespace, own.client_secret(first_client))
     if secret is not None and label(secret, CLUSTER_LABEL) == own.name:
         objects = [*objects, secret]
-    # Objects with another controller are about to be deleted, as spec.storage.reclaim asked.
+    # Skip objects that still have a controller. They belong to a deleted resource, and Kubernetes
+    # is about to delete them too.
     groups: dict[str, list[Object]] = defaultdict(list)
     for resource in filter(is_left, objects):
         groups[label(resource, CLUSTER_ID_LABEL) or ""].append(resource)
     if subject.cluster_id != own.cluster_id:
-        groups.setdefault(subject.cluster_id, [])  # only the status remembers it
+        groups.setdefault(subject.cluster_id, [])  # the status may be this cluster's only trace
     groups.pop("", None)
     described = [
         await _describe(api, replace(own, adopted_id=cluster_id), groups[cluster_id])
@@ -133,7 +140,7 @@ async def identify(
 
 
 def bound(subject: Subject, cluster_id: str, recovered_from: str | None) -> Subject:
-    """The subject with this cluster's id."""
+    """Return a copy of `subject` with the given decision."""
     if cluster_id != subject.cluster_id:  # the status was restored, and is about another cluster
         subject = replace(subject, present=None, joining=())
     adopted_id = None if cluster_id == subject.uid.replace("-", "") else cluster_id
@@ -152,7 +159,7 @@ def _new_resource(raw: Object, subject: Subject) -> NewResource:
 
 
 async def _describe(api: KubeApi, old: Subject, objects: Sequence[Object]) -> Retained | None:
-    """What is left of a cluster, or None if it ended before it could store anything."""
+    """Describe what remains of an earlier cluster. Returns None if it never stored any data."""
     claims = [resource for resource in objects if resource["kind"] == CLAIM.kind]
     kept = await api.get(CONFIG_MAP, old.namespace, old.genesis_map)
     if kept is None and claims and all(map(is_unused, claims)):
@@ -214,10 +221,10 @@ def member_claims(old: Subject, claims: Sequence[Object]) -> dict[str, Object]:
 
 
 async def check_format(api: KubeApi, raw: Object) -> None:
-    """Raise UnreadableError if the resource's cluster has another state format. Raises ApiError.
+    """Raise UnreadableError if the cluster's state was stored in an incompatible format.
 
-    Call it before the spec is validated. Otherwise the user would be told to correct the spec,
-    which would not help.
+    Call this before validating the spec. Otherwise the user might be asked to correct the spec,
+    which would not help. Also raises ApiError.
     """
     metadata = raw["metadata"]
     cluster_id = id_in(raw.get("status") or {}) or metadata["uid"].replace("-", "")
@@ -241,7 +248,10 @@ def records_in(kept: Object | None) -> list[EpochRecord] | None:
 
 
 def _difference(old: Subject, record: EpochRecord) -> str:
-    """Describe an immutable setting in which the resource differs from the record, if any."""
+    """Explain why the new resource does not fit the old cluster's configuration in `record`.
+
+    Only settings that cannot be changed are compared. Returns "" if they match.
+    """
     spec = old.cluster.spec
     if record.has_sites:
         return "" if spec.site else "it has sites, so it needs spec.site"
@@ -302,9 +312,10 @@ def _mounted(pod: Object) -> set[str]:
 
 
 def refilled_by(resource: Object) -> set[str]:
-    """The claims into which Velero writes, or has written, a backup's files through this Pod.
+    """If Velero uses this Pod to restore files, return the names of the Pod's claims.
 
-    Velero also overwrites original claims. They keep their UIDs, but lose their latest votes.
+    Velero restores files even into original claims. Such a claim keeps its UID, so it still looks
+    like the original. But its member's latest votes are lost.
     """
     if resource["kind"] != POD.kind or not (label(resource, RESTORED_LABEL) and is_left(resource)):
         return set()
@@ -313,13 +324,16 @@ def refilled_by(resource: Object) -> set[str]:
 
 
 def is_being_restored(resource: Object) -> bool:
-    """True for a Pod whose deletion would abort the restore of its volume's files."""
+    """True if Velero is still restoring files through this Pod, so we must not delete it."""
     is_pending = resource.get("status", {}).get("phase", "Pending") == "Pending"
     return is_pending and bool(refilled_by(resource))
 
 
 def mark_refilled(objects: Sequence[Object]) -> None:
-    """Mark the claims that Velero has overwritten as copies, in memory. takeover.py stores that."""
+    """If Velero has overwritten a claim, mark that claim as a copy.
+
+    This changes only `objects`. takeover.py writes the mark to Kubernetes.
+    """
     names = {name for resource in objects for name in refilled_by(resource)}
     for resource in objects:
         is_refilled = resource["kind"] == CLAIM.kind and resource["metadata"]["name"] in names
@@ -328,7 +342,7 @@ def mark_refilled(objects: Sequence[Object]) -> None:
 
 
 def runs_on_a_copy(subject: Subject, pod: Object, objects: Sequence[Object]) -> bool:
-    """True for a member's Pod that a backup tool has created, or whose claim is a copy."""
+    """True if a backup tool has created this member's Pod, or if the Pod's claim is a copy."""
     claims = (resource for resource in objects if resource["kind"] == CLAIM.kind)
     originals = {claim["metadata"]["name"] for claim in claims if is_original(subject, claim)}
     return label(pod, RESTORED_LABEL) is not None or not _mounted(pod) & originals

@@ -1,8 +1,8 @@
 """Manages a site on Kubernetes: its signing key, and its members' public addresses.
 
-A cluster can span several sites, each with its own operator. The site policy lists the sites and
-their public keys. Other sites reach our members through one Service at spec.site.address, where
-each member has two neighboring ports.
+A cluster can span several *sites*, each with its own operator. The *policy* is a document that
+lists all sites and their public keys. Other sites reach our members through one Service at
+`spec.site.address`. Each member has two consecutive ports on that Service.
 
 A member's address comes from the newest epoch record, the cluster's signed list of members. A new
 replica is not in that list yet, so its address is read from its Pod.
@@ -33,7 +33,7 @@ from dwcp_runtime.wire.site_rules import is_address
 
 
 async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
-    """Create a new site's key, and check its first policy. Returns the updated snapshot.
+    """Create a new site's signing key, and check `spec.policy`. Returns the updated snapshot.
 
     Raises ApiError, RefusedError and StoreError.
     """
@@ -44,10 +44,11 @@ async def prepared(writer: Writer, snapshot: KubeSnapshot) -> KubeSnapshot:
     records = records_in(snapshot.find(CONFIG_MAP, subject.genesis_map))
     shown_policy = snapshot.status.policy if snapshot.status else None
     if (records and records[-1].has_sites) or (shown_policy and shown_policy.version):
-        # The policy already names this site's key. If the key is lost, a new one would not help.
+        # A policy with this site's public key is already in effect. Don't replace a lost key,
+        # because the cluster would not accept the new one.
         return snapshot
     if snapshot.find(SECRET, subject.site_secret) is None and not subject.cluster.paused:
-        with suppress(TakenError):  # `_public_key` says what to do
+        with suppress(TakenError):  # `_public_key` below raises a more helpful error
             body = secrets.named(subject, SITE, {SITE.file: new_key()})
             snapshot = snapshot.with_object(await writer.create(body))
     is_creator = records is not None and records[0].cluster_id.hex() == subject.cluster_id
@@ -80,7 +81,7 @@ def _urls_in_use(snapshot: KubeSnapshot) -> list[str]:
 def exposure(snapshot: KubeSnapshot, member: str) -> Exposure | None:
     """The public address and site key for a member's next Pod. Raises ActionError.
 
-    Returns None for a member that other sites do not reach.
+    Returns None if the member is not exposed to other sites.
     """
     site = snapshot.subject.cluster.spec.site
     if site is None or not snapshot.subject.is_exposed(member):
@@ -118,7 +119,7 @@ def is_budget_open(snapshot: KubeSnapshot) -> bool:
 
 
 def actions(writer: Writer, snapshot: KubeSnapshot) -> Iterator[tuple[str, Awaitable[object]]]:
-    """Reconcile the site's Service. It exists from the start, so that DNS can point to it."""
+    """Reconcile the site's Service. We create it early, so that the user can set up DNS for it."""
     if (site := snapshot.subject.cluster.spec.site) is not None:
         body = service(snapshot.subject, site, _urls_in_use(snapshot))
         yield "Service for the ports of spec.site.address", writer.ensure(snapshot, body)

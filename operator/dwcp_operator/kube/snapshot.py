@@ -1,11 +1,12 @@
 """Reads a DWCPCluster and all its Kubernetes objects into a snapshot, for the reconcile loop.
 
 `read` lists the objects that have the cluster's label, and fetches the rest by name. It then checks
-which of them belong to this cluster (`is_ours`). A name is no proof: the object may be left from a
-deleted cluster, be a restored copy, or belong to another application.
+which objects really belong to this cluster (`is_ours`). The right name is not enough. An object
+could be a leftover of a deleted cluster, a copy from a backup, or part of another application.
 
-The snapshot's `subject` is the parsed resource with the cluster's id and members. It knows the name
-of each object. retained.py explains how a resource takes over an earlier cluster.
+The snapshot's `subject` is the parsed DWCPCluster, together with the cluster's id and members. It
+provides the name of each object. A new DWCPCluster can also continue an earlier cluster, or recover
+that cluster's data: see retained.py.
 """
 
 from __future__ import annotations
@@ -68,23 +69,23 @@ _SEARCH: Final = re.compile(r"^search\s+[^.\s]+\.svc\.(\S+?)\.?\s+svc\.\1\.?(\s|
 class KubeSnapshot:
     """The resource and the objects that belong to it.
 
-    `raw` is the resource as it was read. A status is written back with its resourceVersion.
+    `raw` is the unparsed DWCPCluster. We need its resourceVersion when we write the status.
     """
 
     subject: Subject
     raw: Object
     objects: Mapping[Key, Object]
     taken: frozenset[Key]
-    """Names that we need and that belong to something else."""
+    """Objects that have one of our names or labels, but do not belong to this cluster."""
     given: Mapping[str, Object] = field(default_factory=dict)
     """The Secrets that the user provides, by name."""
     leftovers: tuple[Object, ...] = ()
-    """Objects of an earlier resource with this name that have lost their owner."""
+    """Ownerless objects that were left behind by an earlier DWCPCluster with the same name."""
     sources: frozenset[str] = frozenset()
-    """The members of the cluster that this one is recovered from, if their claims exist."""
+    """When recovering an earlier cluster's data: the old members whose claims still exist."""
     concerns: tuple[Concern, ...] = ()
     causes: Mapping[str, Cause] = field(default_factory=dict)
-    """Why Pods do not run, by their names."""
+    """The reason why each Pod does not run, keyed by Pod name."""
 
     def find(self, kind: Kind, name: str) -> Object | None:
         """An object of this cluster."""
@@ -102,7 +103,7 @@ class KubeSnapshot:
 
     @property
     def orphans(self) -> tuple[str, ...]:
-        """Member Pods that belong to neither current nor joining members.
+        """The names of replica Pods that are not part of the cluster, and are not joining it.
 
         Terminating Pods are left out, because on a lost node they never disappear.
         """
@@ -133,7 +134,7 @@ class KubeSnapshot:
 
     @cached_property
     def status(self) -> ClusterStatus | None:
-        """The last written status, or None if it is missing, unreadable or another cluster's."""
+        """The resource's status. None if it is missing, invalid, or about another cluster."""
         try:
             status = ClusterStatus.model_validate(self.raw.get("status"))
         except ValidationError:
@@ -154,7 +155,7 @@ def cluster_domain(resolv_conf: Path = Path("/etc/resolv.conf")) -> str:
 
 
 def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
-    """The cluster that a resource and its status describe. Raises UnreadableError."""
+    """Parse a DWCPCluster and its status into a `Subject`. Raises UnreadableError."""
     plain = {key: raw[key] for key in ("apiVersion", "kind", "metadata", "spec")}
     status = raw.get("status") or {}
     uid = raw["metadata"]["uid"]
@@ -165,8 +166,9 @@ def subject_of(raw: Mapping[str, Any], refusal: str | None = None) -> Subject:
     except ValidationError as error:
         if "policy" not in plain["spec"] or "version" not in status.get("policy", {}):
             raise UnreadableError(first_problem(error)) from None
-        # The CRD cannot fully validate spec.policy. If a policy is already in effect, ignore the
-        # invalid new one, so that repairs continue.
+        # The CRD cannot fully validate `spec.policy`, so an invalid policy can reach us. If an
+        # earlier policy is in effect, ignore the new one. The operator can then keep maintaining
+        # the cluster.
         spec = {name: value for name, value in plain["spec"].items() if name != "policy"}
         return subject_of({**raw, "spec": spec}, first_problem(error))
     adopted_id = None if cluster_id == uid.replace("-", "") else cluster_id
@@ -185,15 +187,16 @@ async def read(
 ) -> KubeSnapshot | None:
     """Take a snapshot, or return None if the resource is gone or being deleted.
 
-    With `extras`, also look for optional objects that the resource no longer asks for. `before` is
-    the previous snapshot. Its objects stay ours even if somebody has changed their labels.
+    With `extras`, also look for optional objects that are no longer enabled in the spec. `before`
+    is the previous snapshot. An object in `before` still belongs to this cluster, even if somebody
+    has changed the object's labels.
 
     Raises ApiError if any part cannot be read. Also raises UndecidedError and UnreadableError.
     """
     raw = await api.get(CLUSTER, namespace, name)
     if raw is None or "deletionTimestamp" in raw["metadata"]:
         return None
-    if before is None:  # a cluster never changes its format
+    if before is None:  # check only once, because the storage format never changes
         await retained.check_format(api, raw)
     subject = subject_of(raw)
     lists = await asyncio.gather(*(api.list(kind, namespace, subject.selector) for kind in _LISTED))
@@ -248,9 +251,10 @@ def _key(resource: Object) -> Key:
 async def _unlisted(
     api: KubeApi, subject: Subject, listed: Sequence[Object], earlier: Sequence[Object]
 ) -> list[Object]:
-    """Fetch by name the expected objects that were not listed. They may have lost their label.
+    """Fetch the objects that we expect, but that are missing from `listed`.
 
-    If a claim without the label counted as lost, its member would be replaced.
+    Such an object may only have lost its label. If we wrongly treated a claim as deleted, the
+    operator would replace the claim's member.
     """
     kinds = {kind.kind: kind for kind in _LISTED}
     expected = {_key(resource) for resource in earlier if resource["kind"] in kinds}
@@ -267,7 +271,10 @@ async def _unlisted(
 
 
 async def read_without_secrets(api: KubeApi, raw: Object) -> KubeSnapshot:
-    """Read only a resource's Pods, volumes and genesis. Raises ApiError, UnreadableError."""
+    """Read only the cluster's Pods, its claims, and the ConfigMap with its membership history.
+
+    Raises ApiError and UnreadableError.
+    """
     subject = subject_of(raw)
     objects = await api.list(POD, subject.namespace, subject.selector)
     objects += await api.list(CLAIM, subject.namespace, subject.selector)
@@ -289,7 +296,7 @@ def _given(subject: Subject) -> list[str]:
 
 
 def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
-    """The objects to fetch by name. The operator may not list Secrets or ConfigMaps."""
+    """The objects to fetch by name. Most are Secrets, which the operator is not allowed to list."""
     wanted = [(SECRET, subject.admin_secret)]
     if subject.cluster.spec.site:
         wanted.append((SECRET, subject.site_secret))
@@ -307,7 +314,7 @@ def _wanted_by_name(subject: Subject) -> list[tuple[Kind, str]]:
 
 
 def extra_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, str]]:
-    """Kinds and names of the optional objects: the requested ones, or all possible ones."""
+    """The kinds and names of the optional objects. With `only_asked`, omit disabled ones."""
     asked = subject.cluster.spec.monitoring
     spec = subject.cluster.spec
     gateway_tls = None if spec.gateway is None else spec.gateway.tls
@@ -327,7 +334,7 @@ def _is_issued(tls: Tls | None) -> bool:
 
 
 def gateway_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, str]]:
-    """The gateway objects to read by name, if they are requested or may still exist."""
+    """The gateways' objects to fetch by name. With `only_asked`, omit them if they are disabled."""
     if only_asked and subject.cluster.spec.gateway is None:
         return []
     secrets = [(SECRET, subject.gateway_secret(what)) for what in ("ca", "tls", "client")]
@@ -337,10 +344,13 @@ def gateway_objects(subject: Subject, *, only_asked: bool) -> list[tuple[Kind, s
 def is_ours(
     subject: Subject, resource: Object, others: Sequence[Object] = (), known: Collection[str] = ()
 ) -> bool:
-    """True for objects that this resource owns, and for those with its cluster id and no owner.
+    """True if the Kubernetes object `resource` belongs to this cluster.
 
-    `others` must contain the claims if the object is a Pod. `known` are the UIDs of objects that
-    were ours before: their labels do not matter.
+    Normally, the object must be owned by the DWCPCluster. An object without an owner must have the
+    cluster's id in its labels.
+
+    To check a Pod, pass the cluster's claims in `others`. `known` has the UIDs of objects that
+    belonged to the cluster before. For these objects, we ignore the labels.
     """
     if resource["kind"] == CLAIM.kind and not is_original(subject, resource):
         return False  # a copy may lack recent votes, so its member could vote twice
@@ -351,7 +361,7 @@ def is_ours(
     is_named = resource["metadata"]["name"] in map(subject.claim, subject.everyone)
     if resource["kind"] == CLAIM.kind and is_named and is_stamped(resource):
         return True  # the claim's name contains the cluster's id, so it needs no labels
-    # A deleted cluster may have had the same name. Only the id tells its objects from ours.
+    # A deleted cluster may have had the same name, so compare the cluster id too.
     name = retained.label(resource, CLUSTER_LABEL)
     cluster_id = retained.label(resource, CLUSTER_ID_LABEL)
     is_labelled = name in (subject.name, None) and cluster_id == subject.cluster_id
@@ -371,7 +381,7 @@ def is_recovered(snapshot: KubeSnapshot) -> bool:
 
 
 def storage_size(snapshot: KubeSnapshot) -> str | None:
-    """The size of the largest member volume. An expansion counts only once it has happened."""
+    """The size of the largest member volume. A volume that is being expanded has its old size."""
     claims = (
         snapshot.find(CLAIM, snapshot.subject.claim(member)) for member in snapshot.subject.members
     )

@@ -1,11 +1,13 @@
 """Takes over the objects of an earlier DWCPCluster with the same name, and repairs their metadata.
 
-Objects lose their owner if a resource is deleted without them, or if a backup tool such as Velero
-restores them. We call them leftovers. retained.py finds out whether the new resource continues the
-earlier cluster, and this module acts on the result. If the user must decide, `wait` asks.
+An object loses its owner if the DWCPCluster is deleted but the object is kept, or if a backup tool
+such as Velero restores the object. We call such objects *leftovers*. retained.py finds out whether
+the new DWCPCluster continues the earlier cluster, and this module acts on the result. If only the
+user can decide, the function `wait` puts the question into the resource's status.
 
-A member must never run on a copy of its volume: the copy may lack recent votes, so the member could
-vote twice. The operator therefore stamps each original claim, and stops Pods that run on a copy.
+A member must never run on a copy of its volume. The copy may lack recent votes, so the member could
+vote twice. The operator therefore *stamps* each original claim: it writes the claim's UID into an
+annotation. A copy gets a new UID, so its stamp does not match. Pods that run on a copy are stopped.
 """
 
 from __future__ import annotations
@@ -44,13 +46,14 @@ SUMMARY: Final = "Waiting for a decision"
 _WITH_KEYS: Final = (POD.kind, SECRET.kind, DEPLOYMENT.kind)
 
 Actions = Iterator[tuple[str, Awaitable[object]]]
-"""Writes for the reconcile loop to await, each with a description for error messages."""
+"""Pairs of (description, API call). The caller awaits each call, and reports any errors."""
 
 
 def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
     """Give the leftovers an owner, so that Pods keep running and Services keep their address.
 
-    Objects that hold the keys of another cluster, or of a copied member, are deleted instead.
+    A Pod, Secret or Deployment is deleted instead if it belongs to another cluster, because it
+    gives access to that cluster's private keys. A Pod that runs on a copied volume is deleted too.
     """
     subject = snapshot.subject
     if subject.adopted_id is not None and not (snapshot.status and snapshot.status.cluster_id):
@@ -65,10 +68,10 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
                 f"takeover of {kind} {name}",
                 writer.merge(leftover, _owner_patch(subject, leftover)),
             )
-        elif not (is_restoring and kind == SECRET.kind):  # Velero's Pods need them to start
+        elif not (is_restoring and kind == SECRET.kind):  # Velero's Pods still need the Secrets
             yield f"removal of {kind} {name}", _remove(writer, leftover)
-    # With its policy `update`, Velero also labels existing Pods as restored. A member refuses to
-    # start in such a Pod, so remove the label.
+    # With `existingResourcePolicy: update`, Velero also labels existing Pods as restored. A member
+    # refuses to start in a Pod with that label, so remove it.
     for (kind, name), resource in snapshot.objects.items():
         if kind == POD.kind and label(resource, RESTORED_LABEL) is not None:
             patch = {
@@ -78,8 +81,9 @@ def actions(writer: Writer, events: Events, snapshot: KubeSnapshot) -> Actions:
 
 
 async def _remove(writer: Writer, leftover: Object) -> None:
-    """Delete a leftover, unless Velero is still restoring files through it."""
-    # First mark the claims as copies. Only this Pod shows that Velero has overwritten them.
+    """Delete a leftover. Keep a Pod that Velero is still using to restore files."""
+    # If Velero has overwritten a Pod's volumes, first mark their claims as copies. Once the Pod is
+    # deleted, nothing else shows that they were overwritten.
     for name in refilled_by(leftover):
         claim = await writer.api.get(CLAIM, leftover["metadata"]["namespace"], name)
         if claim is not None and (patch := copy_patch(claim)) is not None:
@@ -95,7 +99,11 @@ def labels(writer: Writer, snapshot: KubeSnapshot) -> Actions:
 
 
 def kept_objects(writer: Writer, snapshot: KubeSnapshot) -> Actions:
-    """Apply spec.storage to the owner of claims and keys, and to the metadata of claims."""
+    """Apply `spec.storage` to the objects that can outlive the DWCPCluster, such as claims.
+
+    This sets or removes their owner reference, which decides whether they are deleted with the
+    DWCPCluster. It also updates the labels and annotations of the claims.
+    """
     subject = snapshot.subject
     for kept in _reclaimed(snapshot):
         patch = storage.reclaim_patch(subject, kept)
@@ -106,7 +114,7 @@ def kept_objects(writer: Writer, snapshot: KubeSnapshot) -> Actions:
 
 
 def stamps(writer: Writer, snapshot: KubeSnapshot) -> Actions:
-    """Mark the claims as originals, once they can hold votes."""
+    """Stamp the claims as originals. Before the cluster is bootstrapped, they need no stamp."""
     subject = snapshot.subject
     if snapshot.find(CONFIG_MAP, subject.genesis_map) is None:
         return
@@ -117,7 +125,7 @@ def stamps(writer: Writer, snapshot: KubeSnapshot) -> Actions:
 
 
 async def wait(writer: Writer, events: Events, namespace: str, name: str, message: str) -> None:
-    """Ask the user how the cluster should start, in the status and in one Event.
+    """Ask the user how the cluster should start. The question appears in the status and an Event.
 
     Also stops members that run on copied volumes. Raises ApiError.
     """
@@ -133,7 +141,7 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
     if status != before and not await writer.replace_status(raw, status):
         return
     if not was_waiting:
-        # The commands may not fit into an Event.
+        # The full message may be too long for an Event, so post only its first sentence.
         command = f"kubectl describe dwcp {name} -n {namespace}"
         first_sentence, _, _ = message.partition(". ")
         note = f"{first_sentence}. To see your options: `{command}`"
@@ -150,7 +158,8 @@ async def wait(writer: Writer, events: Events, namespace: str, name: str, messag
 
 def _waiting(subject: Subject, message: str, since: str) -> ClusterStatus:
     """The status while the operator waits for the user's decision."""
-    # Keep nothing of a restored status, because it describes members that do not run.
+    # Build the status from scratch. The old status may come from a backup, and describe members
+    # that are not running.
     generation = subject.cluster.metadata.generation
     return ClusterStatus(
         observed_generation=generation,
@@ -175,7 +184,7 @@ def _owner_patch(subject: Subject, resource: Object) -> Object:
 
 
 def _created_once(snapshot: KubeSnapshot) -> Iterator[tuple[Object, Object]]:
-    """The objects that are never applied again, each with the metadata that it must keep."""
+    """Yield (object, desired metadata) for objects that we create once and never re-apply."""
     subject = snapshot.subject
     wanted = [(CONFIG_MAP, subject.kept_metadata(subject.genesis_map))]
     wanted += [(POD, backup.server_metadata(subject, subject.restore_name))]
@@ -188,7 +197,7 @@ def _created_once(snapshot: KubeSnapshot) -> Iterator[tuple[Object, Object]]:
 
 
 def _reclaimed(snapshot: KubeSnapshot) -> Iterator[Object]:
-    """The volumes and their keys: the objects that spec.storage.reclaim applies to."""
+    """The objects that `spec.storage.reclaim` applies to, such as claims and private keys."""
     for (kind, name), kept in snapshot.objects.items():
         is_reclaimed = kind == CLAIM.kind or (kind, name) in snapshot.subject.kept
         if is_reclaimed and not is_terminating(kept):

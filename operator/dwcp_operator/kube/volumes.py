@@ -1,11 +1,12 @@
-"""Which nodes can use a member's volume, according to its PersistentVolume's node affinity.
+"""Finds the nodes that can use a member's volume, from the PersistentVolume's node affinity.
 
 A member with a network disk can restart on another node. A member with a local disk cannot, so it
 must be replaced when its node goes away. placement.py uses this module to tell the two apart.
 
-Counting the matching nodes is not enough, because a whole zone may have only one node. So we also
-check whether the affinity's labels name a node or a zone. Each storage driver has its own labels,
-such as topology.ebs.csi.aws.com/zone or topology.topolvm.io/node.
+If only one node matches the affinity, the disk is not necessarily local. It could be a network disk
+in a zone that has only one node. So we also check whether the affinity's labels refer to a node or
+to a zone. Each storage driver has its own labels, such as topology.ebs.csi.aws.com/zone or
+topology.topolvm.io/node.
 """
 
 from __future__ import annotations
@@ -59,13 +60,13 @@ class KubeVolume:
 
 
 class VolumeCache:
-    """Reads each of a cluster's volumes once, because a volume stays where it was created."""
+    """Caches a cluster's PersistentVolumes. A volume never moves, so one read is enough."""
 
     def __init__(self) -> None:
         self._known: dict[str, KubeVolume] = {}
 
     async def read(self, api: KubeApi, snapshot: KubeSnapshot) -> Mapping[str, KubeVolume]:
-        """The volumes by member, without those that are not bound or cannot be read."""
+        """Return each member's volume. Unbound claims and unreadable volumes are skipped."""
         volumes = {}
         for member in snapshot.subject.everyone:
             claim = snapshot.find(CLAIM, snapshot.subject.claim(member)) or {}

@@ -1,8 +1,10 @@
 """Writes a cluster's Kubernetes objects, with two safety checks.
 
-Several operator processes may run, but only the holder of the Lease may act. So each write first
-checks the Lease. The writer also refuses to overwrite an object that has the name we need but
-belongs to somebody else.
+First, several operator processes may be running, but only the leader may act. So before each write,
+we check that this process still holds the leader's Lease.
+
+Second, an object with the name that we need may already exist and belong to somebody else. We never
+overwrite such an object.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ class TakenError(ActionError):
     def __init__(self, kind: str, name: str) -> None:
         super().__init__(
             f"a {kind} named {name} exists and does not belong to this cluster: it is left alone; "
-            "wait while it is being deleted, or delete or rename it"
+            "delete or rename it, or wait if it is already being deleted"
         )
 
 
@@ -55,7 +57,7 @@ class Writer:
             raise
 
     async def create_pod(self, body: Object) -> Object:
-        """Like `create`. If the Pod's resources are refused, the error says what to set."""
+        """Like `create`, but add advice to errors about the Pod's CPU and memory."""
         try:
             return await self.create(body)
         except ApiError as error:
@@ -64,7 +66,9 @@ class Writer:
             raise ApiError(what, error.status, error.reason, message) from None
 
     async def ensure(self, snapshot: KubeSnapshot, body: Object) -> Object:
-        """Apply `body` and return the object. Skips the write if neither has changed.
+        """Write `body` with server-side apply, and return the resulting object.
+
+        The write is skipped if both `body` and the object are unchanged since our last write.
 
         Raises ApiError, TakenError.
         """
@@ -74,7 +78,8 @@ class Writer:
         existing = snapshot.find(kind, name)
         body_hash = hashlib.sha256(json.dumps(body, sort_keys=True).encode()).hexdigest()
         if existing is None:
-            # Server-side apply with force would take over an object of somebody else.
+            # Check the owner first. A forced server-side apply would take over somebody else's
+            # object.
             existing = await self.api.get(kind, snapshot.subject.namespace, name)
             if existing is not None and not is_ours(snapshot.subject, existing):
                 raise TakenError(kind.kind, name)
@@ -108,12 +113,12 @@ class Writer:
         return await self.api.merge(existing, patch)
 
     async def delete(self, existing: Mapping[str, Any]) -> None:
-        """Remove exactly the object that was read. Raises ApiError."""
+        """Delete the object that was read, never a newer one of the same name. Raises ApiError."""
         self._require()
         await self.api.delete(existing)
 
     async def evict(self, pod: Mapping[str, Any]) -> None:
-        """Evict exactly the Pod that was read.
+        """Evict the Pod that was read, never a newer one of the same name.
 
         Raises ApiError. Its status is 429 if the disruption budget forbids the eviction.
         """

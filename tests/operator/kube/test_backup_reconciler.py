@@ -191,8 +191,8 @@ async def test_a_failure_is_shown_and_an_edit_ends_the_wait() -> None:
     [
         ("Failed", json.dumps({"error": "no member answers"}), "no member answers"),
         ("Failed", "Traceback", "Traceback"),
-        ("Succeeded", json.dumps({"file": "x"}), "says nothing"),
-        ("Failed", "[]", "says nothing"),
+        ("Succeeded", json.dumps({"file": "x"}), "gave no reason"),
+        ("Failed", "[]", "gave no reason"),
     ],
 )
 async def test_a_failed_attempt_is_reported_and_retried(phase: str, message: str, why: str) -> None:

@@ -1,5 +1,6 @@
-"""The web console for all clusters of a Kubernetes cluster.
+"""The web console for all DWCP clusters in a Kubernetes cluster.
 
-It has no credentials. Every request to the API server carries the signed-in user's token, so
-Kubernetes decides what the user may do, and its audit log names the user.
+The console has no credentials of its own. Every request to the API server carries the signed-in
+user's token. Kubernetes therefore decides what the user may do, and writes the user's name to its
+audit log.
 """

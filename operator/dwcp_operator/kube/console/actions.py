@@ -49,7 +49,7 @@ _CODES: Final = {
     422: Code.INVALID_ARGUMENT,
     429: Code.RESOURCE_EXHAUSTED,
 }
-"""gRPC's codes for the API server's statuses."""
+"""Maps the API server's HTTP status codes to gRPC codes."""
 
 
 @contextmanager
@@ -68,7 +68,10 @@ def _never() -> None:
 
 
 class _ReadOnlyPlatform(KubePlatform):
-    """A platform that only observes, for a user who may not read Secrets."""
+    """A read-only version of the operator's access to Kubernetes.
+
+    It reads no Secrets, because the user might not have permission to read them.
+    """
 
     def __init__(self, api: KubeApi, http: aiohttp.ClientSession, raw: Object) -> None:
         super().__init__(
@@ -87,28 +90,35 @@ class _ReadOnlyPlatform(KubePlatform):
         return True
 
     def contact(self, name: str) -> MemberContact:
-        """Reach members by DNS name. Our port forwarding redirects names, but not Pod IPs."""
+        """Address a member by its DNS name instead of its Pod's IP address.
+
+        When the console runs on a user's machine, its port forwarding works only for DNS names.
+        """
         contact = super().contact(name)
         if not contact.current_url:
             return contact
         return replace(contact, current_url=self._subject.client_url(name))
 
     def _genesis(self) -> StoredGenesis | None:
-        """The cluster's founding record, without reading its published copy in a Secret."""
-        # The observer fetches the record's signatures from the members instead.
+        """Return the genesis (the cluster's initial configuration) without reading a Secret."""
+        # The operator reads the signed copy of the genesis from a Secret. Here, the signatures are
+        # fetched from the members instead.
         stored = super()._genesis()
         return None if stored is None else replace(stored, published=stored.record)
 
 
 async def observe(api: KubeApi, raw: Object) -> ClusterView:
-    """Observe the cluster of a resource. Raises errors.Refused."""
+    """Read the current state of the DWCPCluster `raw` and its members. Raises errors.Refused."""
     with refusals():
         async with http_session() as http:
             return await view_of(_ReadOnlyPlatform(api, http, raw), http)
 
 
 class KubeActions:
-    """Serves one request. `api` acts as the user, who has just read the resource `raw`."""
+    """The actions on one cluster, for the duration of one web request.
+
+    `api` has the user's credentials. `raw` is the DWCPCluster, freshly read through `api`.
+    """
 
     def __init__(self, api: KubeApi, raw: Object) -> None:
         self._api = api
@@ -117,7 +127,7 @@ class KubeActions:
         self._name: str = raw["metadata"]["name"]
 
     async def offers(self) -> list[ActionOffer]:
-        """List all actions. If the user may not take one, its offer names the missing right."""
+        """List all actions. For each forbidden action, say which permission the user lacks."""
         with refusals():
             offers = offers_of(Resource(self._raw))
             if not await self._api.may("patch", CLUSTER, self._namespace, self._name):
@@ -126,7 +136,7 @@ class KubeActions:
             return [*offers, await self._backup_offer()]
 
     async def preview(self, action: Action) -> ActionPreview:
-        """Preview an action. A dry run checks rights and admission policies early."""
+        """Preview an action. A dry run shows whether the API server would refuse the change."""
         with refusals():
             if action.kind == "backup":
                 body = await self._backup(action.value)

@@ -1,8 +1,11 @@
-"""The web console on a user's own machine, as `kubectl dwcp console` serves it.
+"""Runs the web console on a user's own machine, for `kubectl dwcp console`.
 
-The console acts with that user's Kubernetes rights, and has no sign-in. Other users of the machine
-can reach its port too. So every URL starts with a random, secret path, which the command prints. A
-cookie would not be safe: browsers send cookies to all ports of a host, including other users'.
+The console acts with that user's Kubernetes permissions, and has no sign-in. But other users of the
+machine can reach the console's port too. To keep them out, every URL starts with a random, secret
+path, which the command prints.
+
+A cookie would not be safe. Browsers send a cookie to all ports of a host, so a server run by
+another user could receive it.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ class PersonalSite(KubeSite):
         self._cluster = cluster
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> NoReturn:
-        """Tokens are not accepted, because kubectl would ignore them."""
+        """Refuse to sign in. Requests go through `kubectl proxy`, which ignores a user's token."""
         del request, name, password
         raise errors.Refused(Code.INVALID_ARGUMENT, "this console needs no sign-in")
 

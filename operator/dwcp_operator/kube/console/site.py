@@ -1,11 +1,14 @@
 """The web console's access to clusters on Kubernetes. ("Site" here means the web site.)
 
-A user signs in with a Kubernetes token, and each request names a cluster. For that cluster,
-`KubeSite` provides a monitor, which polls the members' state, and a backend, which reads and writes
-keys as one of the cluster's clients.
+A user signs in with a Kubernetes token. Each web request says which cluster it is for. `KubeSite`
+provides two objects for that cluster:
 
-Monitors and backends are shared between users. So each request must first prove its right with the
-user's own token: it reads the DWCPCluster to get a monitor, or a client's Secret to get a backend.
+- A *monitor* polls the state of the members.
+- A *backend* reads and writes the stored data. It connects as one of the cluster's clients.
+
+Monitors and backends are shared between users, so we check the user's permissions on every request.
+Before we hand out a monitor, we read the DWCPCluster with the user's token. Before we hand out a
+backend, we read the client's Secret with that token.
 """
 
 from __future__ import annotations
@@ -50,10 +53,13 @@ from dwcp_operator.kube.objects.secrets import AUTHORITY, CLIENT_KEY, GENESIS, d
 from dwcp_operator.kube.snapshot import subject_of
 
 IDLE_S: Final = 600.0
-"""Monitors and clients that nobody has used for this long are closed."""
+"""Monitors and backends are closed after they have been idle for this long."""
 KEPT_MAX: Final = 10
 KEPT_S: Final = 7 * 86_400.0
-"""The KEPT_MAX most recently used monitors run this much longer, so that pages show a history."""
+"""Extra idle time for the `KEPT_MAX` most recently used monitors.
+
+These monitors keep collecting data, so that a returning user can see the cluster's history.
+"""
 SESSIONS_PER_USER_MAX: Final = 20
 TIMEOUT_MS: Final = 7000
 _NAME: Final = "[a-z0-9-]{1,63}"
@@ -102,7 +108,10 @@ class _Watched:
         await asyncio.gather(self.monitor.run(), self._follow())
 
     async def _follow(self) -> None:
-        """Fetch new records from the members. They are signed, so this needs no user's token."""
+        """Fetch new membership records from the members.
+
+        This needs no user's token: the records are signed, so we can verify them ourselves.
+        """
         while await self._is_behind.wait():
             self._is_behind.clear()
             async with http_session() as http:
@@ -129,7 +138,7 @@ class KubeSite:
         return ()
 
     async def run(self) -> None:
-        """Drop expired sessions and close what is idle."""
+        """Periodically drop expired sessions, and close idle monitors and backends."""
         try:
             while True:
                 await asyncio.sleep(IDLE_S / 10)
@@ -153,7 +162,7 @@ class KubeSite:
             await backend.client.close()
 
     async def admit(self, request: web.Request) -> None:
-        """Refuse callers who aren't signed in. The API server checks what the others may do."""
+        """Refuse callers who aren't signed in. All other checks are left to the API server."""
         if need_of(method_of(request)) is not Need.ANYONE:
             self._user(request)
 
@@ -183,7 +192,10 @@ class KubeSite:
         self._users.pop(request.cookies.get(COOKIE, ""), None)
 
     async def session(self, request: web.Request) -> UserSession:
-        """The user, and the rights of the client whose Secret the user may read."""
+        """Describe the signed-in user, and the user's rights in the requested cluster.
+
+        A user who can read a client's Secret has the rights of that client.
+        """
         user = self._user(request)
         cluster = request.query.get("cluster", "")
         backend = await self._find_backend(request) if cluster else None
@@ -194,10 +206,10 @@ class KubeSite:
         return msgspec.structs.replace(await session_of(backend), user=user.name, signs_in=True)
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
-        """What `kubectl get dwcpclusters` shows, for one namespace or for all."""
+        """List the clusters in one namespace or in all, like `kubectl get dwcpclusters`."""
         api = self._user(request).api
         namespace = request.query.get("namespace")
-        # The name becomes part of a path on the API server, so it must not contain / or ..
+        # The name becomes part of a URL on the API server, so it must not contain "/" or "..".
         if namespace and not re.fullmatch(_NAME, namespace):
             raise errors.Refused(Code.INVALID_ARGUMENT, "this is not the name of a namespace")
         with refusals():
@@ -205,7 +217,10 @@ class KubeSite:
         return [row_of(raw, api.answered_at_s) for raw in resources]
 
     async def monitor(self, request: web.Request) -> Monitor:
-        """The cluster's monitor, if the user may read the resource. Pages poll this."""
+        """Return the cluster's monitor, if the user may read the DWCPCluster.
+
+        This is called each time that an open page refreshes its data.
+        """
         api, raw = await self._resource(request)
         uid = raw["metadata"]["uid"]
         status = status_to_show(raw, api.answered_at_s)
@@ -225,7 +240,10 @@ class KubeSite:
         return watched.monitor
 
     async def maintenance(self, request: web.Request) -> Maintenance:
-        """The state of the certificates and, if the user may list DWCPBackups, of the backups."""
+        """Summarize the cluster's certificates and backups.
+
+        Backups are omitted if the user is not allowed to list DWCPBackups.
+        """
         api, raw = await self._resource(request)
         backups = None
         with refusals():
@@ -271,8 +289,8 @@ class KubeSite:
             files = await _client_files(api, raw)
         if files is None:
             return None
-        # The cache is keyed by the Secret's content, so only a user who has just read a key gets
-        # the client that uses it.
+        # The cache is indexed by the Secret's content. A user can therefore get a cached backend
+        # only after reading that backend's private key.
         key = tuple(files.get(name) for name in (GENESIS, CLIENT_KEY, AUTHORITY))
         known = self._backends.get(key)
         if known is None:

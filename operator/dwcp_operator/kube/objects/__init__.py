@@ -1,1 +1,4 @@
-"""Builds a cluster's Kubernetes objects, as pure functions of the resource."""
+"""Builds a cluster's Kubernetes objects from its DWCPCluster resource.
+
+These modules only return dicts. Their callers send the objects to the API server.
+"""

@@ -5,8 +5,11 @@
     restore_pod   verifies a backup, and serves it to the members of a new cluster
     reader_pod    serves a volume of an earlier cluster to the restore Pod, in a recovery
 
-`subject` is the cluster that a Pod works for. Its genesis and later epoch records are the signed
-lists of its members. The Pods use them to verify the members' signatures.
+A *recovery* starts a new cluster from the volumes of an old one.
+
+`subject` describes the cluster to which a Pod belongs. An *epoch record* is a signed list of the
+cluster's members, and the *genesis* is the first such record. The Pods need these records to verify
+the members' signatures.
 """
 
 from __future__ import annotations
@@ -54,12 +57,12 @@ AZURE_IDENTITY_LABEL: Final = "azure.workload.identity/use"
 """Azure gives a token only to Pods that have this label."""
 CONTAINER: Final = "backup"
 DEADLINE_S: Final = 600
-"""The time for a Pod to start, and to back up an empty cluster."""
+"""The base time limit of an attempt: enough to start the Pod and back up an empty cluster."""
 _BYTES_PER_S: Final = 256 * 1024
-"""An attempt gets one more second for this many bytes of the cluster's quota.
+"""We divide the cluster's storage quota by this rate, and add the result to the time limit.
 
-That allows four transfers of the whole quota at 10 Mbit/s: the earlier backups, the members'
-documents, the state, and the upload.
+At 10 Mbit/s, that is enough to transfer the whole quota four times. An attempt makes up to three
+downloads (earlier backups, shared documents, and the store's state) and one upload.
 """
 _VOLUME: Final = "/backup"
 _CLIENT: Final = "/etc/dwcp"
@@ -81,7 +84,7 @@ class BackupJob:
     runs_per_day: int = 1
 
     def metadata(self) -> Object:
-        """Metadata of objects that are deleted with the resource."""
+        """The metadata of the attempt's Pod and Secret. Both are deleted with the DWCPBackup."""
         owner = controller_reference(KIND, self.backup.metadata.name, self.uid)
         labels = {
             "app.kubernetes.io/name": "dwcp",
@@ -105,13 +108,14 @@ def permit(attempt: BackupJob, signed: bytes) -> Object:
 
 
 def _incremental(spec: BackupSpec, runs_per_day: int) -> int:
-    """How many incremental backups follow a full one."""
+    """The number of incremental backups between two full backups."""
     if spec.from_volume is not None:
         return 0
     if spec.incremental is not None:
         return spec.incremental
-    # By default, one backup a day is a full one. If all were, a typo such as "* 2 * * *" would
-    # replace all kept backups within minutes.
+    # By default, take only one full backup per day. This limits the damage of a typo in the
+    # schedule. For example, "* 2 * * *" runs every minute for an hour. We keep only a few full
+    # backups, so sixty new ones would push out all the older ones.
     return runs_per_day - 1
 
 
@@ -144,35 +148,41 @@ def backup_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> O
 
 
 def archive_pod(attempt: BackupJob, subject: Subject, settings: PodSettings) -> Object:
-    """The Pod that adds new rows to the audit archive, and reports like a backup's Pod."""
+    """The Pod that adds new rows to the audit archive.
+
+    It reports the result in its termination message.
+    """
     spec = attempt.backup.spec
     assert spec.audit_client is not None, "otherwise the resource takes backups"
-    # Use a folder, because the deletion of old backups skips folders. Leave the cluster's name out,
-    # so that a cluster that was restored under another name can continue the archive.
+    # The archive is a folder, because the cleanup of old backups skips folders. The path does not
+    # contain the cluster's name. A cluster can therefore continue its archive after being restored
+    # under another name.
     folder = f"{_location(spec)}/{attempt.backup.metadata.name}.audit"
     arguments = ["archive", "create", "--data", _CLIENT, "--to", folder, "--result", _RESULT]
     body = _pod(subject, attempt.metadata(), arguments, settings)
-    # The volume name "genesis" is reserved, so no sidecar from a Pod template can read this key.
+    # This Secret contains the client's private key. We call the volume "genesis" because Pod
+    # templates may not use that name. A user's sidecar therefore cannot mount the key.
     mount(body, secret_volume("genesis", subject.client_secret(spec.audit_client)), _CLIENT)
     _add_store(body, spec, writes=True)
     return _as_attempt(body, subject)
 
 
 def _as_attempt(pod: Object, subject: Subject) -> Object:
-    """The Pod as a job that runs once, for a limited time."""
+    """Make the Pod run only once, with a time limit."""
     deadline_s = DEADLINE_S + subject.cluster.spec.quota_bytes // _BYTES_PER_S
     pod["spec"] |= {"restartPolicy": "Never", "activeDeadlineSeconds": deadline_s}
     job = _as_job(pod, subject)
-    # An evicted attempt loses its progress, so ask Karpenter to wait. The cluster autoscaler waits
-    # without being asked.
+    # An evicted attempt loses its progress, so ask Karpenter not to evict the Pod. The cluster
+    # autoscaler leaves such Pods alone by default.
     job["metadata"]["annotations"].setdefault("karpenter.sh/do-not-disrupt", "true")
     return job
 
 
 def _as_job(pod: Object, subject: Subject) -> Object:
-    """The Pod with the cluster's account and its template for jobs.
+    """Apply the cluster's ServiceAccount and `spec.jobPodTemplate` to the Pod.
 
-    A DWCPBackup has no template: its author could use one to read a member's key from its volume.
+    A DWCPBackup deliberately has no template of its own. Otherwise, anyone who can create a
+    DWCPBackup could read a member's private key from the member's volume.
     """
     pod["spec"]["serviceAccountName"] = subject.account
     return with_overrides(pod, subject.cluster.spec.job_pod_template)
@@ -189,8 +199,8 @@ def server_metadata(subject: Subject, name: str) -> Object:
 def reader_pod(
     subject: Subject, claim: str, settings: PodSettings, records_map: str | None = None
 ) -> Object:
-    """The Pod that serves an old member's volume as a backup, only to the restore Pod."""
-    arguments = [_VOLUME, _ACCEPT_UNPROVEN]  # the restore Pod judges all volumes together
+    """The Pod that serves an old member's volume as a backup. Only the restore Pod may read it."""
+    arguments = [_VOLUME, _ACCEPT_UNPROVEN]  # the restore Pod checks the volumes together
     body = _server(subject, subject.reader(claim), arguments, restore_keys.MEMBER, settings)
     _add_records(body, records_map)
     mount(body, claim_volume("backup", claim), _VOLUME)
@@ -205,9 +215,12 @@ def restore_pod(
 ) -> Object:
     """The Pod that verifies a new cluster's initial data, and serves it to the members.
 
-    `readers` are the URLs of the reader Pods. If spec.bootstrap names a backup, the Pod serves that
-    backup, after checking that it contains all the readers' data. Otherwise it combines the
-    readers' data. `records_map` is the old cluster's genesis ConfigMap, if that still exists.
+    `readers` are the URLs of the reader Pods. If `spec.bootstrap` specifies a backup, the Pod
+    checks that this backup contains all the readers' data, and then serves it. Without a backup,
+    the Pod serves the combined data of the readers.
+
+    `records_map` is the name of the ConfigMap with the old cluster's epoch records, if it still
+    exists.
     """
     arguments = list(readers)
     source = subject.first_backup
@@ -219,7 +232,8 @@ def restore_pod(
         if source.time:
             arguments += ["--at", source.time]
         arguments += ["--genesis", source.genesis_hash]
-    # Volumes need no further proof: the user has chosen them, and the Pod compares them.
+    # Data is "unproven" if its verification relies on the keys of former members. We accept such
+    # data from volumes, because the user has chosen the volumes and the Pod compares them.
     if source is None or source.accept_unproven:
         arguments.append(_ACCEPT_UNPROVEN)
     body = _server(subject, subject.restore_name, arguments, restore_keys.SERVER, settings)
@@ -231,11 +245,12 @@ def restore_pod(
 
 
 def _add_records(pod: Object, records_map: str | None) -> None:
-    """Make a Pod check its sources against the records in a genesis ConfigMap."""
+    """Make a Pod verify its input against the epoch records in the ConfigMap `records_map`."""
     if records_map is None:
         return
     items = [{"key": RECORD, "path": GENESIS}, {"key": RECORDS, "path": EPOCHS}]
-    files = {"name": records_map, "items": items, "optional": True}  # epoch 0 has no records
+    # `optional` is needed because a new cluster has only its genesis, and no later records.
+    files = {"name": records_map, "items": items, "optional": True}
     mount(pod, {"name": "records", "configMap": files}, _CLIENT, "--data", _CLIENT)
 
 
@@ -265,7 +280,10 @@ def restore_hash(subject: Subject) -> str:
 
 
 def revision_option(subject: Subject) -> list[str]:
-    """The option of the restore Pod for the first revision, if sites have agreed on one."""
+    """The restore Pod's `--revision` option, which sets the new store's first revision.
+
+    It is used when several sites restore a cluster together, and have agreed on that revision.
+    """
     policy = subject.cluster.spec.policy
     return [f"--revision={policy.origin.revision}"] if policy and policy.origin else []
 
@@ -296,7 +314,7 @@ def _location(store: BackupStore) -> str:
 
 
 def _add_store(pod: Object, store: BackupStore, *, writes: bool = False) -> None:
-    """Give a Pod access to the backups and their key."""
+    """Give a Pod access to the backups and their encryption key."""
     if store.bucket is None:
         mount(pod, claim_volume("backup", store.claim or ""), _VOLUME, writes=writes)
     else:
@@ -327,7 +345,8 @@ def _add_bucket(pod: Object, bucket: BucketSpec) -> None:
 
 def _secret_variables(secret: str, cloud: clouds.Cloud) -> list[Object]:
     """The environment variables with a bucket's credentials."""
-    # Pass on only known keys of the Secret. Other variables could change what the Pod runs.
+    # Pass on only the Secret's entries that we know. Arbitrary environment variables could make the
+    # Pod run other code.
     keys = {name: name for name in (*cloud.keys, *cloud.optional_keys)}
     keys[clouds.AUTHORITY_VARIABLE] = "ca.crt"
     variables: list[Object] = []

@@ -1,7 +1,10 @@
 """Builds the Certificate objects for cert-manager.
 
-The operator creates them if spec.tls or spec.gateway.tls names an issuer. cert-manager then writes
-each certificate into the Secret that the members or gateways mount. `subject` is the cluster.
+The operator creates a Certificate if an issuer is set in `spec.tls` or `spec.gateway.tls`.
+cert-manager then issues the certificate, and stores it in a Secret. The members or gateways mount
+that Secret.
+
+In this module, `subject` describes the cluster.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ def gateways(subject: Subject) -> Object:
 
 
 def names_and_addresses(hosts: Iterable[str]) -> tuple[list[str], list[IPv4Address | IPv6Address]]:
-    """The DNS names and the IP addresses among these hosts. Certificates list them separately."""
+    """Split hosts into DNS names and IP addresses, because a certificate lists them separately."""
     names = []
     addresses = []
     for host in dict.fromkeys(hosts):

@@ -1,8 +1,11 @@
 """Builds the PodDisruptionBudgets that keep a node drain from stopping too many members.
 
-A cluster accepts writes only while a quorum of its members runs, so the usual budget keeps a
-quorum. That does not work for a cluster that spans several sites, because a budget sees only the
-Pods of its own site. The sites therefore take turns, and each allows an eviction only in its turn.
+A cluster accepts writes only while a quorum of its members is running. So the usual budget requires
+a quorum of Pods to stay available.
+
+That does not work if the members are spread over several Kubernetes clusters, called *sites*,
+because a budget covers only the Pods of its own site. The sites therefore take turns. Each site
+allows an eviction only during its own turn.
 """
 
 from __future__ import annotations
@@ -16,10 +19,13 @@ TURNS_ANNOTATION: Final = "dwcp.dev/takes-turns"
 
 
 def disruption_budget(subject: Subject, ready_but_faulty: int) -> Object:
-    """The PodDisruptionBudget: a quorum of members that are Ready and not known to be faulty.
+    """The PodDisruptionBudget that keeps a quorum of healthy members running.
 
-    `ready_but_faulty` counts members that Kubernetes considers ready but the cluster knows to be
-    faulty. The minimum is a number: maxUnavailable would be computed from the resource's scale.
+    `ready_but_faulty` is the number of members that are known to be faulty although their Pods are
+    Ready.
+
+    We use `minAvailable`. With `maxUnavailable`, Kubernetes would start from the number of replicas
+    in the spec, which can differ from the current number of members.
     """
     n = len(subject.members)
     assert 0 <= ready_but_faulty <= n, f"{ready_but_faulty} of {n} members"
@@ -40,11 +46,11 @@ def site_budget(subject: Subject, *, is_open: bool) -> Object:
 
 
 def budget(metadata: Object, selector: dict[str, str], least: int) -> Object:
-    """A PodDisruptionBudget that keeps `least` of the selected Pods."""
+    """A PodDisruptionBudget for the selected Pods. `least` is the number that must be available."""
     spec = {
         "minAvailable": least,
         "selector": {"matchLabels": selector},
-        # A member that is not Ready helps no quorum: a drain need not wait for it.
+        # A member that is not Ready adds nothing to the quorum, so a drain may always evict it.
         "unhealthyPodEvictionPolicy": "AlwaysAllow",
     }
     return manifest("policy/v1", "PodDisruptionBudget", metadata, spec=spec)

@@ -1,7 +1,8 @@
 """Builds the gateways' Deployment, Service and disruption budget, for kube/gateways.py.
 
-A gateway serves the etcd API, and forwards requests to the members with a client's key. In this
-module, `subject` is the cluster and `wanted` is its spec.gateway.
+A gateway serves the etcd API. It signs each request with the private key of one of the cluster's
+clients, and forwards the request to the members. In this module, `subject` describes the cluster,
+and `wanted` is the cluster's `spec.gateway`.
 
 Gateway Pods do not have the members' label, so the members' Services and disruption budget do not
 select them.
@@ -56,25 +57,27 @@ def names(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
 
 
 def endpoint(subject: Subject) -> str:
-    """Where clients reach the gateways."""
+    """The URL of the gateways' Service."""
     return f"https://{subject.gateway_name}.{subject.namespace}.svc:{PORT}"
 
 
 def selector(subject: Subject) -> dict[str, str]:
-    """Labels that exactly this cluster's gateways have."""
+    """The labels that select this cluster's gateway Pods."""
     return {GATEWAY_LABEL: subject.name}
 
 
 def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None) -> Object:
     """The Service in front of the gateways that are ready.
 
-    Without a node port in the resource or in `last_node_port`, Kubernetes chooses one and keeps it.
+    A node port in the spec takes precedence over `last_node_port`. If neither is set, Kubernetes
+    chooses a port, and keeps that port when the Service is updated.
     """
     asked = wanted.service
     port: Object = {"name": "client", "port": PORT, "targetPort": "client"}
     spec = {"type": asked.type, **ALL_FAMILIES, "selector": selector(subject), "ports": [port]}
-    # Keep clients in their own zone. If a gateway's zone fails, its connections are not closed, and
-    # clients without a keepalive would wait for many minutes. Kubernetes 1.30 drops this field.
+    # Route each client to a gateway in the client's own zone. When a zone fails, connections to its
+    # gateways hang instead of closing. A client in another zone would then wait for many minutes,
+    # unless it uses keepalives. Kubernetes 1.30 ignores this field.
     spec["trafficDistribution"] = "PreferClose"
     if asked.type != "ClusterIP":
         spec["externalTrafficPolicy"] = asked.external_traffic_policy
@@ -90,13 +93,14 @@ def service(subject: Subject, wanted: Gateway, last_node_port: int | None = None
 def disruption_budget(subject: Subject, replicas: int) -> Object:
     """The PodDisruptionBudget, which lets a drain evict one gateway at a time.
 
-    With maxUnavailable, Kubernetes would post a Warning about Pods that outlive their Deployment.
+    We use `minAvailable`. With `maxUnavailable`, Kubernetes would post a Warning when the
+    Deployment has been deleted and its Pods still exist.
     """
     return budget(subject.metadata(subject.gateway_name), selector(subject), replicas - 1)
 
 
 def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
-    """The Deployment, scaled to 0 during hibernation."""
+    """The gateways' Deployment. It has no replicas while `spec.hibernate` stops the cluster."""
     labels = {
         **{k: v for k, v in subject.labels().items() if k.startswith("app.kubernetes.io/")},
         "app.kubernetes.io/component": "gateway",
@@ -121,8 +125,8 @@ def deployment(subject: Subject, wanted: Gateway, settings: PodSettings) -> Obje
 
 def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
     gateways = {"matchLabels": selector(subject)}
-    # Spread each revision separately. If the old Pods counted during a rolling update, a zone could
-    # end up without a gateway.
+    # Spread the Pods of each template version separately. Otherwise the scheduler would count the
+    # old Pods during a rolling update, and a zone could end up without a gateway.
     spread = [rule | {"matchLabelKeys": ["pod-template-hash"]} for rule in even_spread(gateways)]
     return {
         "terminationGracePeriodSeconds": GRACE_PERIOD_S,
@@ -135,7 +139,10 @@ def _pod(subject: Subject, wanted: Gateway, settings: PodSettings) -> Object:
 
 
 def _data(subject: Subject, wanted: Gateway) -> Object:
-    """The volume with the default client's files, and the keys of clients that users may act as."""
+    """The volume with the files of the gateways' default client.
+
+    Gateway users can be mapped to other clients. The volume then also has those clients' keys.
+    """
     own, *others = clients(subject, wanted)
     if wanted.users is None:
         return secret_volume("data", subject.client_secret(own))
@@ -157,7 +164,7 @@ def mounts_clients(existing: Object, subject: Subject, wanted: Gateway) -> bool:
 
 
 def clients(subject: Subject, wanted: Gateway) -> tuple[str, ...]:
-    """The clients whose keys the gateways have. Their default client comes first."""
+    """The names of the clients that the gateways can act as. The default client comes first."""
     own = wanted.client or subject.cluster.spec.client_names[0]
     others = () if wanted.users is None else wanted.users.clients
     return (own, *(name for name in others if name != own))

@@ -4,8 +4,8 @@ An epoch record is a signed list of the cluster's members and settings. The gene
 record, and each change adds another. The ConfigMap also stores which backup the cluster started
 from, and the highest log position that the operator has verified.
 
-In this module, `signed` is the encoded genesis, `records` are the later records, and `kept` is the
-ConfigMap as it was read.
+In this module, `signed` is the encoded genesis, and `records` holds the later records. `kept` is
+the existing ConfigMap, as read from the API server.
 """
 
 from __future__ import annotations
@@ -20,9 +20,13 @@ BACKUP = "backup.txt"
 
 
 def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -> Object:
-    """The ConfigMap with the genesis record. The API server lets exactly one creation succeed.
+    """The ConfigMap with the genesis record.
 
-    The ConfigMap is kept as long as the volumes, because it says which of them are still in use.
+    If two operator processes try to create it, only one succeeds. So a cluster has only one
+    genesis.
+
+    We keep the ConfigMap for as long as we keep the members' volumes, because it shows which
+    volumes belong to current members.
     """
     metadata = subject.reclaimed_metadata(subject.genesis_map)
     return manifest(
@@ -33,7 +37,10 @@ def genesis_map(subject: Subject, signed: bytes, records: bytes | None = None) -
 def genesis_patch(
     subject: Subject, kept: Object, signed: bytes, records: bytes | None
 ) -> Object | None:
-    """The merge patch that adds the members' signatures and newer records, or None."""
+    """The merge patch that stores the fully signed genesis and the newer records.
+
+    Returns None if the ConfigMap is up to date.
+    """
     files = _files(subject, signed, records)
     if files.items() <= data_of(kept).items():
         return None
@@ -41,7 +48,7 @@ def genesis_patch(
 
 
 def history_patch(kept: Object, history: bytes) -> Object:
-    """The merge patch that stores the highest position that the operator has verified."""
+    """The merge patch that stores the highest log position that the operator has verified."""
     return {
         "metadata": {"uid": kept["metadata"]["uid"]},
         "binaryData": encoded({HISTORY_FILE: history}),
@@ -49,7 +56,7 @@ def history_patch(kept: Object, history: bytes) -> Object:
 
 
 def history_in(kept: Object | None) -> bytes | None:
-    """What `history_patch` has stored, or None."""
+    """Read the log position that `history_patch` has stored. Returns None if there is none."""
     return None if kept is None else data_of(kept).get(HISTORY_FILE)
 
 

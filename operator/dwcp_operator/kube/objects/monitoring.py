@@ -1,8 +1,10 @@
 """Builds a cluster's PodMonitors, Prometheus alerts and Grafana dashboard.
 
-The operator creates these objects if spec.monitoring asks for them. `subject` is the cluster.
-Metrics named dwcp_operator_* come from the operator, and the others from members and gateways.
-Every alert has a section in docs/how-to/alerts.md that says what to do.
+The operator creates these objects if `spec.monitoring` enables them. `subject` describes the
+cluster. A cluster can span several *sites*, each with its own Kubernetes cluster and operator.
+
+Metrics named `dwcp_operator_*` come from the operator. All other metrics come from members and
+gateways. Every alert has a section in docs/how-to/alerts.md that says what to do.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from dwcp_operator.status.impairments import ImpairmentReason
 API_VERSION: Final = "monitoring.coreos.com/v1"
 SCRAPE_INTERVAL: Final = "30s"
 GAP_ALERT_S: Final = 3600
-"""How long the alert for lost audit rows lasts after the gap was archived."""
+"""How long the alert for lost audit rows keeps firing after the archive has recorded the loss."""
 DASHBOARD_LABEL: Final = "grafana_dashboard"
 """The label by which Grafana's sidecar finds ConfigMaps with dashboards."""
 
@@ -71,7 +73,7 @@ _PANELS: Final = (
 )
 """Each dashboard panel's title, query and unit. The cluster's labels replace %s.
 
-Counters of rare events have no series before the first one; `or vector(0)` shows 0 until then.
+A counter of rare events has no series until the first event. `or vector(0)` shows 0 until then.
 """
 
 
@@ -101,7 +103,10 @@ def _endpoint(port: str) -> Object:
 
 
 def prometheus_rule(subject: Subject) -> Object:
-    """The PrometheusRule with all alerts. Those on members' metrics work without an operator."""
+    """The PrometheusRule with all alerts.
+
+    Alerts that use only the members' metrics keep working while the operator is down.
+    """
     rules = [
         *_alerts(subject),
         *_store_alerts(subject),
@@ -128,8 +133,8 @@ def _quorum_alerts(subject: Subject) -> Iterator[Object]:
     need = quorum(n, subject.cluster.spec.trust)
     where = f"{subject.namespace}/{subject.name}"
     votes = f"(sum(dwcp_ready{{{labels}}}) or vector(0))"
-    # The quorum changes with the number of members, and Prometheus takes minutes to load changed
-    # rules. So prefer the operator's metric to the fixed number.
+    # The quorum size changes with the number of members, but Prometheus takes minutes to load
+    # updated rules. So we read the size from the operator's metric, and use `need` as a fallback.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
     needed = f"(max(dwcp_operator_votes_needed{{{cluster}}}) or vector({need}))"
     if subject.has_other_sites:  # Prometheus cannot scrape the members at other sites
@@ -182,8 +187,8 @@ def _consistency_alerts(subject: Subject) -> Iterator[Object]:
 
 def _impairment_alerts(subject: Subject) -> Iterator[Object]:
     """Alerts about links, disks and clocks."""
-    # They use the operator's metrics, because only the operator can tell a broken link from a
-    # stopped member. It also sees the members at other sites.
+    # These alerts use the operator's metrics, because only the operator can distinguish a broken
+    # link from a stopped member. The operator also sees the members at other sites.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
     members = "{{ $labels.members }}"
     summaries = {
@@ -256,7 +261,7 @@ def _alerts(subject: Subject) -> Iterator[Object]:
 
 def _store_alerts(subject: Subject) -> Iterator[Object]:
     """Alerts about the quota and disk space."""
-    # The quota alerts use the median, so that one lying member can neither cause nor hide them.
+    # The quota alerts use the median, so one lying member cannot trigger or suppress an alert.
     labels = _labels(subject)
     where = f"{subject.namespace}/{subject.name}"
     share = f"dwcp_store_used_bytes{{{labels}}} / dwcp_store_quota_bytes{{{labels}}}"
@@ -286,11 +291,12 @@ def _store_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _limit_alert(subject: Subject) -> Object:
-    """The alert for a limit that keeps refusing requests, on a gateway or on most members."""
+    """Alert when a gateway, or a majority of members, keeps refusing requests due to a limit."""
     members = _labels(subject)
     rate = 'rate(dwcp_refusals_total{limit!="too-large",%s}[2m]) > 0'
     site = subject.cluster.spec.site
-    # Ignore other sites' requests, because a site can run into its limits whenever it likes.
+    # Ignore requests from other sites. Otherwise another site could trigger our alert at will, by
+    # exceeding its own limits.
     own = members + (f',owner="site/{site.name}"' if site else ',owner!="other"')
     gateways = f'namespace="{subject.namespace}",pod=~"{subject.name}-gateway-[^-]+-[^-]+"'
     return _alert(
@@ -331,7 +337,10 @@ def _member_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _of_schedules(subject: Subject, metric: str, more_labels: str = "") -> str:
-    """A query for a metric of the DWCPBackups. It gives the last values while no operator runs."""
+    """A query for one of the operator's metrics about this cluster's DWCPBackups.
+
+    While the operator is down, the query returns the last known values.
+    """
     labels = f'backup_namespace="{subject.namespace}",backup_cluster="{subject.name}"'
     series = f"{metric}{{{labels}{more_labels}}}"
     return f"{series} or (last_over_time({series}[30d]) unless on () dwcp_operator_leader == 1)"
@@ -350,13 +359,14 @@ def _backup_alert(subject: Subject) -> Object:
 
 
 def _audit_alerts(subject: Subject) -> Iterator[Object]:
-    """Alerts about the audit archives of scheduled DWCPBackups. Other archives raise none."""
+    """Alerts about audit archives. They cover only archives that a scheduled DWCPBackup writes."""
     where = f"{subject.namespace}/{subject.name}"
     gap_time = "dwcp_operator_audit_gap_timestamp_seconds"
     every = _of_schedules(subject, gap_time)
     started = _of_schedules(subject, gap_time, f',archive!="{NO_ARCHIVE}"')
-    # Prefer a schedule's series with an archive id. While no operator runs, `last_over_time` also
-    # finds the outdated series from before the schedule's first success.
+    # A DWCPBackup's series gets an archive id only after the first successful run. While the
+    # operator is down, `last_over_time` also returns the old series without an id. So prefer the
+    # series that has an id.
     schedules = f"max by (backup, archive) (({started}) or on (backup) ({every}))"
 
     def members_report(metric: str, above: float) -> str:
@@ -370,7 +380,8 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
         "warning",
         f"{where} will drop audit rows unless {{{{ $labels.backup }}}} archives them soon.",
     )
-    # Members report a loss only until the next attempt, which may come before the next scrape.
+    # Members stop reporting lost rows when the archive job next runs, so Prometheus may never
+    # scrape that report. We therefore also alert if the archive has recorded a gap recently.
     recent_gap = f"({schedules} > 0) > time() - {GAP_ALERT_S}"
     yield _alert(
         "DWCPAuditRowsLost",
@@ -382,7 +393,7 @@ def _audit_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _certificate_alerts(subject: Subject) -> Iterator[Object]:
-    """Alerts about expiring certificates: those that servers use, and those in the Secrets."""
+    """Alerts about expiring certificates, both in running servers and in Secrets."""
     where = f"{subject.namespace}/{subject.name}"
     namespace = subject.namespace
     pods = f'namespace="{namespace}",pod=~"{subject.name}-([0-9]+|gateway-[^-]+-[^-]+)"'
@@ -421,8 +432,9 @@ def _certificate_alerts(subject: Subject) -> Iterator[Object]:
 
 
 def _stale_status_alert(subject: Subject) -> Object:
-    """The alert for a status that no operator updates."""
-    # Looking for changes needs no comparison of clocks, and also works if the metric is missing.
+    """The alert that fires when the operator has stopped updating the cluster's status."""
+    # We check whether the timestamp changes, not how old it is. This works even if clocks differ,
+    # or if the metric is missing.
     cluster = f'cluster_namespace="{subject.namespace}",cluster_name="{subject.name}"'
     return _alert(
         "DWCPStatusStale",

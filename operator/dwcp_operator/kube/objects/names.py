@@ -1,13 +1,19 @@
 """Names, labels and owners of a cluster's objects on Kubernetes.
 
-All code that builds or looks up an object gets its name from `Subject`, so the two always agree.
+The class `Subject` defines the name of every object. Code that creates an object and code that
+looks it up therefore always use the same name.
 
-Most objects are deleted with the DWCPCluster. Volumes and keys are "reclaimed" instead:
-spec.storage.reclaim decides whether they are deleted or kept. Most of their names contain a part of
-the cluster's id, so a later cluster with the same name does not use them by accident.
+Most objects are deleted together with the DWCPCluster. Volumes and private keys are *reclaimed*
+instead, which means that `spec.storage.reclaim` decides whether they are deleted or kept. Most of
+these objects have a part of the cluster's id in their name. So a later cluster with the same name
+cannot use them by accident.
 
-An epoch record is the cluster's signed list of members, and the genesis is the first such record.
-A site is one operator's part of a cluster that spans several Kubernetes clusters.
+Terms used here:
+
+- An *epoch record* is a signed list of the cluster's members. The *genesis* is the first record.
+- A cluster can span several Kubernetes clusters. Each part is a *site*, with its own operator.
+- A new DWCPCluster can *adopt* the volumes of a deleted one, and so continue the same cluster.
+- A *recovery* starts a new cluster with the data from an old cluster's volumes.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ from dwcp_operator.resource.cluster import API_VERSION, KIND, BackupSource, DWCP
 from dwcp_operator.resource.secret_ids import SecretId
 
 Object = dict[str, Any]
-"""A Kubernetes object as it is in JSON."""
+"""A Kubernetes object, as parsed from JSON."""
 
 MANAGER: Final = "dwcp-operator"
 MANAGER_LABEL: Final = "app.kubernetes.io/managed-by"
@@ -30,43 +36,46 @@ CLUSTER_ID_LABEL: Final = "dwcp.dev/cluster-id"
 MEMBER_LABEL: Final = "dwcp.dev/member"
 RECOVERED_LABEL: Final = "dwcp.dev/recovered-from"
 RESTORED_LABEL: Final = "velero.io/restore-name"
-"""Velero puts it on each object that it restores."""
+"""The backup tool Velero puts this label on each object that it restores."""
 CLIENT_PORT: Final = 7420
 PEER_PORT: Final = 7421
 METRICS_PORT: Final = 7422
-"""A site's members serve metrics on this port, because other sites can reach their client port."""
+"""The port for metrics in a cluster with sites.
+
+Metrics are normally on the client port, but there the other sites could read them.
+"""
 ORIGIN_PORT: Final = 7431
 SERVE_PORT: Final = 7430
 DEFAULT_DOMAIN: Final = "cluster.local"
 ALL_FAMILIES: Final = {"ipFamilyPolicy": "PreferDualStack"}
-"""In a Service's spec: an address in each IP family that Kubernetes has."""
+"""Add this to a Service's spec to get both an IPv4 and an IPv6 address, where available."""
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """The cluster that objects are built for: its resource, its id and its members."""
+    """Describes the cluster for which we build objects: its resource, its id and its members."""
 
     cluster: DWCPCluster
     uid: str
     """The UID of the resource."""
     present: tuple[str, ...] | None = None
-    """This operator's members in the newest epoch record. None if there is no record yet."""
+    """The members that this operator runs, from the newest epoch record. None without a record."""
     joining: tuple[str, ...] = ()
     """The replicas that will become members."""
     adopted_id: str | None = None
-    """The cluster's id, if an earlier resource has created the cluster."""
+    """The id of the adopted cluster. None if this resource has created the cluster itself."""
     recovered_from: str | None = None
     """The id of the earlier cluster whose volumes supplied the initial data."""
     domain: str = DEFAULT_DOMAIN
     """The DNS domain of Kubernetes."""
     next_members: tuple[str, ...] = ()
-    """While members are being added: all members after that change, if the caller knows them."""
+    """The list of members as it will be after the joining replicas are added. Empty if unknown."""
     urls: Mapping[str, str] = field(default_factory=dict)
     """The URL of each member, including the members at other sites."""
     refusal: str | None = None
-    """Why the resource's spec.policy is invalid. `cluster` then has no policy."""
+    """An error message if `spec.policy` is invalid. The policy is then omitted from `cluster`."""
     used: frozenset[str] | None = None
-    """The names in all epoch records, or None if some records are missing."""
+    """The names of all past and present members. None if some epoch records are missing."""
 
     @property
     def name(self) -> str:
@@ -92,34 +101,42 @@ class Subject:
     def cluster_id(self) -> str:
         """The cluster's id in 32 hex digits: the resource's UID, or the adopted id.
 
-        With a random id, a second operator or a restarted one could choose a different value.
+        The id is not random, because every operator process must arrive at the same value, even
+        after a restart.
         """
         return self.adopted_id or self.uid.replace("-", "")
 
     @property
     def first_backup(self) -> BackupSource | None:
-        """The backup in spec.bootstrap. A recovery from volumes ignores it, except at a site."""
+        """The backup from which the cluster starts, as set in `spec.bootstrap`.
+
+        A recovery normally uses only the old volumes, so the result is then None. But a site uses
+        the backup in a recovery too.
+        """
         spec = self.cluster.spec
         return spec.restore if spec.site or self.recovered_from is None else None
 
     @property
     def restores(self) -> bool:
-        """Whether the first members download their state: a backup, or a recovered volume."""
+        """True if the cluster starts with existing data, from a backup or from old volumes."""
         return self.cluster.spec.restore is not None or self.recovered_from is not None
 
     @property
     def has_other_sites(self) -> bool:
-        """True unless this operator runs the whole cluster."""
+        """True if other operators run a part of the cluster."""
         runs_all = bool(self.urls) and all(map(self.has_named, self.urls))
         return self.cluster.spec.site is not None and not runs_all
 
     def is_exposed(self, member: str) -> bool:
-        """True for a member named CLUSTER-SITE-N after this site. Other sites can reach it."""
+        """True for a member of this site that other sites can reach.
+
+        Such members have names of the form CLUSTER-SITE-N.
+        """
         site = self.cluster.spec.site
         return site is not None and member.rpartition("-")[0] == f"{self.name}-{site.name}"
 
     def has_named(self, member: str) -> bool:
-        """True if this operator has named the member. False for another site's member."""
+        """True if the member's name is one that this operator assigns, and not another site's."""
         return member.rpartition("-")[0] == self.name or self.is_exposed(member)
 
     # --- names -----------------------------------------------------------------------------
@@ -145,7 +162,7 @@ class Subject:
 
     @property
     def site_secret(self) -> str:
-        """The Secret with the site's key. Reclaimed like the volumes."""
+        """The Secret with the site's private key. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-site"
 
     @property
@@ -159,7 +176,7 @@ class Subject:
         return f"{self.name}-{self._tag}-admin"
 
     def client_key_secret(self, client: str) -> str:
-        """The Secret with a client's newest key. Reclaimed like the volumes."""
+        """The Secret with a client's newest private key. Reclaimed like the volumes."""
         return f"{self.name}-{self._tag}-key-{client}"
 
     @property
@@ -191,16 +208,16 @@ class Subject:
 
     @property
     def restore_secret(self) -> str:
-        """The Secret with the TLS keys with which members download from the restore Pod."""
+        """The Secret with the TLS keys for downloads from the restore Pod."""
         return f"{self.name}-{self._tag}-restore"
 
     @property
     def restore_url(self) -> str:
-        """Where members download the backup from the restore Pod."""
+        """The URL from which members download the backup."""
         return f"https://{self.restore_name}.{self.namespace}.svc:{SERVE_PORT}/backup"
 
     def client_secret(self, client: str) -> str:
-        """The Secret that a client's Pod mounts, with its key and the complete genesis."""
+        """The Secret for a client to mount. It holds the client's key and the signed genesis."""
         first = client == self.cluster.spec.client_names[0]
         return f"{self.name}-client" if first else f"{self.name}-client-{client}"
 
@@ -210,11 +227,15 @@ class Subject:
         return f"{self.name}-gateway"
 
     def gateway_secret(self, what: str) -> str:
-        """A Secret for the gateways: "ca", "tls", or "client" for their users."""
+        """One of the gateways' Secrets.
+
+        `what` is "ca" for the certificate authority, "tls" for the server certificate, or "client"
+        for the users' client certificate.
+        """
         return f"{self.gateway_name}-{what}"
 
     def token_secret(self, member: str) -> str:
-        """The member's one-time token."""
+        """The Secret with the one-time token for enrolling a new member."""
         return f"{member}-{self._tag}-token"
 
     def secret(self, name: SecretId) -> str:
@@ -230,8 +251,8 @@ class Subject:
     def claim(self, member: str) -> str:
         """The member's PersistentVolumeClaim.
 
-        The name contains the cluster's id, so a new cluster with the same name never uses an old
-        one's volumes unless it adopts them.
+        The name contains a part of the cluster's id. A new cluster with the same name therefore
+        does not pick up the old cluster's volumes by accident.
         """
         return f"{member}-{self._tag}"
 
@@ -257,7 +278,7 @@ class Subject:
 
     @property
     def selector(self) -> dict[str, str]:
-        """Labels that exactly this cluster's Pods have."""
+        """The labels that select the Pods of this cluster's members."""
         return {CLUSTER_LABEL: self.name}
 
     def labels(self, member: str | None = None) -> dict[str, str]:
@@ -292,7 +313,8 @@ class Subject:
     def kept_metadata(self, name: str, member: str | None = None) -> Object:
         """Metadata of an object that stays when the resource is deleted."""
         labels = self.labels(member)
-        # If this label matches an application's name, Argo CD may prune an object without an owner.
+        # Argo CD uses this label to recognize the objects of its applications. It could mistake an
+        # object without an owner for one of those, and prune it.
         del labels["app.kubernetes.io/instance"]
         return {"name": name, "namespace": self.namespace, "labels": labels}
 
@@ -315,5 +337,5 @@ def manifest(api_version: str, kind: str, metadata: Object, **fields: object) ->
 
 
 def genesis_map_name(cluster: str, cluster_id: str) -> str:
-    """The name of the genesis ConfigMap. It is also needed if the spec cannot be read."""
+    """The name of the genesis ConfigMap. Unlike `Subject`, this works without a valid spec."""
     return f"{cluster}-{cluster_id[:8]}-genesis"

@@ -23,7 +23,7 @@ _PORTS = ({"name": "client", "port": CLIENT_PORT, "targetPort": CLIENT_PORT},)
 def members_service(subject: Subject) -> Object:
     """The headless Service, which gives each member a DNS name even before it is ready.
 
-    A member becomes ready only after others have reached it.
+    The name is needed that early, because a member becomes ready only after others have reached it.
     """
     ports = [*_PORTS, {"name": "peer", "port": PEER_PORT, "targetPort": PEER_PORT}]
     spec = {
@@ -37,7 +37,7 @@ def members_service(subject: Subject) -> Object:
 
 
 def client_service(subject: Subject) -> Object:
-    """The Service in front of the members that vote."""
+    """The Service for clients. It routes requests to the members that are ready."""
     spec = {
         "type": "ClusterIP",
         **ALL_FAMILIES,
@@ -48,10 +48,11 @@ def client_service(subject: Subject) -> Object:
 
 
 def network_policy(subject: Subject) -> Object:
-    """The NetworkPolicy: anybody may reach the client port, but only members the peer port.
+    """The NetworkPolicy that restricts the peer port to members. The client port is open to all.
 
-    If the cluster spans several sites, the peer port is open too. Traffic from other sites arrives
-    through a load balancer or a node, so the user must filter it there.
+    If the members are spread over several Kubernetes clusters (sites), the peer port is open too.
+    Traffic from other sites arrives through a load balancer or a node, so a NetworkPolicy cannot
+    recognize it by Pod labels. The user must filter it at the load balancer or the node.
     """
     ports = (CLIENT_PORT, PEER_PORT, METRICS_PORT) if subject.cluster.spec.site else (CLIENT_PORT,)
     members = subject.selector

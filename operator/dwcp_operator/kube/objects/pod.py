@@ -1,8 +1,10 @@
-"""Builds a member's Pod, and the parts that it shares with gateway and backup Pods.
+"""Builds a member's Pod. Gateway Pods and backup Pods reuse some of the helpers here.
 
-The operator creates each member's Pod itself, without a StatefulSet, and decides when to restart
-it. `subject` is the cluster. A `PodTemplate` has the user's settings, and its hash is the Pod's
-revision. The operator restarts Pods whose revision is outdated.
+The operator creates each member's Pod itself, without a StatefulSet, so that it can decide when a
+member restarts. A `PodTemplate` holds the user's settings, and the hash of these settings is called
+the *revision*. The operator restarts Pods whose revision is outdated.
+
+`subject` describes the cluster. A cluster can span several Kubernetes clusters, called *sites*.
 """
 
 from __future__ import annotations
@@ -35,8 +37,11 @@ ZONE_LABEL: Final = "topology.kubernetes.io/zone"
 SPEC_HASH: Final = "dwcp.dev/spec-hash"
 """Annotation: the revision of the template that this Pod was made from."""
 SAFE_TO_EVICT: Final = "cluster-autoscaler.kubernetes.io/safe-to-evict"
-"""Annotation: without it, the cluster autoscaler never removes a node with a Pod of a custom
-controller. The disruption budget still applies."""
+"""The annotation that allows the cluster autoscaler to evict a Pod.
+
+By default, the autoscaler keeps every node that runs a Pod of a custom controller such as ours.
+Evictions still respect the disruption budget.
+"""
 
 _DATA: Final = "/data"
 _TOKEN_DIRECTORY: Final = "/run/dwcp"  # noqa: S105 - a path
@@ -49,7 +54,7 @@ class PodSettings:
     """The operator's settings for all Pods."""
 
     image: str
-    """The image to use if the resource names none."""
+    """The default image, used if the DWCPCluster does not specify one."""
     pull_policy: str | None = None
     """None leaves the choice to Kubernetes."""
     pull_secrets: tuple[str, ...] = ()
@@ -58,12 +63,12 @@ class PodSettings:
     assigned_ids: bool = False
     """True if the platform chooses the user and group ids, as OpenShift does."""
     allowed_images: tuple[str, ...] = field(default=("*",), kw_only=True)
-    """Patterns for the images that a resource may name, besides `image`."""
+    """Glob patterns for the images that users may choose. The default image is always allowed."""
     allowed_template_fields: tuple[str, ...] = field(default=("*",), kw_only=True)
     """The fields of `metadata` and `spec` that a template may set; * stands for all."""
 
     def container_fields(self, image: str | None = None) -> Object:
-        """What all our containers share: the image, and the restricted security profile."""
+        """The fields common to all our containers: the image and the security settings."""
         policy = {} if self.pull_policy is None else {"imagePullPolicy": self.pull_policy}
         security = {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": True}
         return {
@@ -74,7 +79,7 @@ class PodSettings:
         }
 
     def pod_fields(self, subject: Subject) -> Object:
-        """What all our Pods share: an unprivileged user, the pull secret, and no API token.
+        """The fields common to all our Pods: a non-root user, the pull secret, and no API token.
 
         We leave fsGroupChangePolicy unset on purpose. The kubelet then gives the group access to
         all files at each mount, so a volume stays usable if the user id changes.
@@ -109,8 +114,9 @@ def pod(
     affinity = anti_affinity(voters)
     spread = even_spread(voters)
     if is_local(subject):
-        # With externalTrafficPolicy Local, a site's members must share a node. Each has its own
-        # port, but a load balancer chooses nodes for the whole Service.
+        # With `externalTrafficPolicy: Local`, a node passes traffic only to its own Pods. Each
+        # member has its own port in the site's Service, but the load balancer uses the same nodes
+        # for all ports. So the site's members must all run on one node.
         affinity = {"podAffinity": affinity["podAntiAffinity"]}
         spread = []
     spec = {
@@ -138,9 +144,10 @@ def mounts_token(pod: Mapping[str, Any]) -> bool:
 
 
 def has_first_secrets(subject: Subject, pod: Mapping[str, Any]) -> bool:
-    """Whether a Pod mounts the Secrets that spec.tls and spec.bootstrap call for.
+    """True if the Pod mounts the right Secrets for the current `spec.tls` and `spec.bootstrap`.
 
-    Users can change these fields until the cluster is founded, and the revision does not show that.
+    Users can change these fields until the cluster is bootstrapped. The fields are not part of the
+    revision, so we need this separate check.
     """
     mounted = {
         volume["name"]: volume["secret"]["secretName"]
@@ -157,7 +164,7 @@ def environment(variables: Mapping[str, str]) -> list[Object]:
 
 
 def mount(pod: Object, volume: Object, path: str, *arguments: str, writes: bool = False) -> None:
-    """Give a Pod's only container a volume, and the arguments that make it use the volume."""
+    """Mount a volume in the Pod's only container, and append `arguments` to its command line."""
     (container,) = pod["spec"]["containers"]
     mounted = {"name": volume["name"], "mountPath": path}
     if not writes:
@@ -168,10 +175,11 @@ def mount(pod: Object, volume: Object, path: str, *arguments: str, writes: bool 
 
 
 def claim_volume(name: str, claim: str) -> Object:
-    """A volume with a claim. For read-only access, restrict the mount and not this volume.
+    """A Pod volume for a PersistentVolumeClaim.
 
-    The kubelet applies no fsGroup to a read-only claim, so files that another user id has written
-    would be unreadable. The file system could not replay its journal either.
+    For read-only access, set `readOnly` on the mount, and not on this volume. The kubelet does not
+    apply `fsGroup` to a read-only volume, so we could not read files written under another user id.
+    Also, the file system could not replay its journal.
     """
     return {"name": name, "persistentVolumeClaim": {"claimName": claim}}
 
@@ -204,7 +212,8 @@ def _container(
             *template.arguments(),
             *(exposure.arguments() if exposure else ()),
         ],
-        # A member that refuses its volume keeps running, so that the status can show the reason.
+        # If a member finds its volume unusable, it keeps running instead of exiting. The operator
+        # can then ask it for the reason, and show that reason in the status.
         "env": [*environment({"DWCP_STAY_ON_REFUSAL": "1", **tracing}), *_copy_checks()],
         "ports": [{"name": name, "containerPort": port} for name, port in ports.items()],
         "resources": with_defaults(template.resources, MEMBER_REQUESTS),
@@ -213,9 +222,10 @@ def _container(
 
 
 def _copy_checks() -> list[Object]:
-    """Variables from which a member can tell that a backup tool has restored its Pod.
+    """Environment variables with which a member detects that its Pod was restored from a backup.
 
-    Such a member must not vote, and it may start before the operator can stop it.
+    A restored member may have forgotten its latest votes, so it must not vote. The member has to
+    check this itself, because it may start before the operator can stop it.
     """
     fields = {
         "DWCP_POD_NAMESPACE": "metadata.namespace",
@@ -244,9 +254,10 @@ def _add_volumes(body: Object, subject: Subject, member: str, *, with_token: boo
 
 
 def _voters(subject: Subject, member: str) -> Object:
-    """Select the members that will vote together with this one, to spread them over nodes.
+    """A label selector for the members that will vote together with `member`.
 
-    That leaves out the member that this one replaces, so the two may share a node.
+    The scheduler spreads these members over nodes. If `member` replaces an old member, the old
+    member is not selected. The two may therefore share a node.
     """
     voters = subject.next_members if member in subject.next_members else subject.members
     others = [name for name in subject.everyone if name not in (*voters, member)]
@@ -255,18 +266,19 @@ def _voters(subject: Subject, member: str) -> Object:
 
 
 def _tolerations() -> list[Object]:
-    """Tolerate an unreachable node.
+    """The tolerations that keep a member's Pod from being evicted when its node is unreachable.
 
-    An eviction would not free the volume: the Pod stays until its node confirms that it has ended.
-    Only a person or the cloud can know that the node is off. They then delete the Node or set the
-    out-of-service taint, and Kubernetes removes the Pod.
+    An eviction would not free the volume, because the Pod remains until the node confirms that the
+    containers have stopped. Only an administrator or the cloud provider can know that the node is
+    really off. When they delete the Node or set the out-of-service taint, Kubernetes removes the
+    Pod.
     """
     keys = ("node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable")
     return [{"key": key, "operator": "Exists", "effect": "NoExecute"} for key in keys]
 
 
 def even_spread(selector: Object) -> list[Object]:
-    """Prefer an even spread, wherever the planner leaves the scheduler a choice."""
+    """Ask the scheduler to spread the selected Pods evenly over nodes and zones, if it can."""
     return [
         {
             "maxSkew": 1,
@@ -279,7 +291,10 @@ def even_spread(selector: Object) -> list[Object]:
 
 
 def anti_affinity(selector: Object) -> Object:
-    """Prefer a node without another such Pod, more strongly than the scheduler's own balance."""
+    """Prefer a node that runs none of the selected Pods.
+
+    The weight is high, so that this preference outweighs the scheduler's balancing of load.
+    """
     term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": selector}
     preferred = [{"weight": 100, "podAffinityTerm": term}]
     return {"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}}
@@ -310,7 +325,7 @@ def probes(port_name: str, port: int, live_path: str, *, tls: bool = False) -> O
 
 
 def startup(url: str) -> Object:
-    """A startup probe that runs once, and waits for this URL."""
+    """A startup probe that runs only once, and waits until `url` responds."""
     return {
         "exec": {"command": ["python", "-m", "dwcp_runtime.startup_probe", url]},
         "periodSeconds": 1,

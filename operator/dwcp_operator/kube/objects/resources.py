@@ -1,8 +1,8 @@
-"""Sets the CPU and memory of our containers, and explains refusals by a namespace's quota.
+"""Sets the CPU and memory of our containers, and adds advice to errors about resource quotas.
 
-There are default requests, which docs/reference/sizing.md explains, but no default limits. A
-member's memory grows with the stored data, so a limit that is too low would kill all members at
-once.
+We set default resource requests, which are explained in docs/reference/sizing.md. We set no default
+limits. All members store the same data, and their memory use grows with that data. A limit that is
+too low would therefore kill all members at the same time.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ _EXCEEDED: Final = re.compile(r"exceeded quota: \S+, requested: (\S+), used: (\S
 _BAD_AMOUNTS: Final = re.compile(
     r"must specify|usage per (Container|Pod)|limit to request ratio|less than or equal to \S+ limit"
 )
-"""How the API server words the refusals of a ResourceQuota and a LimitRange."""
+"""Matches the API server's errors for a Pod that violates a ResourceQuota or a LimitRange."""
 
 
 def with_defaults(asked: Resources, defaults: Mapping[str, str]) -> Object:
     """Add default requests to the resources that the user has set.
 
-    A resource with a limit gets no default, because Kubernetes then requests the limit.
+    If the user has set a limit for CPU or memory, we add no default request for that resource.
+    Kubernetes then uses the limit as the request.
     """
     resources = asked.model_dump(mode="json", exclude_none=True)
     unlimited = {name: size for name, size in defaults.items() if name not in (asked.limits or {})}
@@ -40,7 +41,10 @@ def with_defaults(asked: Resources, defaults: Mapping[str, str]) -> Object:
 
 
 def of_job(members: Resources) -> Object:
-    """The resources of a backup Pod. It needs no more than a member, so it gets the same limits."""
+    """The resources of a backup Pod.
+
+    A backup never needs more resources than a member does, so the Pod gets the members' limits.
+    """
     limits = {name: size for name, size in (members.limits or {}).items() if name in JOB_REQUESTS}
     requests = {
         name: min(size, limits.get(name, size), key=amount) for name, size in JOB_REQUESTS.items()
@@ -49,7 +53,10 @@ def of_job(members: Resources) -> Object:
 
 
 def with_advice(refusal: str, field: str) -> str:
-    """Append advice to an API error about a Pod's resources. `field` is where users set them."""
+    """Append advice to an API error about a Pod's resources.
+
+    `field` is the field of the spec in which the user sets these resources.
+    """
     if "exceeded quota" in refusal:
         return f"{refusal}; raise the namespace's ResourceQuota, or lower {field}"
     listed = re.findall(r" for: ([^;\s]+)", refusal)
@@ -62,7 +69,10 @@ def with_advice(refusal: str, field: str) -> str:
 
 
 def fits_without(refusal: str, pod: Mapping[str, Any]) -> bool:
-    """Whether a ResourceQuota that refused a Pod will have room for it once `pod` is gone."""
+    """True if deleting `pod` would free enough of the ResourceQuota for a new Pod.
+
+    `refusal` is the error message with which the API server refused the new Pod.
+    """
     exceeded = _EXCEEDED.search(refusal)
     if exceeded is None:
         return False
@@ -73,7 +83,7 @@ def fits_without(refusal: str, pod: Mapping[str, Any]) -> bool:
 
 
 def _share(pod: Mapping[str, Any], name: str) -> Fraction:
-    """How much a Pod counts for an entry of a quota, such as limits.cpu, memory or pods."""
+    """How much the Pod uses of the quota `name`, such as "limits.cpu", "memory" or "pods"."""
     if name in ("pods", "count/pods"):
         return Fraction(1)
     section = "limits" if name.startswith("limits.") else "requests"

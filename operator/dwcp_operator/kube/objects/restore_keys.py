@@ -1,10 +1,12 @@
 """Mounts the TLS keys that protect a backup while a new cluster's members download it.
 
-There are two sides: the server, which is the Pod that offers the backup, and the members. Each side
-gets its own key, and trusts only the other side's self-signed certificate.
+The download has two sides. One side is the *server*, the Pod that offers the backup. The other side
+is the members. Each side gets its own key, and trusts only the other side's self-signed
+certificate.
 
-In a recovery, the server in turn downloads from Pods that read the old volumes. Those Pods get the
-members' key, so they accept only the server.
+When a cluster is recovered from old volumes, the server first downloads the data from *reader*
+Pods, which mount those volumes. Readers get the same TLS files as members. So they too trust only
+the server's certificate.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ DIRECTORY: Final = "/run/dwcp-restore"
 
 
 def volume(subject: Subject, side: str) -> Object:
-    """One side's key and certificate, with the other side's certificate as its authority."""
+    """The volume with the TLS files of one side.
+
+    It holds that side's key and certificate. `ca.crt` is the other side's certificate.
+    """
     files = {
         secrets.PRIVATE_KEY: f"{side}.key",
         secrets.CERTIFICATE: f"{side}.crt",

@@ -1,7 +1,8 @@
 """Builds and decodes a cluster's Kubernetes Secrets. `subject` is the cluster.
 
-Most Secrets are deleted with the DWCPCluster. Signing keys are kept as long as the members' volumes
-instead, because the volumes are of no use without them.
+Most Secrets are deleted together with the DWCPCluster. Secrets with signing keys are an exception.
+We keep them for as long as we keep the members' volumes, because the volumes are useless without
+the keys.
 """
 
 from __future__ import annotations
@@ -44,10 +45,12 @@ def data_of(resource: Mapping[str, Any]) -> dict[str, bytes]:
 def named(
     subject: Subject, name: SecretId, files: Mapping[str, bytes], request: str | None = None
 ) -> Object:
-    """The Secret for a signing key, a member's one-time token, or a client's published files.
+    """The Secret for a signing key, a member's one-time token, or the files that a client mounts.
 
-    `request` is the annotation value with which the user asked for this key. Keys that can be
-    rotated are in mutable Secrets, so that a single write replaces them.
+    A user asks for a key rotation by setting an annotation on the DWCPCluster. `request` is the
+    value of that annotation. We store it with the new key, to remember that the rotation is done.
+
+    If a key can be rotated, its Secret is mutable, so that a single write can replace the key.
     """
     if name.kind in ("token", "published"):
         member = name.owner if name.kind == "token" else None
@@ -62,7 +65,10 @@ def named(
 def replacing_patch(
     held: Object, name: SecretId, files: Mapping[str, bytes], request: str | None
 ) -> Object:
-    """A merge patch that leaves only these files. It fails if the Secret has changed."""
+    """A merge patch that replaces all data in the Secret `held` with `files`.
+
+    The patch fails if the Secret has changed since it was read.
+    """
     version = held["metadata"]["resourceVersion"]
     metadata = {"resourceVersion": version, "annotations": {name.annotation: request}}
     removals = dict.fromkeys(held.get("data") or ())  # in a merge patch, None deletes a key
@@ -70,12 +76,12 @@ def replacing_patch(
 
 
 def authority(subject: Subject, name: str, data: Mapping[str, bytes]) -> Object:
-    """The key and certificates of the operator's own authority. Kept with the volumes."""
+    """The Secret of the operator's own certificate authority. It is kept like a signing key."""
     return _secret(subject.reclaimed_metadata(name), data)
 
 
 def restore(subject: Subject, data: Mapping[str, bytes]) -> Object:
-    """The TLS keys for the download of a backup by new members."""
+    """The Secret with the TLS keys that new members use to download a backup."""
     return _secret(subject.metadata(subject.restore_secret), data)
 
 
@@ -85,7 +91,7 @@ def certificate(subject: Subject, name: str, data: Mapping[str, bytes]) -> Objec
 
 
 def pull(subject: Subject, registries: Mapping[str, Any]) -> Object:
-    """The pull secret of a cluster's Pods, with these credentials by registry."""
+    """The image pull Secret for a cluster's Pods. `registries` maps registries to credentials."""
     data = {REGISTRIES: json.dumps({"auths": registries}, sort_keys=True).encode()}
     metadata = subject.metadata(subject.pull_secret)
     return _secret(metadata, data, kind="kubernetes.io/dockerconfigjson")

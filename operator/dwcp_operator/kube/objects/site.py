@@ -1,10 +1,11 @@
 """Builds the Service through which other sites reach this site's members.
 
-A site is one operator's part of a cluster that spans several places. Each member has two public
-ports: its client port, and the next higher port for its peers.
+A cluster can span several locations, called *sites*, each with its own operator. Each member has
+two public ports: a client port, and a peer port whose number is one higher.
 
-Each port of the Service targets a port name that only one Pod has. So a site needs only one load
-balancer, which does not change when a member is replaced.
+Each port of the Service forwards to a named container port, and only one Pod has a port of that
+name. So a single load balancer can reach each member individually. The load balancer does not
+change when a member is replaced.
 """
 
 from __future__ import annotations
@@ -33,14 +34,14 @@ _USUAL_NODE_PORTS: Final = range(30000, 32767)
 
 @dataclass(frozen=True, slots=True)
 class Exposure:
-    """A member's public URL, and its site's public key in hex."""
+    """How a member appears to other sites: its public URL, and its site's public key in hex."""
 
     url: str
     key: str
 
     @classmethod
     def of(cls, pod: Mapping[str, Any] | None) -> Exposure:
-        """Read the exposure from a Pod's annotations. Both fields are empty if it has none."""
+        """Read the URL and key from a Pod's annotations. A missing annotation gives ""."""
         written = (pod or {}).get("metadata", {}).get("annotations") or {}
         return cls(written.get(URL_ANNOTATION, ""), written.get(KEY_ANNOTATION, ""))
 
@@ -49,7 +50,7 @@ class Exposure:
         return {URL_ANNOTATION: self.url, KEY_ANNOTATION: self.key}
 
     def arguments(self) -> list[str]:
-        """The replica's options."""
+        """The extra command-line options for the member's process."""
         return ["--site-key", self.key, "--metrics-listen", f":{METRICS_PORT}"]
 
     def ports(self) -> dict[str, int]:
@@ -74,9 +75,10 @@ def _name(port: int) -> str:
 
 
 def is_local(subject: Subject) -> bool:
-    """True if the Service has externalTrafficPolicy Local, which preserves source addresses.
+    """True if the Service uses `externalTrafficPolicy: Local`, which preserves source addresses.
 
-    The members must then share a node. So this is False while this site runs the whole cluster.
+    That policy requires all members of the site to run on one node. We don't use it while this site
+    runs the whole cluster, because losing that node would then stop every member.
     """
     site = subject.cluster.spec.site
     if site is None or site.service.type == "ClusterIP" or not subject.has_other_sites:
@@ -85,13 +87,18 @@ def is_local(subject: Subject) -> bool:
 
 
 def service(subject: Subject, site: OwnSite, urls: Iterable[str]) -> Object:
-    """The Service for the site's ports. It also keeps the ports of `urls`, which are in use."""
+    """The Service with the site's public ports.
+
+    `urls` are the URLs of existing members. Their ports stay in the Service, even if the site's
+    address has changed.
+    """
     asked = site.service
     own_ports = slot_ports(site.address)
     client_ports = {*own_ports, *map(port_of, urls)}
     peer_ports = {port + 1 for port in client_ports}
-    # A member may still have a port from an earlier load balancer. If that is not a valid node
-    # port, asking for it would make the API server refuse the whole Service.
+    # A member may still use a port from the time when the Service was a load balancer. That port
+    # may be outside the range for node ports. If we requested it as a node port, the API server
+    # would refuse the whole Service.
     node_ports = {*own_ports, *(port for port in client_ports if port in _USUAL_NODE_PORTS)}
     node_ports |= {port + 1 for port in node_ports}
     ports = []

@@ -1,10 +1,11 @@
 """Builds the members' PersistentVolumeClaims and their patches. `subject` is the cluster.
 
-A member must never run on a restored copy of its volume. The copy may lack its latest votes, so the
-member could vote twice. To recognize copies, each claim has an annotation that we call its stamp:
+A member must never run on a restored copy of its volume. The copy may lack the member's latest
+votes, so the member could vote twice. To recognize copies, we give each claim an annotation, called
+the *stamp*. The value of the stamp shows what kind of claim it is:
 
     the DWCPCluster's UID   a new claim, whose own UID was not known when we created it
-    the claim's own UID     an original; the operator sets this once the cluster is founded
+    the claim's own UID     an original; the operator sets this after bootstrapping the cluster
     anything else           a copy, because a restored claim keeps its stamp but gets a new UID
 
 A function that builds a patch returns None if nothing needs to change.
@@ -20,7 +21,10 @@ from dwcp_operator.resource.cluster import ORIGINAL_ANNOTATION
 
 AccessMode = Literal["ReadWriteOnce", "ReadWriteOncePod"]
 ADDED_KEYS: Final = "dwcp.dev/added-metadata"
-"""Annotation: the labels and annotations that came from spec.storage. We remove only those."""
+"""The annotation that lists which labels and annotations we copied from `spec.storage`.
+
+`metadata_patch` removes only entries on this list, so it leaves those of other tools alone.
+"""
 BLANK: Final = "dwcp.dev/blank"
 """Annotation: marks a claim that holds no data or votes yet.
 
@@ -30,9 +34,10 @@ annotation before it admits the replica to the cluster.
 
 
 def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
-    """The empty volume of a new member.
+    """The claim for a new member's empty volume.
 
-    ReadWriteOncePod keeps a second Pod from ever running on it, if the driver supports it.
+    The access mode ReadWriteOncePod prevents a second Pod from using the volume, but not all
+    storage drivers support that mode.
     """
     storage = subject.cluster.spec.storage
     spec: Object = {
@@ -42,7 +47,7 @@ def claim(subject: Subject, member: str, access_mode: AccessMode) -> Object:
     if storage.storage_class_name is not None:
         spec["storageClassName"] = storage.storage_class_name
     metadata = subject.reclaimed_metadata(subject.claim(member), member)
-    metadata["annotations"] = {ORIGINAL_ANNOTATION: subject.uid}  # it has no UID of its own yet
+    metadata["annotations"] = {ORIGINAL_ANNOTATION: subject.uid}  # the claim has no UID yet
     metadata["annotations"][BLANK] = str(subject.cluster.metadata.generation)
     # Storage drivers read labels and annotations only when they create the volume.
     metadata |= {part: {**added, **metadata[part]} for part, added in _added(subject).items()}
@@ -80,29 +85,29 @@ def is_original(subject: Subject, existing: Mapping[str, Any]) -> bool:
 
 
 def blank_generation(existing: Mapping[str, Any]) -> str | None:
-    """The annotation BLANK. None for a claim that may hold data."""
+    """The value of the `BLANK` annotation. None for a claim that may hold data."""
     generation: str | None = (existing["metadata"].get("annotations") or {}).get(BLANK)
     return generation
 
 
 def is_unused(existing: Mapping[str, Any]) -> bool:
-    """True for a claim that still has its first stamp, because its cluster was never founded."""
+    """True if the claim still has its initial stamp, so its cluster was never bootstrapped."""
     cluster_id: str | None = existing["metadata"]["labels"].get(CLUSTER_ID_LABEL)
     return _stamp(existing).replace("-", "") == cluster_id
 
 
 def is_stamped(existing: Mapping[str, Any]) -> bool:
-    """True for a claim that has its own UID in its annotation."""
+    """True if the claim's stamp is the claim's own UID."""
     return bool(_stamp(existing) == existing["metadata"]["uid"])
 
 
 def stamp_patch(existing: Mapping[str, Any]) -> Object | None:
-    """The merge patch that writes an original claim's UID into its annotation, or None."""
+    """The merge patch that stamps an original claim with its own UID, or None."""
     return None if is_stamped(existing) else _stamping(existing, existing["metadata"]["uid"])
 
 
 def copy_patch(existing: Mapping[str, Any]) -> Object | None:
-    """The merge patch that makes a stamped claim count as a copy, or None."""
+    """The merge patch that overwrites the stamp, so that the claim is treated as a copy."""
     return _stamping(existing, "overwritten") if is_stamped(existing) else None
 
 
@@ -116,10 +121,11 @@ def _stamp(existing: Mapping[str, Any]) -> str:
 
 
 def reclaim_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | None:
-    """The merge patch that makes a claim or key Secret follow spec.storage.reclaim, or None.
+    """The merge patch that applies `spec.storage.reclaim` to a claim or a Secret, or None.
 
-    With Delete the object has our owner reference; with Retain it does not. The patch includes
-    the resourceVersion, so it has no effect if the object has changed since it was read.
+    With "Delete", the DWCPCluster owns the object, so Kubernetes deletes both together. With
+    "Retain", we remove that owner reference. The patch includes the resourceVersion, so it has no
+    effect if the object has changed since it was read.
     """
     metadata = existing["metadata"]
     before = metadata.get("ownerReferences", [])
@@ -133,7 +139,7 @@ def reclaim_patch(subject: Subject, existing: Mapping[str, Any]) -> Object | Non
 
 
 def growth_patch(subject: Subject, existing: Mapping[str, Any]) -> Object:
-    """The merge patch that requests the size in the resource for a claim.
+    """The merge patch that resizes a claim to `spec.storage.size`.
 
     It includes the resourceVersion, so it has no effect if the claim has changed since it was read.
     """

@@ -1,1 +1,4 @@
-"""The operator's process, behind handlers.py: its options, leader election, loops and watches."""
+"""Runs the operator as a process: options, leader election, reconcile loops and watches.
+
+The operator's event handlers, in handlers.py, call into this package.
+"""

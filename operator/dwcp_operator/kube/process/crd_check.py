@@ -22,7 +22,10 @@ _log = logging.getLogger(__name__)
 
 
 def fields(schema: Mapping[str, Any], named: Mapping[str, Any], place: str = "") -> Iterator[str]:
-    """Yield each field's path, such as spec.storage.size. `named` has the targets of $ref."""
+    """Yield the path of each field in a JSON schema, such as "spec.storage.size".
+
+    `named` holds the definitions to which `$ref` can refer.
+    """
     if "$ref" in schema:
         schema = named.get(schema["$ref"].rpartition("/")[2], {})
     for name, inner in schema.get("properties", {}).items():
@@ -33,7 +36,7 @@ def fields(schema: Mapping[str, Any], named: Mapping[str, Any], place: str = "")
 
 
 async def dropped(api: KubeApi) -> tuple[str, ...]:
-    """The fields that the API server would drop. Empty if it has not published the schema.
+    """The fields that the API server would drop. Empty if the CRD's schema is not published yet.
 
     Raises ApiError.
     """

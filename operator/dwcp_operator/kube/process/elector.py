@@ -1,17 +1,17 @@
-"""Leader election: a Lease in Kubernetes says which of several operators acts.
+"""Elects a leader among the operator's processes, using a Kubernetes Lease.
 
-Two rules keep two operators from acting at once:
+Only the holder of the Lease may act. Two rules prevent two processes from acting at the same time:
 
-- The holder stops acting before anybody else can start. It acts only for HOLD_S after it sent its
-  last successful renewal, and calls `require` before every action. A rival takes over only after it
-  has seen the Lease unchanged for DURATION_S. The difference leaves time for the holder's last
-  request to arrive. Each process uses only its own monotonic clock.
+- The holder stops before another process can start. It acts for at most 10 s (`HOLD_S`) after
+  sending its last successful renewal, and checks this with `require` before every action. Another
+  process takes over only after seeing the Lease unchanged for 15 s (`DURATION_S`). The extra 5 s
+  allow the holder's last request to arrive. Each process uses only its own monotonic clock.
 - Every write of the Lease includes the resourceVersion that was read. If two processes try to take
   the Lease at once, the API server refuses one of them.
 
-A holder that cannot renew exits: it may have lost the lease without knowing, and its plans may be
-stale. After the restart it waits for the lease again. (We do not use kubernetes.aio.leaderelection,
-because it keeps running after a loss.)
+If the holder cannot renew the Lease in time, it exits. Another process may have taken over, so the
+old holder's plans may be out of date. After restarting, it waits for the Lease again. (We do not
+use `kubernetes.aio.leaderelection`, because it keeps running after losing the Lease.)
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Elector:
         self._lease: Object | None = None
         self._seen_version: str | None = None
         self._seen_since_s = 0.0
-        """When we first saw that version of another holder's Lease."""
+        """When we first saw the Lease at `_seen_version`."""
         self._valid_until = 0.0
         self.last_holder = ""
         """Who held the Lease when this process last tried to take it."""
@@ -138,8 +138,8 @@ class Elector:
             if error.is_conflict:  # somebody else was quicker
                 return False
             raise
-        # Count from the request, not from the answer: a rival's wait can begin as soon as the API
-        # server has stored the Lease.
+        # Measure from the time when we sent the request. Another process can start its countdown as
+        # soon as the API server has stored the Lease, which is before we get the answer.
         self._valid_until = sent + HOLD_S
         return True
 
@@ -148,8 +148,8 @@ class Elector:
         spec = lease.get("spec", {})
         if spec.get("holderIdentity", "") in ("", self._identity):
             return True
-        # renewTime comes from another machine's clock. With skew, it could make a live lease look
-        # expired, so we time how long the version stays the same.
+        # We ignore `renewTime`, because it comes from another machine's clock. Clock skew could
+        # make a valid Lease look expired. Instead, we measure how long the version stays the same.
         version = lease["metadata"]["resourceVersion"]
         now = self._clock()
         if self._seen_version != version:

@@ -1,7 +1,7 @@
 """Configures kopf, the operator framework, and adapts its decorators for handlers.py.
 
-We use kopf to watch objects and to run one daemon for each resource. kopf itself must write nothing
-to Kubernetes. docs/design/kopf.md explains why.
+We use kopf to watch objects, and to run one *daemon* (a long-running task) for each of our custom
+resources. kopf itself must write nothing to Kubernetes. docs/design/kopf.md explains why.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 
 def configure(settings: kopf.OperatorSettings) -> None:
-    """Filter the watches on the server, time out silent ones, and keep kopf from writing."""
+    """Make kopf watch only our objects, reconnect stalled watches, and never write."""
     for kind in OWNED:
         settings.watching.label_selectors[_selector(kind)] = f"{MANAGER_LABEL}={MANAGER}"
     settings.watching.server_timeout = 300
@@ -41,8 +41,8 @@ def configure(settings: kopf.OperatorSettings) -> None:
     # then waits longer before each restart.
     settings.networking.error_backoffs = itertools.repeat(RETRY_S)
     settings.execution.default_backoff = RETRY_S
-    settings.queueing.idle_timeout = 1.0  # an idle object's task costs memory
-    settings.scanning.disabled = True  # it would download every CRD: see scope.py
+    settings.queueing.idle_timeout = 1.0  # end idle workers soon, to save memory
+    settings.scanning.disabled = True  # scanning would download every CRD: see scope.py
     settings.peering.standalone = True  # we use a Lease
     settings.posting.enabled = False
     # With the default name, kopf would remove the finalizers of other kopf-based operators.
@@ -52,10 +52,12 @@ def configure(settings: kopf.OperatorSettings) -> None:
 
 
 class FirstLists:
-    """Holds the index handlers at start-up until no more objects arrive, then releases them all.
+    """Speeds up kopf's start by pausing our index handlers until all objects have arrived.
 
-    Until all kinds are listed, kopf wakes every indexed object for each new one. With 200 clusters
-    that takes minutes of processor time. Objects that wait here are not woken.
+    At start-up, kopf lists all objects and calls an index handler for each. Every indexed object
+    then has a task that waits for the listing to finish. kopf wakes all these tasks whenever
+    another object arrives, which takes minutes of CPU time with 200 clusters. A task that waits in
+    this class instead is woken only once.
     """
 
     def __init__(self) -> None:
@@ -89,11 +91,13 @@ def for_each(decorator: Callable[..., Any], *kinds: Kind) -> Callable[[Handler],
 
 
 def daemon_without_finalizer(kind: Kind) -> Callable[[Handler], Handler]:
-    """`@kopf.daemon`, for a daemon that returns by itself when its resource is gone.
+    """Like `@kopf.daemon`, but add no finalizer to the resource.
 
     With a finalizer, nobody could delete a cluster or its namespace while the operator is down.
-    kopf has a flag for this on each handler but no argument that sets it, so this is the one place
-    where we use a private attribute. If kopf changes it, importing handlers.py fails.
+    Because there is none, the daemon must return by itself when its resource is gone.
+
+    kopf has no public way to turn the finalizer off, so we use a private attribute here. If a new
+    version of kopf renames that attribute, importing handlers.py fails.
     """
 
     def register(handler: Handler) -> Handler:

@@ -1,8 +1,10 @@
-"""Schedules the rounds of all reconcile loops, and notices if one hangs.
+"""Schedules all reconcile loops, and detects loops that hang.
 
-Each DWCPCluster and DWCPBackup has a loop. In one round, the loop observes its resource, acts, and
-says how long to wait until the next round. A change of one of its objects ends that wait early.
-The limits below keep one busy loop, or many idle ones, from overloading the operator.
+Each DWCPCluster and each DWCPBackup has its own loop. In each *round*, the loop observes its
+resource, acts, and returns the time to wait until the next round. The wait ends early if one of the
+resource's Kubernetes objects changes. We learn of changes from kopf, the operator framework.
+
+The limits below protect the operator from overload, whether by one busy loop or by many idle loops.
 """
 
 from __future__ import annotations
@@ -24,13 +26,16 @@ from dwcp_operator.plan.backoff import AFTER_ERROR
 ROUNDS_MAX: Final = 8
 """The limit for concurrent rounds. It protects the API server after a restart."""
 ROUND_S_MAX: Final = 90.0
-"""A longer round is cancelled, before it fails the liveness probe of the whole operator."""
+"""The time limit for a round. A stuck round would otherwise fail the operator's liveness probe."""
 WAKES_BURST: Final = 20
 WAKE_EVERY_S: Final = 1.0
-"""After WAKES_BURST quick wake-ups, changes wake a loop only this often. Otherwise another
-controller that keeps undoing our repairs could take all of the operator's time."""
+"""The minimum time between a loop's wake-ups, after a burst of `WAKES_BURST` wake-ups.
+
+Another controller might keep undoing our changes. Without this limit, that fight could take all of
+the operator's time.
+"""
 REFUSALS_SHOWN: Final = 4
-"""The status shows the API server's refusal once this many rounds in a row have failed."""
+"""If the API server refuses our requests, show that in the status after this many failed rounds."""
 IDLE_S_MIN: Final = 1.0
 """A loop that waits this long for its next round counts as idle."""
 IDLE_ROUNDS_PER_S: Final = 40
@@ -40,7 +45,7 @@ _log = logging.getLogger(__name__)
 
 
 class Name(NamedTuple):
-    """A DWCPCluster or a DWCPBackup."""
+    """Identifies a DWCPCluster or a DWCPBackup."""
 
     kind: str
     namespace: str
@@ -48,19 +53,19 @@ class Name(NamedTuple):
 
 
 class Loop(Protocol):
-    """The loop of one resource: a Reconciler."""
+    """The interface of one resource's reconciler."""
 
     def touch(self) -> None:
-        """Read everything in the next round."""
+        """Make the next round read all objects again from the API server."""
 
     async def round(self) -> float | None:
         """Run one round. Returns the seconds until the next, or None if the resource is gone."""
 
     async def report_failure(self, problem: str) -> None:
-        """Show in the status that rounds fail."""
+        """Report in the resource's status that reconciling keeps failing."""
 
     async def close(self) -> None:
-        """End its background tasks and connections."""
+        """Stop the loop's background tasks, and close its connections."""
 
 
 @dataclass(slots=True)
@@ -71,7 +76,7 @@ class _Running:
     versions: int | None = None
     """A hash of the object versions that `notice` last saw."""
     wakes_at: float = -math.inf
-    """No event starts a round before this time."""
+    """The earliest time at which a change may wake the loop."""
     woken: asyncio.Event = field(default_factory=asyncio.Event)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -91,8 +96,9 @@ class Loops:
     def notice(self, name: Name, versions: Iterable[str]) -> None:
         """Wake a loop if the versions of its objects have changed.
 
-        The loop then reads the objects from the API server. kopf's cached view can lag behind our
-        own writes, and the operator would replace a member whose claim seems to be missing.
+        The loop then reads the objects from the API server, because kopf's cache can lag behind our
+        own writes. For example, a new volume claim could be missing from the cache. The operator
+        would conclude that the member has lost its volume, and replace the member.
         """
         running = self._running.get(name)
         if running is None:
@@ -103,13 +109,17 @@ class Loops:
             running.woken.set()
 
     def age_s(self) -> float:
-        """Seconds since the slowest loop's last round ended. An API error ends a round too."""
+        """The longest time that any loop has gone without finishing a round.
+
+        A round that fails with an API error also counts as finished.
+        """
         beats = [running.beat for running in self._running.values()]
         return self._clock() - min(beats) if beats else 0.0
 
     async def run(self, name: Name, loop: Loop) -> None:
-        """Run rounds until the resource is gone. Raises what a round raises, except ApiError."""
-        # A recreated resource gets a new daemon while the old one may still be in a round.
+        """Run rounds until the resource is gone. Retries on ApiError, and raises other errors."""
+        # If a resource was deleted and created again, its old loop may still be running. Wait for
+        # that loop to end.
         while (previous := self._running.get(name)) is not None:
             previous.woken.set()
             await previous.ended.wait()
@@ -157,14 +167,14 @@ class Loops:
                     running.wakes_at = max(running.wakes_at, earliest) + WAKE_EVERY_S
 
     def spread(self, delay_s: float) -> float:
-        """Space out idle rounds, so that their total cost does not grow with the clusters."""
+        """Lengthen an idle loop's delay, so that all idle loops stay within `IDLE_ROUNDS_PER_S`."""
         if delay_s < IDLE_S_MIN:
             return delay_s
         clusters = sum(name.kind == CLUSTER.kind for name in self._running)
         return max(delay_s, clusters / IDLE_ROUNDS_PER_S)
 
     async def _round(self, name: Name, loop: Loop, errors: int) -> tuple[float | None, int]:
-        """Run one round. Returns the delay until the next, and the count of failures in a row."""
+        """Run one round. Returns (delay until the next round, number of consecutive failures)."""
         try:
             return await loop.round(), 0
         except ApiError as error:

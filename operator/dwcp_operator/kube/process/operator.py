@@ -1,4 +1,7 @@
-"""The state of one operator process, which the kopf handlers in handlers.py share.
+"""Starts and stops the operator process, and holds the state that its handlers share.
+
+The handlers are in handlers.py. They are called by kopf, the operator framework. kopf runs one
+*daemon* (a long-running task) per resource, and each daemon calls `Operator.reconcile`.
 
 A process starts as a standby. Once it holds the Kubernetes Lease, it runs a reconcile loop for each
 DWCPCluster and DWCPBackup. If it loses the Lease, it exits at once, and Kubernetes restarts it as a
@@ -42,10 +45,13 @@ EXIT_LEASE_LOST: Final = 75
 SCOPE_EVERY_S: Final = 5.0
 PLACEMENT_EVERY_S: Final = 5.0
 STANDBY_CHECK_S: Final = 60.0
-"""How long a standby may keep the daemon of a deleted resource."""
+"""How often each daemon in a standby process checks whether its resource was deleted."""
 GONE_CHECK_S: Final = 5.0
 AGE_S_MAX: Final = 120.0
-"""A loop that finishes no round for this long is stuck, because rounds time out sooner."""
+"""A loop is considered stuck if it finishes no round (one pass of the loop) for this long.
+
+This is longer than the timeout of a round.
+"""
 CONTACT_S_MAX: Final = 30.0
 
 _log = logging.getLogger(__name__)
@@ -78,7 +84,7 @@ class OperatorHealth:
 
 
 class Operator:
-    """One operator process. It ends the process if it loses the Lease."""
+    """The running operator. It exits the process if it loses the Lease."""
 
     def __init__(self, options: OperatorOptions, api: KubeApi, scope: WatchScope) -> None:
         self._options = options
@@ -119,7 +125,7 @@ class Operator:
         _log.info("stopped")
 
     async def reconcile(self, name: Name, is_deleted: Callable[[], bool]) -> None:
-        """Wait for the Lease, then run a resource's loop until kopf has seen its deletion."""
+        """Wait for the Lease, then reconcile a resource until kopf reports that it was deleted."""
         try:
             await self._run_until_deleted(name, is_deleted)
         finally:
@@ -139,10 +145,11 @@ class Operator:
             except Exception:
                 if name.kind != BACKUP.kind:
                     raise
-                # If kopf restarted the loop, its metrics would vanish, and with them its alerts.
+                # Retry here instead of raising. Otherwise `reconcile` would remove the backup's
+                # metrics, and the alerts about that backup could not fire.
                 _log.exception("round-failed", extra={"cluster": f"{name.namespace}/{name.name}"})
-            # Keep going until kopf confirms the deletion. The loop may have ended on a false 404
-            # from a proxy, and kopf never restarts a daemon that has returned.
+            # Keep going until kopf confirms the deletion. The loop may have ended only because a
+            # proxy wrongly answered 404. If we returned now, kopf would never restart this daemon.
             if not is_deleted():
                 await asyncio.sleep(GONE_CHECK_S)
 
@@ -184,7 +191,10 @@ class Operator:
             await asyncio.sleep(PLACEMENT_EVERY_S)
 
     async def _follow_scope(self) -> None:
-        """Log which kinds cannot be watched. Restart the process once more of them can."""
+        """Log which kinds of objects we cannot watch, and restart when we can watch more.
+
+        The restart is needed because kopf sets up its watches only at start-up.
+        """
         if any(kind in self._scope.missing for kind in RESOURCES):
             detail = "apply the CRDs, or set the chart's crds.enabled"
             _log.error("definition-missing", extra={"detail": detail})
@@ -197,7 +207,7 @@ class Operator:
             try:
                 if await self._scope.has_grown(self._api):
                     _log.info("restarting", extra={"detail": "there is more to watch"})
-                    # The identity stays the same, so the new program keeps the Lease.
+                    # The identity stays the same, so the restarted process keeps the Lease.
                     command = [sys.executable, "-P", *sys.orig_argv[1:]]
                     os.execv(command[0], command)  # noqa: S606
             except ApiError as error:
@@ -235,7 +245,10 @@ async def _or_exit(work: Coroutine[Any, Any, None]) -> None:
 
 
 def _exit_for(error: Exception) -> NoReturn:
-    """Exit at once. During an orderly stop, loops would go on while another operator acts."""
+    """Exit immediately.
+
+    A graceful shutdown would keep our loops running, although another operator may have taken over.
+    """
     if isinstance(error, LeaseLostError):
         _log.error("lease-lost", extra={"detail": str(error)})
         os._exit(EXIT_LEASE_LOST)

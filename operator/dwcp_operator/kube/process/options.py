@@ -26,7 +26,7 @@ class OptionError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class OperatorOptions:
-    """The options of the process. Empty `namespaces` means all namespaces."""
+    """The options of the process. If `namespaces` is empty, all namespaces are watched."""
 
     identity: str
     lease_namespace: str
@@ -38,10 +38,11 @@ class OperatorOptions:
 
 
 def from_environment() -> OperatorOptions:
-    """Read the variables `DWCP_*`. Raises OptionError."""
+    """Read the `DWCP_*` environment variables. Raises OptionError."""
     api_host = os.environ.get(IN_CLUSTER)
     host = _text("DWCP_HTTP_HOST", "127.0.0.1" if api_host is None else "")
-    # kopf reads an empty host as localhost. For glibc, * means all addresses of each IP family.
+    # For us, an empty host means all addresses, but kopf (the operator framework) treats it as
+    # localhost. So we pass "*", which glibc resolves to all IPv4 and IPv6 addresses.
     liveness = join_address(host or "*", _port("DWCP_LIVENESS_PORT", 8081))
     lease_namespace = _text("DWCP_LEASE_NAMESPACE", "dwcp-system")
     pod = PodSettings(

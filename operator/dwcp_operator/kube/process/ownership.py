@@ -1,8 +1,11 @@
 """Decides which reconcile loop to wake when a watched Kubernetes object changes.
 
-`owner_of` finds the DWCPCluster or DWCPBackup that an object belongs to. handlers.py wakes that
-resource's loop whenever `version_of` the object changes. The version leaves out what the operator
-itself writes regularly, so that a loop does not keep waking itself.
+A *resource* here is a DWCPCluster or a DWCPBackup, and each resource has its own loop. `owner_of`
+finds the resource to which an object belongs. `version_of` computes a version string for the
+object. When that string changes, handlers.py wakes the resource's loop.
+
+The version ignores fields that the operator itself writes regularly. Otherwise a loop would keep
+waking itself.
 """
 
 from __future__ import annotations
@@ -26,11 +29,15 @@ _OWNER_LABELS: Final = {
     READER_LABEL: CLUSTER.kind,
     RESTORE_LABEL: CLUSTER.kind,
 }
-"""We use labels, because retained claims and gateway Pods have no owner reference to a resource."""
+"""The labels that identify an object's resource.
+
+Owner references would not be enough. Gateway Pods are owned by a ReplicaSet, and volume claims have
+no owner if they must outlive the cluster.
+"""
 
 
 def owner_of(body: Mapping[str, Any]) -> Name | None:
-    """The resource that an object's labels name. A resource is its own owner."""
+    """Find an object's resource from the object's labels. A resource is its own owner."""
     metadata = body["metadata"]
     if body["kind"] in _RESOURCES:
         return Name(body["kind"], metadata["namespace"], metadata["name"])
@@ -42,10 +49,11 @@ def owner_of(body: Mapping[str, Any]) -> Name | None:
 
 
 def version_of(body: Mapping[str, Any]) -> str:
-    """A text that changes whenever the object changes in a way that its loop must see."""
+    """Return a version string for the object. Only changes that should wake the loop affect it."""
     metadata = body["metadata"]
     if TURNS_ANNOTATION in (metadata.get("annotations") or {}):
-        # The operator regularly opens and closes this disruption budget, which also repairs it.
+        # The operator regularly rewrites this disruption budget, to allow or forbid evictions. Each
+        # rewrite also undoes edits by others, so no edit needs to wake the loop.
         return str(metadata["uid"])
     files = dict(body.get("binaryData") or {})
     if HISTORY_FILE in files:

@@ -1,8 +1,11 @@
 """Finds the kinds of objects that the operator cannot watch, for lack of a CRD or a permission.
 
-kopf, the operator framework, decides what to watch once, at start-up. It could follow changes only
-by watching all CRDs and namespaces, which takes much memory and cluster-wide permissions. So the
-operator calls `survey` at start-up, polls `has_grown`, and restarts when it can watch more.
+kopf, the operator framework, sets up its watches only at start-up. To notice later changes, kopf
+would have to watch all CRDs and namespaces. That needs a lot of memory, and cluster-wide
+permissions.
+
+Instead, the operator calls `survey` at start-up, and then calls `has_grown` regularly. If a missing
+CRD or permission has been added, the operator restarts itself.
 """
 
 from __future__ import annotations
@@ -28,22 +31,22 @@ OWNED: Final = (
     kinds.DEPLOYMENT,
     *OPTIONAL,
 )
-"""Every kind that the operator creates for a resource, except Secrets: it may not list them."""
+"""The kinds that the operator creates and watches. It has no permission to watch Secrets."""
 
 
 @dataclass(frozen=True, slots=True)
 class WatchScope:
-    """What cannot be watched. The namespace None stands for all namespaces."""
+    """Describes which kinds the operator cannot watch, and why."""
 
     is_known: bool = True
     """False if the API server did not answer."""
     missing: tuple[Kind, ...] = ()
     """The kinds whose CRD is not installed."""
     forbidden: Mapping[str | None, Kind] = field(default_factory=dict)
-    """By namespace, one kind that the operator may not watch there."""
+    """Maps a namespace to one kind that we may not watch there. None means all namespaces."""
 
     async def has_grown(self, api: KubeApi) -> bool:
-        """Whether more can be watched now. Raises ApiError."""
+        """True if the operator can now watch more than at the last `survey`. Raises ApiError."""
         if not self.is_known:
             await api.serves(kinds.CLUSTER)  # raises while the API server is still unreachable
             return True

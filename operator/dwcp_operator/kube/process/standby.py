@@ -1,12 +1,14 @@
 """Moves the standby operator off the active operator's node.
 
-If both operators share a node and that node fails, no operator can take over. The Helm chart only
-prefers different nodes. Requiring them would leave a Pod Pending in a cluster with one node, and
-`helm --wait` would fail. So both can start on one node, and Kubernetes never moves a running Pod.
+If both operators share a node and that node fails, no operator can take over. The Helm chart uses
+only a soft anti-affinity to separate them. A hard rule would leave one Pod Pending in a single-node
+cluster, and `helm --wait` would fail. So both operators can start on the same node, and Kubernetes
+never moves a running Pod.
 
-The standby therefore evicts itself when another node becomes available. That node may be full, so
-the new standby may land on the same node as before. To avoid an endless series of evictions, a
-standby ignores the nodes that were already available when it started, until RETRY_S has passed.
+The standby therefore evicts itself when another node becomes available. If that node is full, the
+new standby Pod may land on the old node again. This must not cause an endless series of evictions.
+So during its first hour (`RETRY_S`), a standby reacts only to nodes that became available after it
+started.
 """
 
 from __future__ import annotations
@@ -43,7 +45,8 @@ class StandbyPlacement:
         if not self._node or holder == self._identity or _node_of(holder) != self._node:
             return
         pod = None
-        # An operator that is limited to some namespaces may read neither nodes nor its own Pod.
+        # If the operator is limited to certain namespaces, it has no permission to read nodes or
+        # its own Pod. `nodes` is then empty.
         if nodes := await self._nodes.read(self._api):
             pod_name, _, _ = self._identity.partition("_")
             pod = await self._api.get(POD, self._namespace, pod_name)
