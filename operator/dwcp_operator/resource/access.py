@@ -1,10 +1,12 @@
 """The fields of a DWCPCluster for TLS, clients and gateways, in its spec and its status.
 
-A client is a named key with rights on key prefixes. A gateway serves the etcd API, and forwards its
-users' requests as a client. The members enforce the rights, which they find in the epoch record:
-the cluster's signed configuration.
+A client is an identity with a name and a signing key. Its rights say which parts of the store it
+may read or write. A gateway serves the etcd API. It signs its users' requests with a client's
+signing key, and forwards them to the cluster's members. The members enforce the rights, which they
+find in the epoch record: the cluster's signed configuration.
 
-Field docstrings become the descriptions in the CRD. Error messages follow the name of the field.
+Field docstrings become the descriptions in the CRD. The error messages here have no subject,
+because the field's name is printed in front of them.
 """
 
 from __future__ import annotations
@@ -34,11 +36,11 @@ from dwcp_operator.resource.template import PodOverrides
 
 CLIENTS_MAX: Final = 64
 PREFIXES_BYTES_MAX: Final = 64 * 1024
-"""The limit for all clients' prefixes together, because each epoch record contains all of them."""
+"""The maximum total size of all clients' prefixes. Every epoch record has to contain them all."""
 PREFIX_LENGTH_MAX: Final = 512
 GATEWAY_REPLICAS_MAX: Final = 32
 
-NO_ADMIN: Final = "needs a client that may apply it: give a client in spec.clients admin: true"
+NO_ADMIN: Final = "needs an administrator: set `admin: true` for one client in spec.clients"
 TOO_LARGE: Final = "has more than 64 KiB of prefixes: use fewer or shorter ones"
 NO_CLIENT: Final = "names a client that is not in spec.clients: add it there, or use another one"
 DUPLICATE_CLIENT: Final = "names a client twice: use one entry for each client"
@@ -59,16 +61,17 @@ class Issuer(Model):
     name: Annotated[str, Field(min_length=1, max_length=253)]
     """The issuer's name."""
     kind: Annotated[str, Field(min_length=1, max_length=63)] = "Issuer"
-    """Issuer (in the cluster's namespace) or ClusterIssuer, or a kind of another API group."""
+    """The issuer's kind, usually Issuer or ClusterIssuer. An Issuer must be in the cluster's
+    namespace. Other API groups have their own kinds."""
     group: Annotated[str, Field(min_length=1, max_length=253)] = "cert-manager.io"
     """The issuer's API group."""
 
 
 class Tls(Model):
-    """TLS on a port."""
+    """The source of a server's TLS certificate."""
 
     secret_name: SecretName | None = None
-    """A Secret with tls.crt, tls.key and ca.crt, as cert-manager creates it. Renewed certificates
+    """A Secret with tls.crt, tls.key and ca.crt, in cert-manager's format. Renewed certificates
     take effect without a restart. Absent: DWCP creates the certificates."""
     issuer: Issuer | None = None
     """The cert-manager issuer that creates the Secret."""
@@ -84,18 +87,19 @@ class ClientSpec(Model):
     """A client and its rights. It may do only what is listed here."""
 
     name: Label
-    """The client's name. Its leases, and its identity for a state machine, belong to this name."""
+    """The client's name. Leases belong to this name, and a custom state machine sees it as the
+    caller's identity."""
     read: Prefixes = ()
     """Prefixes of the keys that the client may read. "" means all keys."""
     write: Prefixes = ()
-    """Prefixes of the keys that the client may write. This does not include reading. Commands
-    to a state machine need the right to write machine/."""
+    """Prefixes of the keys that the client may write. This does not include reading. To send
+    commands to a custom state machine, a client needs the prefix `machine/`."""
     admin: bool = False
-    """The client may compact, defragment, handle alarms, move the leader, and manage the gateways'
-    users and the settings of documents. With spec.policy, no client may."""
+    """The client may compact, defragment, handle alarms and move the leader. It may also manage
+    gateway users and document settings. A cluster with spec.policy cannot have such a client."""
     audit: bool = False
-    """The client may read and archive the audit trail. It sees who changed which key, for all keys,
-    but no values. No other right includes this one."""
+    """The client may read and archive the audit trail. The trail shows who changed which key. It
+    covers all keys, but contains no values. No other right includes this one."""
 
     @model_validator(mode="before")
     @classmethod
@@ -119,35 +123,36 @@ class GatewayUsers(Model):
     """The gateways' individual users."""
 
     secret_name: SecretName
-    """A Secret whose key `users` contains a line for each user, as `dwcp gateway user` prints it.
-    Only these users can use the gateways. Changes take effect without a restart. If the gateways'
-    client is an administrator, the users are also copied to the cluster's stored users."""
+    """A Secret whose key `users` contains one line for each user. Create the lines with `dwcp
+    gateway user`. Only these users can use the gateways. Changes take effect without a restart. If
+    the gateways' client is an administrator, the users are also stored in the cluster itself."""
     clients: Annotated[tuple[Label, ...], Field(strict=False, max_length=CLIENTS_MAX), Unique] = ()
-    """Additional clients that users may act as. The gateways get their keys."""
+    """Additional clients that users may act as. The gateways get the signing keys of these
+    clients."""
 
 
 class Gateway(Model):
-    """Gateways that speak etcd's API, as a Deployment with a Service on Kubernetes."""
+    """Gateways that serve the etcd API. On Kubernetes, they run as a Deployment with a Service."""
 
     replicas: Annotated[
         int, Field(ge=1, le=GATEWAY_REPLICAS_MAX, json_schema_extra={"format": "int32"})
     ] = 2
     """Number of gateways. If one fails, its users fail over to another one."""
     client: Label | None = None
-    """The client that the gateways use. Their users have its rights. Default: the first of
-    spec.clients."""
+    """The client that the gateways use. Gateway users get this client's rights. Default: the first
+    of spec.clients."""
     anonymous: bool = False
-    """Allow users without a certificate. Only possible if the client may neither write nor
-    administer. Otherwise, users need a certificate that ca.crt has signed, such as the one in the
-    Secret NAME-gateway-client."""
+    """Allow users to connect without a certificate. This requires a client that has neither `write`
+    nor `admin`. If false, users need a certificate signed by ca.crt. The Secret NAME-gateway-client
+    contains such a certificate."""
     users: GatewayUsers | None = None
     """Users with passwords or certificates of their own. Absent: all users act as the gateways'
     client."""
     watch_progress_notify_interval: (
         Annotated[str, DURATION, checked(rules.PROGRESS_NOTIFY.problem)] | None
     ) = None
-    """How often an idle watch that asked for progress notifications gets one, at least 100ms. A
-    change restarts the gateways. Absent: 600s, as in etcd."""
+    """The interval between progress notifications, for idle watches that request them. The minimum
+    is 100ms. A change restarts the gateways. Absent: 600s, as in etcd."""
     tls: Tls = Field(default_factory=Tls, json_schema_extra=EMPTY)
     """The gateways' certificates. Without secretName, the operator creates them, and renews them 30
     days before they expire."""
@@ -169,7 +174,7 @@ def clients_problem(clients: Sequence[ClientSpec]) -> str | None:
 
 
 def gateway_problem(clients: Sequence[ClientSpec], gateway: Gateway | None) -> str | None:
-    """Why spec.gateway is invalid, or None. The message starts with the path below `spec`."""
+    """Why spec.gateway is invalid, or None. Users see "spec" in front of the message."""
     if gateway is None:
         return None
     by_name = {client.name: client for client in clients}
@@ -184,17 +189,17 @@ def gateway_problem(clients: Sequence[ClientSpec], gateway: Gateway | None) -> s
 
 
 def rotation_annotation(client: str) -> str:
-    """The annotation that rotates this client's key when it changes."""
+    """The name of the annotation with which users rotate this client's signing key."""
     return f"rotate-client.dwcp.dev/{client}"
 
 
 class ClientStatus(Model):
-    """A client of the current epoch."""
+    """A client in the cluster's current configuration."""
 
     name: str
     """The client's name."""
     rights: str
-    """What it may do, such as "do everything" or "read the prefix 'web/'"."""
+    """The client's rights in words, such as "do everything" or "read the prefix 'web/'"."""
 
 
 class CertificateStatus(Model):
@@ -203,11 +208,13 @@ class CertificateStatus(Model):
     secret: str
     """The name of the Secret."""
     file: str
-    """tls.crt for the certificate and its chain, ca.crt for the authorities."""
+    """The file in the Secret: tls.crt (the certificate and its chain) or ca.crt (the
+    authorities)."""
     expires: Time
     """When it expires."""
     renew_by: Time
-    """From this time on, its renewal is overdue, and the condition Degraded says so."""
+    """The deadline for renewing the certificate. After this time, the Degraded condition reports
+    that the renewal is overdue."""
 
 
 class GatewayStatus(Model):
@@ -216,7 +223,7 @@ class GatewayStatus(Model):
     endpoint: str
     """The address of the gateways inside Kubernetes."""
     external_endpoints: Annotated[tuple[str, ...], Field(strict=False)] | None = None
-    """The addresses of the load balancer, once it has any."""
+    """The addresses of the load balancer. Absent until an address is assigned."""
     node_port: int | None = None
     """The gateways' port on the nodes, if the Service has one."""
     replicas: int = 0

@@ -1,14 +1,19 @@
-"""Warns about fields of a DWCPCluster that would have no effect, or refuses them.
+"""Finds the fields of a DWCPCluster that would have no effect, and reports them to the user.
 
-The same manifest works on Kubernetes, with `dwcp up` and in the pytest fixture, but not every field
-works in all three. If DWCP silently ignored a field, its user would rely on a missing feature.
+The same manifest works on Kubernetes, in a local cluster (`dwcp up`) and in the pytest fixture, but
+not every field works in all three. If DWCP silently ignored a field, its user would rely on a
+missing feature.
 
 So every field has a row in FIELDS, which lists the situations in which it has no effect. Usually
 the user then gets a warning. The manifest is refused if ignoring the field would weaken security,
 or would contradict what the user asked for. The reference page is generated from the same rows,
 and a test fails if a field has no row.
 
-A field with its default value counts as absent, because stored manifests have all defaults.
+A field that has its default value is treated as unset. Stored manifests have all defaults filled
+in, so we cannot tell whether the user wrote such a field.
+
+A cluster can span several sites, each with its own operator. The sites then agree on their shared
+settings in spec.policy, and the usual fields for those settings are refused.
 """
 
 from __future__ import annotations
@@ -57,7 +62,7 @@ class _Cluster(Protocol):
 
 
 class Environment(Enum):
-    """What runs the cluster."""
+    """Where the cluster runs."""
 
     KUBERNETES = auto()
     LOCAL = auto()
@@ -78,7 +83,7 @@ class Usage:
     environment: Environment | None
 
     def parent_as(self, model: type[_Model]) -> _Model:
-        """The parent, for a restriction that applies only to fields of this model."""
+        """Return `parent`, and assert that it is an instance of `model`."""
         assert isinstance(self.parent, model), f"{self.path} is not a field of {model.__name__}"
         return self.parent
 
@@ -155,7 +160,7 @@ ALWAYS_ANONYMOUS: Final = Restriction(
     "in a local cluster",
     lambda usage: _is_local(usage) and not usage.parent_as(Gateway).anonymous,
     "the gateway has no TLS and asks no caller for a certificate",
-    includes_default=True,  # this only warns, because a refusal would also hit the default
+    includes_default=True,  # only a warning: a refusal would reject the default settings
 )
 SHARED: Final = Restriction(
     "with spec.policy",
@@ -168,7 +173,8 @@ NEEDS_ADMIN_KEY: Final = Restriction(
 )
 NO_ADMINISTRATOR: Final = Restriction(
     SHARED.when,
-    # Kubernetes fills in the default client. It may do everything that its site may do.
+    # Exempt the default client, which has `admin` set, because Kubernetes fills it in
+    # automatically. That client gets only the rights of its site.
     lambda usage: SHARED.applies(usage) and usage.parent != DEFAULT_CLIENT,
     "a cluster of sites has no administrator, so remove admin",
     is_refused=True,
@@ -385,7 +391,7 @@ def refusals(spec: _Spec, environment: Environment | None) -> list[str]:
 
 
 def ignored_fields(cluster: _Cluster, environment: Environment) -> list[str]:
-    """A warning for each field and annotation that has no effect, but not for its subfields."""
+    """Return a warning for each ignored field or annotation. Subfields get no extra warning."""
     warnings: dict[str, str] = {}
     for usage in _usages(cluster.spec, "spec", cluster.spec, environment):
         is_covered = any(usage.path.startswith(f"{path}.") for path in warnings)
@@ -417,7 +423,7 @@ def _restrictions(usage: Usage) -> Iterator[Restriction]:
 def _usages(
     model: object, path: str, spec: _Spec, environment: Environment | None
 ) -> Iterator[Usage]:
-    """Yield the fields of a model, each before its subfields. Plain values have none."""
+    """Yield all fields of a model recursively, parents first. Yield nothing for a plain value."""
     if not isinstance(model, BaseModel):
         return
     for name, field in type(model).model_fields.items():
@@ -444,5 +450,5 @@ def _ignored_metadata(cluster: _Cluster, environment: Environment) -> Iterator[s
             )
             for restriction in _restrictions(usage):
                 yield restriction.message(f"the annotation {key}")
-        elif "dwcp.dev/" in key:  # all others belong to other programs
+        elif "dwcp.dev/" in key:  # annotations without this domain belong to other programs
             yield f"the annotation {key} is ignored: DWCP knows no such annotation or client"

@@ -1,7 +1,8 @@
 """The fields that say where backups are stored: on a volume, or in a cloud bucket.
 
 A DWCPBackup uses them to write backups, and a DWCPCluster's spec.bootstrap uses them to read one.
-Field docstrings become the descriptions in the CRD. Error messages follow the name of the field.
+Field docstrings become the descriptions in the CRD. The error messages here have no subject,
+because the field's name is printed in front of them.
 """
 
 from __future__ import annotations
@@ -21,10 +22,14 @@ ENDPOINT_NEEDS_SECRET: Final = (
 )
 ACCOUNT_FOR_AZURE: Final = "must have storageAccount if url begins with az://, and only then"
 REGION_FOR_S3: Final = "can have region only if url begins with s3://"
-NOT_AN_AWS_REGION: Final = "has no secretName, so region must be one of AWS, such as eu-west-1"
+NOT_AN_AWS_REGION: Final = "has no secretName, so region must be an AWS region, such as eu-west-1"
 AWS_REGION_PATTERN: Final = "^[a-z]{2,4}(-[a-z]+)+-[0-9]+$"
-"""The Pod sends its ServiceAccount token to sts.REGION.amazonaws.com. With a made-up region such as
-s3-eu-west-1, that host would be a stranger's S3 bucket."""
+"""Matches the names of AWS regions.
+
+Without a Secret, the backup Pod sends its ServiceAccount token to sts.REGION.amazonaws.com. With a
+made-up region such as s3-eu-west-1, that host name would lead to an S3 bucket named "sts". The
+owner of that bucket could get the token.
+"""
 _URL_PATTERN: Final = "^(s3|gs|az)://[a-z0-9][a-z0-9._-]*(/[A-Za-z0-9_./-]*)?$"
 FILE_OR_TIME: Final = "must have file, time or both"
 INSTANT_PATTERN: Final = (
@@ -39,17 +44,19 @@ class BucketSpec(Model):
     url: Annotated[str, Field(max_length=512, pattern=_URL_PATTERN)]
     """s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX. The bucket must exist."""
     endpoint: Annotated[str, Field(max_length=512, pattern="^https?://[!-#%-~]+$")] | None = None
-    """URL of the store. It needs secretName. Absent: the cloud's own. With http://, backups cross
-    the network in plain text unless keySecretName is set."""
+    """URL of the store. If you set it, you must also set secretName. Absent: the cloud provider's
+    standard endpoint. With http://, backups cross the network in plain text unless keySecretName is
+    set."""
     region: Annotated[str, Field(max_length=63, pattern="^[A-Za-z0-9_-]+$")] | None = None
     """Region of an S3 bucket. Absent: the region that EKS gives the Pod, or else us-east-1."""
     storage_account: Annotated[str, Field(max_length=24, pattern="^[a-z0-9]+$")] | None = None
     """Storage account of an Azure container."""
     secret_name: SecretName | None = None
-    """Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, GOOGLE_SERVICE_ACCOUNT_KEY, or
-    AZURE_STORAGE_ACCOUNT_KEY. It may also have AWS_SESSION_TOKEN, and ca.crt if a private authority
-    issued the store's certificate. Absent: the Pod uses the cloud identity of the ServiceAccount in
-    the cluster's jobPodTemplate."""
+    """Secret with the credentials. S3 needs AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and
+    accepts AWS_SESSION_TOKEN. Google needs GOOGLE_SERVICE_ACCOUNT_KEY. Azure needs
+    AZURE_STORAGE_ACCOUNT_KEY. Add ca.crt if a private authority issued the store's certificate.
+    Absent: the Pod uses the cloud identity of the ServiceAccount in the cluster's
+    jobPodTemplate."""
 
     @property
     def cloud(self) -> Cloud:
@@ -78,5 +85,5 @@ class BackupStore(Model):
     bucket: BucketSpec | None = None
     """Bucket with the backups, instead of a claim."""
     key_secret_name: SecretName | None = None
-    """Secret whose backup.key is the encryption key, from `dwcp backup keygen`. Absent: the
-    backups are not encrypted."""
+    """Secret with the encryption key in its entry `backup.key`. Create the key with `dwcp backup
+    keygen`. Absent: the backups are not encrypted."""

@@ -33,9 +33,11 @@ class FromVolume(Model):
     member: Label
     """Name of the member. Its volume is mounted read-only."""
     until: Annotated[int, Field(ge=0)] | None = None
-    """The last log entry to include. Absent: all entries that the volume proves."""
+    """Index of the last log entry to include. Absent: all entries on the volume that can be
+    verified."""
     skip_commands_from: Annotated[int, Field(ge=1)] | None = None
-    """Leave out the state machine's commands from this entry on, but keep all writes to keys."""
+    """Index of a log entry. Starting at this entry, commands for your custom state machine are
+    skipped. Ordinary writes to keys are still included."""
 
 
 class BackupSpec(BackupStore):
@@ -49,21 +51,21 @@ class BackupSpec(BackupStore):
     time_zone: Annotated[str, Field(max_length=64)] = "UTC"
     """The time zone of the schedule, such as Europe/Berlin."""
     incremental: Annotated[int, Field(ge=0, le=9000)] | None = None
-    """Number of incremental backups between two full ones. They archive the log, so that you can
-    restore to any point in time. Also set spec.logRetention of the cluster. Absent: one backup a
-    day is a full one, and the others are incremental."""
+    """Number of incremental backups between two full ones. Incremental backups copy the log, so
+    that you can restore to any point in time. Also set spec.logRetention of the cluster. Absent:
+    one backup a day is a full one, and the others are incremental."""
     keep: Annotated[int, Field(ge=1, le=1000)] = KEEP_DEFAULT
     """Number of full backups to keep, each with its incremental backups. Older ones are deleted
     after each backup."""
     keep_days: Annotated[int, Field(ge=0, le=36500)] = 0
     """Also keep the backups that are needed to restore data from up to this many days ago."""
     from_volume: FromVolume | None = None
-    """Read a member's volume instead of asking the members, if they cannot run. Set spec.hibernate
+    """Read the data from a member's volume. Use this if the members cannot run. Set spec.hibernate
     of the cluster first. Such a backup is always a full one."""
     audit_client: Label | None = None
-    """Archive the audit trail instead of taking backups, as this client of the cluster. It must
-    have the right audit and no other. The archive is the folder NAME.audit, where NAME is the name
-    of this resource."""
+    """Set this to archive the audit trail instead of taking backups. The value names the client
+    that reads the trail. In the cluster's spec.clients, this client must have `audit: true` and no
+    other rights. The archive is the folder NAME.audit, where NAME is the name of this resource."""
     suspend: bool = False
     """Pause the backups."""
 
@@ -82,7 +84,7 @@ class BackupSpec(BackupStore):
 
 
 class BackupCondition(StatusCondition):
-    """Complete says whether the last attempt produced a valid backup, or updated the archive."""
+    """A status condition. The type `Complete` says whether the last attempt succeeded."""
 
     type: Literal["Complete", "Ready", "Stalled"]  # type: ignore[assignment]
     """The condition."""
@@ -94,26 +96,28 @@ class ArchiveStatus(Model):
     id: Annotated[str, Field(max_length=64)]
     """The archive's id, which is also its label in the members' metrics."""
     gaps: int
-    """Number of places where the cluster dropped unarchived rows, or was restored."""
+    """Number of gaps in the archive. A gap occurs if the cluster deletes audit rows before they are
+    archived, or if the cluster is restored from a backup."""
     gap_found_at: Time | None = None
-    """When the newest gap was found, or the archive had to start again."""
+    """When the newest gap was found. Having to start a new archive also sets this time."""
 
 
 class BackupTaken(Model):
     """The result of an attempt that succeeded."""
 
     file: str
-    """Path on the volume, or below bucket.url."""
+    """Path of the backup, relative to the volume or to bucket.url."""
     genesis_hash: str
-    """Hash of the cluster's genesis. A restore needs it."""
+    """Hash of the cluster's first signed configuration, the genesis. A restore needs this hash."""
     epoch: int | None = None
-    """The current epoch."""
+    """The cluster's epoch at the time of the backup. Each change of the configuration or of the
+    consensus protocol starts a new epoch."""
     index: int | None = None
     """The last log entry in the backup."""
     revision: int | None = None
-    """Revision of the keys. Absent, like documents, if the backup was not tested."""
+    """The store's revision in the backup. Absent if the backup has had no trial restore."""
     documents: int | None = None
-    """Number of shared documents."""
+    """Number of shared documents. Absent if the backup has had no trial restore."""
     size_bytes: int | None = None
     """Size of the file."""
     seconds: float
@@ -121,30 +125,34 @@ class BackupTaken(Model):
     time: Time
     """When the backup was complete."""
     archive: ArchiveStatus | None = None
-    """With spec.auditClient: the archive. Then epoch, index, documents and sizeBytes are absent."""
+    """The state of the archive, if spec.auditClient is set. In that case, the fields `epoch`,
+    `index`, `documents` and `sizeBytes` are absent."""
 
 
 class BackupStatus(Model):
     """The observed state of the backups."""
 
     observed_generation: int = 0
-    """The last generation of the spec that the operator has acted on; -1 before it has."""
+    """The last generation of the spec that the operator has acted on. It is -1 until the operator
+    first acts."""
     last: BackupTaken | None = None
-    """The newest backup. Its signatures were checked, and it was read back from the storage. With
-    spec.auditClient: the last update of the archive."""
+    """The newest backup. Its signatures were checked, and it was read back from the storage. If
+    spec.auditClient is set, this describes the last update of the archive."""
     tested: BackupTaken | None = None
-    """The newest backup that has passed a trial restore, together with its whole chain."""
+    """The newest backup that has passed a trial restore. For an incremental backup, the trial
+    includes the earlier backups that it depends on."""
     taken: int = 0
     """Number of backups so far."""
     failures: int = 0
     """Number of failed attempts since the last backup."""
     last_seen: Time | None = None
-    """When the operator last checked this resource. If it is older than 90 s, do not trust the
-    status. Absent if no further attempt is planned."""
+    """When the operator last checked this resource. If that was more than 90 s ago, do not trust
+    the status. Absent if no further attempt is planned."""
     tried_at: Time | None = None
     """When the last attempt ended."""
     conditions: Annotated[tuple[BackupCondition, ...], Field(strict=False)] = ()
-    """Complete, and Ready and Stalled for Flux, Argo CD and `kubectl wait`."""
+    """The conditions. `Complete` reports the result of the last attempt. `Ready` and `Stalled` are
+    for tools such as Flux, Argo CD and `kubectl wait`."""
 
 
 class DWCPBackup(Model):

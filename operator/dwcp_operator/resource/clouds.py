@@ -1,7 +1,7 @@
 """The clouds in which backups can be stored, and the environment variables for each.
 
-The operator sets these variables in a backup Pod. The `dwcp` command in that Pod, and its storage
-library obstore, read them to find the bucket's endpoint and credentials.
+The operator sets these variables in a backup Pod. They give the bucket's endpoint and credentials
+to the `dwcp` command, which accesses the bucket through the library `obstore`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Final
 
 AUTHORITY_VARIABLE: Final = "DWCP_BUCKET_CA"
 SOURCE_VARIABLE: Final = "DWCP_BUCKET_CREDENTIALS"
-"""The operator sets it to a CredentialSource. Pod templates cannot change it."""
+"""The operator sets this variable to a `CredentialSource`. Pod templates cannot change it."""
 
 
 class CredentialSource(StrEnum):
-    """The only place from which a Pod may take its credentials."""
+    """Where a backup Pod must take its credentials from. It may not use any other source."""
 
     SECRET = "Secret"  # noqa: S105 the name of a kind
     ACCOUNT = "ServiceAccount"

@@ -6,6 +6,10 @@ manifest and snake_case here. Unknown fields are refused.
 
 The operator applies a spec by having the members agree on an epoch record: a signed list of the
 members, clients and settings. Each change starts a new epoch. The first record is the genesis.
+
+The admin key is the private key with which the operator signs such changes. A cluster can also span
+several sites, each with its own operator. The sites then agree on a shared configuration, the
+policy, and there is no admin key.
 """
 
 from __future__ import annotations
@@ -97,9 +101,13 @@ REMOVE_MEMBERS_ANNOTATION: Final = "dwcp.dev/remove-members"
 HAND_OVER_ANNOTATION: Final = "dwcp.dev/hand-over"
 BOOTSTRAP_ANNOTATION: Final = "dwcp.dev/bootstrap"
 ORIGINAL_ANNOTATION: Final = "dwcp.dev/original"
-"""On a claim: the UID of the claim or of its DWCPCluster. Any other value marks a restored copy."""
+"""Distinguishes an original PersistentVolumeClaim from a restored copy.
+
+On an original, the value is the UID of the claim or of its DWCPCluster. A copy has a new UID, which
+does not match the value.
+"""
 APPLIED_ANNOTATION: Final = "dwcp.dev/last-applied"
-"""On a local cluster: the spec and annotations of the last applied manifest, as JSON."""
+"""Holds the spec and annotations of the last applied manifest, as JSON. Local clusters only."""
 PLURAL: Final = "dwcpclusters"
 SINGULAR: Final = "dwcpcluster"
 SHORT_NAMES: Final = ("dwcp",)
@@ -136,7 +144,7 @@ class Storage(ExtraMetadata):
     size: Size = "1Gi"
     """Size of each member's volume, which determines the default quota. You can increase it if the
     StorageClass allows that. If the increase is refused, you can set the old size again. For local
-    clusters, it is the disk space that each member may use."""
+    clusters, the size is the disk space that each member may use."""
     storage_class_name: Label | None = None
     """StorageClass of the volumes (default: the default class). If you change it, the members are
     replaced one by one by new members on volumes of the new class."""
@@ -155,28 +163,31 @@ class BackupSource(BackupStore):
         ]
         | None
     ) = None
-    """Path of the backup on the claim's volume, below bucket.url or, for local clusters, on this
-    machine."""
+    """Path of the backup, relative to the claim's volume or to bucket.url. For a local cluster, it
+    is a path on this machine."""
     time: Annotated[str, Field(max_length=29, pattern=INSTANT_PATTERN)] | None = None
-    """Restore the data as it was at this time, such as 2026-01-01T14:30:00Z. Without file, all
-    backups are searched."""
+    """Restore the data as it was at this time, such as 2026-01-01T14:30:00Z. If `file` is not set,
+    all backups are searched."""
     genesis_hash: Annotated[str, Field(pattern=rules.HASH_PATTERN)]
-    """Genesis hash of the cluster that was backed up, from its status or from the DWCPBackup: 64
-    hex digits. Everything else in the backup is checked against it."""
+    """Genesis hash of the cluster that was backed up: 64 hex digits. Copy it from the status of
+    that cluster or of the DWCPBackup. The backup is verified against this hash."""
     accepted_loss: Annotated[str, Field(max_length=1024)] = ""
     """If the old cluster has permanently lost its quorum, describe the data loss that you accept.
-    The new cluster's genesis records this text."""
+    This text is stored in the new cluster's genesis."""
     accept_unproven: bool = False
-    """Restore the backup although the old cluster's records in this namespace show that it rests on
-    former members' keys. Set it only if you are sure that nobody has replaced the backup."""
+    """Restore the backup even if its signers have since left the old cluster. Such a backup could
+    have been forged with the keys of former members. The operator detects this case if the old
+    cluster's epoch records are still in this namespace. Set this field only if you are sure that
+    nobody has replaced the backup."""
     machine: MachineName | None = None
-    """The state machine that may be imported to check the backup, as MODULE:CLASS. You need it only
-    if neither spec.machine nor spec.policy names it, as at a site that has no policy yet."""
+    """Your custom state machine, as MODULE:CLASS. The restore may import this class to check the
+    backup. You need this field only if neither spec.machine nor spec.policy names the class, for
+    example at a site that has no policy yet."""
 
     @field_validator("file")
     @classmethod
     def _stays_in_its_store(cls, file: str | None, info: ValidationInfo) -> str | None:
-        # Without a store, this is a file on the user's own machine, which can have any name.
+        # Without a claim or bucket, the file is on the user's own machine. Any path is fine there.
         store = info.data.get("claim") or info.data.get("bucket")
         if file is not None and (store or "\0" in file):
             refuse(rules.file_problem(file))
@@ -193,7 +204,7 @@ class Bootstrap(Model):
     """The source of a new cluster's data."""
 
     backup: BackupSource
-    """Start from a backup, with new members and keys."""
+    """Start from a backup, with new members and new signing keys."""
 
 
 class ClusterSpec(Model):
@@ -207,32 +218,34 @@ class ClusterSpec(Model):
         AfterValidator(_replicas),
         Field(json_schema_extra={"format": "int32"}, validate_default=True),
     ] = 4
-    """Number of members. With trust Byzantine: 4 to 13. Of 4, 7, 10 or 13 members, 1, 2, 3 or 4 may
-    lie or be down. On three zones, use 6: two may be down, but only one may lie. With trust Crash:
-    1, 3 or 5, of which 0, 1 or 2 may be down."""
+    """Number of members. If spec.trust is Byzantine, use 4 to 13. Four members tolerate one member
+    that lies or is down. Seven tolerate two, 10 tolerate three, and 13 tolerate four. On three
+    zones, use 6: two may be down, but only one may lie. If spec.trust is Crash, use 1, 3 or 5. A
+    majority must then be up."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
-    """The mode: Datacenter and Hybrid run Raft, and PBFT after failures; Internet runs PBFT. Auto
-    starts with Internet and follows the measured network. With trust Crash, Auto is Datacenter."""
+    """Selects the consensus protocol. Datacenter and Hybrid run Raft, and fall back to PBFT after
+    failures. Internet always runs PBFT. Auto starts in Internet mode, and then chooses a mode from
+    measurements of the network. If spec.trust is Crash, Auto means Datacenter."""
     modes: Modes = Field(default_factory=Modes, json_schema_extra=EMPTY)
-    """The thresholds by which mode Auto chooses."""
+    """The network thresholds for choosing a mode, if spec.mode is Auto."""
     storage: Storage = Field(default_factory=Storage, json_schema_extra=EMPTY)
     """The volume of each member."""
     quota: Size | None = None
-    """Limit of the store's size, with its history: at most 8Gi. Absent: the largest that fits the
-    volume, which is a quarter of spec.storage.size without spec.logRetention. A higher quota
-    applies once the volumes have grown."""
+    """The maximum size of the store, including its history: at most 8Gi. If you raise it together
+    with the volume size, it takes effect after the volumes have grown. Absent: the largest quota
+    that fits the volume, which is (spec.storage.size - spec.logRetention) / 4."""
     compaction: Compaction | None = None
     """How much history the store keeps. If that does not fit the quota, writes are refused.
     Absent: as much as there is room for."""
     append_only: AppendOnly | None = None
-    """Prefixes whose keys can be created, but not changed, deleted or given a lease, whatever a
-    client's rights. At most 16, of 1 to 50 characters each."""
+    """Prefixes of write-once keys. Clients can create such keys, but no client can change them,
+    delete them or attach a lease. You can list up to 16 prefixes, each with 1 to 50 characters."""
     image: Annotated[str, Field(min_length=1, max_length=512)] | None = None
-    """Container image of the members (default: the operator's own image). With spec.machine or
-    spec.site, backups and restores use it too."""
+    """Container image of the members (default: the operator's own image). If spec.machine or
+    spec.site is set, backup and restore Pods use this image too."""
     machine: MachineSpec | None = None
-    """A state machine of your own, which runs beside the keys. A change restarts members one at a
-    time, and takes effect once all of them have the code."""
+    """A state machine of your own, which runs alongside the key-value store. A change restarts
+    members one at a time, and takes effect once all of them have the code."""
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
     """Compute resources of each member."""
     placement: Placement = Field(default_factory=Placement, json_schema_extra=EMPTY)
@@ -244,7 +257,8 @@ class ClusterSpec(Model):
     """A partial Pod that is merged over the Pods for this cluster's backups, restore and recovery.
     Their container is named backup."""
     service: ExtraMetadata | None = None
-    """Labels and annotations of the Services, except for the gateways'."""
+    """Labels and annotations for the cluster's Services. They do not apply to the gateway
+    Service."""
     upgrade: Upgrade = Field(default_factory=Upgrade, json_schema_extra=EMPTY)
     """How a change to the members' Pods is rolled out."""
     monitoring: Monitoring = Field(default_factory=Monitoring, json_schema_extra=EMPTY)
@@ -253,40 +267,43 @@ class ClusterSpec(Model):
     """Send OpenTelemetry traces from members and gateways. Absent: off. A change restarts members
     one at a time."""
     replace_after: Annotated[str, DURATION, checked(rules.REPLACE_AFTER.problem)] = "1800s"
-    """Replace a member that has not voted, or has lagged, for this long, if the others have a
-    quorum: 30s or more. 0s means never; use it before long maintenance. A member that lost its
-    volume, has a log that cannot be repaired, or is proven to lie, is replaced at once."""
+    """How long a member may fail to vote, or lag behind, before it is replaced. The minimum is 30s.
+    The value 0s means never; use it before long maintenance. A replacement requires that the other
+    members have a quorum. A member is replaced at once if its volume is lost, if its log cannot be
+    repaired, or if it is proven to lie."""
     hibernate: bool = False
     """Stop all members and keep their volumes. Set it to false to start them again."""
     request_timeout: Annotated[str, DURATION, checked(rules.REQUEST_TIMEOUT.problem)] = (
         f"{DEFAULTS.request_timeout_ms // 1000}s"
     )
-    """How long a request may take before members replace the leader: 100ms to 60s. Members wait at
-    least five round trips to a quorum, and up to four times the timeout if they are overloaded."""
+    """How long a request may take before members replace the leader: 100ms to 60s. On a slow
+    network, members extend the timeout to five times the round-trip time to a quorum. Overloaded
+    members wait up to four times the timeout."""
     clients: Annotated[
         tuple[ClientSpec, ...], Field(strict=False, min_length=1, max_length=CLIENTS_MAX)
     ] = (DEFAULT_CLIENT,)
-    """The clients that may connect, and their rights. Each gets a key of its own. A client that is
-    given no rights has none. The first name cannot change."""
+    """The clients that may connect, and their rights. Each client gets its own signing key, and has
+    only the rights that are listed here. The name of the first client cannot change."""
     documents: Documents | None = None
-    """Settings of shared documents. If absent, the settings that administrators made through a
-    client are kept."""
+    """Settings of shared documents. Administrators can also change these settings through the
+    client API. If this field is absent, the operator leaves the settings unchanged."""
     tls: Tls | None = None
-    """The certificate that the members show to clients. Absent: each member shows its own, which
-    clients verify against the epoch records."""
+    """The certificate that the members show to clients. Absent: each member shows its own
+    certificate, which clients verify against the epoch records."""
     gateway: Gateway | None = None
     """Gateways for programs that use etcd's API. Absent: none."""
     log_retention: Size | None = None
-    """How much old log each member keeps on its volume for incremental backups, such as 256Mi.
-    A member that is low on disk space deletes it. Absent: none. A change restarts members one at a
-    time."""
+    """How much old log each member keeps on its volume for incremental backups, such as 256Mi. A
+    member that is low on disk space deletes these old entries. Absent: none. A change restarts
+    members one at a time."""
     bootstrap: Bootstrap | None = None
-    """Where the data of a new cluster comes from. Absent: the cluster starts empty, unless an
-    earlier one with the same name has left volumes."""
+    """Where the data of a new cluster comes from. Absent: the cluster starts empty. But if the
+    volumes of an earlier cluster with the same name still exist, their data is used."""
     site: OwnSite | None = None
     """This site, in a cluster of several sites. Absent: this operator runs all members."""
     policy: SharedPolicy | None = None
-    """What the sites agree on. A site approves a policy by applying it."""
+    """The configuration that all sites share. A site approves a policy by applying a manifest that
+    contains it."""
 
     @property
     def client_names(self) -> tuple[str, ...]:
@@ -300,12 +317,12 @@ class ClusterSpec(Model):
 
     @property
     def quota_bytes(self) -> int:
-        """The quota in bytes, once the volumes have their size."""
+        """The quota in bytes. It applies after the volumes have reached spec.storage.size."""
         return quota_bytes(self.quota, self.storage.size, self.log_retention)
 
     @property
     def settings(self) -> Settings:
-        """The settings for the epoch record, unless the cluster has a policy."""
+        """The settings for the epoch record. A cluster with a policy does not use them."""
         compaction = self.compaction or Compaction()
         return Settings(
             request_timeout_ms=rules.duration_ms(self.request_timeout),
@@ -321,7 +338,7 @@ class ClusterSpec(Model):
 
     @property
     def machine_names(self) -> list[str]:
-        """The state machines that this spec allows a restore to import."""
+        """The names of the state machine classes that may be imported during a restore."""
         machine = self.policy.machine if self.policy else self.machine
         names = [] if machine is None else [machine.name]
         if self.restore is not None and self.restore.machine is not None:
@@ -333,7 +350,8 @@ class ClusterSpec(Model):
         """The image for backup and restore Pods, or None for the operator's image.
 
         These Pods need the user's image to replay the commands of a custom state machine. A site
-        always uses that image, because during a recovery it has no policy that names the machine.
+        always uses the user's image. During a recovery, the site has no policy yet, so we cannot
+        tell whether there is such a machine.
         """
         return self.image if self.machine or self.site else None
 
@@ -410,49 +428,52 @@ class MemberStatus(Model):
     role: Role = "follower"
     """The member's current role. The leader orders the writes, and the followers vote on them."""
     endpoint: str = ""
-    """Base URL of the member's client API. On Kubernetes, only sites show it."""
+    """Base URL of the member's client API. On Kubernetes, it is shown only if the cluster spans
+    several sites."""
     ready: bool
-    """Whether the member votes in the current term, and is not proven to have lied."""
+    """True if the member votes in the current term. Always false for a proven liar."""
     illness: Annotated[str, Field(max_length=300)] | None = None
-    """The reason that the member reports for being unhealthy."""
+    """Why the member is unhealthy, according to its own report."""
     suspicion: Annotated[str, Field(max_length=64)] | None = None
-    """What enough other members report about the member: lied, unheard, silent, mute, old-epoch or
-    lagging."""
+    """A complaint about this member on which enough other members agree. The values are `lied`,
+    `unheard`, `silent`, `mute`, `old-epoch` and `lagging`."""
     clock_skew_seconds: int | None = None
-    """How far the member's wall clock is ahead of those of most members (negative: behind). Empty
-    if the difference is below 5 s, or if too few clocks agree to tell which are wrong."""
+    """The offset of the member's wall clock from the majority's clocks. It is positive if the
+    member is ahead. Absent if the offset is below 5 s. Also absent if the clocks differ so much
+    that there is no majority."""
     applied_index: SkipJsonSchema[int | None] = None
     """The last log entry that the member has executed."""
     lag: int | None = 0
-    """Number of final log entries that the member lacks, as enough members report."""
+    """Number of log entries that the cluster has decided, but this member has not executed yet."""
     disk: SkipJsonSchema[DiskStatus | None] = None
     """The member's size on disk, and its free space."""
     failing_since: Time | None = None
-    """When the member stopped voting or began to lag while the others had a quorum."""
+    """When the member stopped voting or began to lag. It is set only if the other members had a
+    quorum at that time."""
     node: str | None = None
     """The node on which the member runs, or last ran."""
     zone: str | None = None
     """The zone of that node."""
     revision: SkipJsonSchema[str | None] = None
-    """The revision of the member's Pod."""
+    """A hash of the settings with which the member's Pod was created."""
 
 
 class UpgradeStatus(Model):
-    """The settings of the members' Pods."""
+    """The state of a rolling update. A revision is a hash of the settings of the members' Pods."""
 
     revision: str
     """The revision that the spec asks for."""
     updated: int
     """Number of members that run this revision."""
     stable: StoredTemplate | None = None
-    """The last revision that all members ran. A failed update returns to it."""
+    """The last Pod settings with which all members ran. A rollback returns to these settings."""
     failed: str | None = None
-    """A revision that was abandoned because a member did not come back with it. Change the resource
-    to try again."""
+    """A revision that was abandoned because a member did not become ready after the update. Change
+    the resource to try again."""
 
 
 class KeyRotationStatus(Model):
-    """The latest change of all members' identity keys that was asked for."""
+    """The most recently requested rotation of the members' signing keys."""
 
     asked: Annotated[str, Field(max_length=64)]
     """The first 64 characters of the annotation dwcp.dev/rotate-keys."""
@@ -463,7 +484,10 @@ class KeyRotationStatus(Model):
 
     @property
     def member(self) -> str | None:
-        """The member in a value such as demo-1@2026-01-31, or None for all members."""
+        """The member whose key is rotated, or None for all members.
+
+        For example, the annotation value `demo-1@2026-01-31` selects the member demo-1.
+        """
         name, at, _ = self.asked.partition("@")
         return name if at else None
 
@@ -478,11 +502,11 @@ class MembershipStatus(Model):
     joining: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """Names of new members that are being added."""
     keys: KeyRotationStatus | None = None
-    """The last requested change of identity keys."""
+    """The most recently requested rotation of the members' signing keys."""
 
 
 class ForeignChange(Model):
-    """A change that was ordered with the admin key, but not by the operator."""
+    """A change that somebody other than the operator has signed with the admin key."""
 
     epoch: int
     """The epoch that began with the change."""
@@ -496,19 +520,24 @@ class AdminKeyStatus(Model):
     public_key: Annotated[str, Field(pattern=rules.HASH_PATTERN)]
     """The public key: 64 hex digits."""
     epoch: int
-    """The first epoch of this key."""
+    """The epoch in which this key took effect."""
     held: bool = True
     """Whether the operator has the private key."""
     foreign_changes: Annotated[tuple[ForeignChange, ...], Field(strict=False)] = ()
-    """The last 8 epochs in which somebody else added or changed a member, a client or this key."""
+    """The last 8 changes that were not made by the operator. Each one added or changed a member, a
+    client or the admin key."""
 
 
 class ClusterStatus(Model):
-    """The observed state of the cluster. A member's report about itself may be false, so epoch,
-    term, leader and mode are shown only if more members report them than may be down."""
+    """The observed state of the cluster.
+
+    A single member's report may be false. So the epoch, term, leader and mode are shown only if
+    enough members agree. If the cluster tolerates d members being down, d+1 must agree.
+    """
 
     observed_generation: int = 0
-    """The last generation of the spec that the operator has acted on; -1 before it has."""
+    """The last generation of the spec that the operator has acted on. It is -1 until the operator
+    first acts."""
     mode: Literal["Datacenter", "Hybrid", "Internet"] | None = None
     """The current mode."""
     mode_reason: str = ""
@@ -516,8 +545,8 @@ class ClusterStatus(Model):
     summary: str = ""
     """The cluster's health in a few words, such as "Healthy" or "1 member down"."""
     last_seen: Time | None = None
-    """When the operator last observed the cluster. It is renewed every 30 s. If it is older than
-    90 s, do not trust the status."""
+    """When the operator last observed the cluster. This time is updated every 30 s. If it is older
+    than 90 s, do not trust the status."""
     epoch: int | None = None
     """The current epoch."""
     term: int | None = None
@@ -537,20 +566,22 @@ class ClusterStatus(Model):
     genesis_hash: str | None = None
     """Hash of the genesis record, on which every client's trust is based: 64 hex digits."""
     cluster_version: int | None = None
-    """The cluster version. The members raise it once all of them support a higher one."""
+    """The version that determines which features the cluster uses. The members raise it when all of
+    them support a higher version."""
     machine: MachineSpec | None = None
     """The state machine that executes new commands."""
     oldest_machine_version: int | None = None
-    """The oldest version that the machine's code must keep. Absent unless all members answer."""
+    """The oldest version of your state machine that the members still need. Keep its code. This
+    field is shown only if all members answer."""
     policy: PolicyStatus | None = None
     """The policy of a cluster of sites."""
     sites: Annotated[tuple[SiteStatus, ...], Field(strict=False)] | None = None
-    """The sites of the agreed policy, and those that this site wants to add."""
+    """The sites in the agreed policy, and any new sites that this site proposes."""
     storage_size: Annotated[str, Field(max_length=32)] | None = None
     """The size that the volumes have reached, such as 2Gi. spec.storage.size cannot be smaller."""
     retained_volumes: Annotated[tuple[str, ...], Field(strict=False)] = ()
-    """The claims of former members, at most the newest 64. They cost money and hold a copy of the
-    data: delete them when the cluster is healthy."""
+    """The PersistentVolumeClaims of former members. Only the newest 64 are listed. They cost money
+    and hold a copy of the data, so delete them when the cluster is healthy."""
     store: StoreStatus | None = None
     """The size of the store, and its quota."""
     upgrade: UpgradeStatus | None = None
@@ -560,17 +591,21 @@ class ClusterStatus(Model):
     admin_key: AdminKeyStatus | None = None
     """The admin key."""
     clients: Annotated[tuple[ClientStatus, ...], Field(strict=False)] = ()
-    """The clients and their rights, as the members have certified them. A site shows its own."""
+    """The clients and their rights, according to the newest epoch record. A site shows only its own
+    clients."""
     pending_clients: Annotated[tuple[str, ...], Field(strict=False)] | None = None
-    """The clients whose addition, new key, new rights or revocation is not in force yet."""
+    """The clients with a change that has not taken effect yet. A change can add or remove a client,
+    or give it a new signing key or new rights."""
     gateway: GatewayStatus | None = None
     """The gateways."""
     certificates: Annotated[tuple[CertificateStatus, ...], Field(strict=False)] = ()
-    """The certificates of the members and the gateways, unless the epoch records pin them."""
+    """The TLS certificates of the members and the gateways. Certificates that are pinned in the
+    epoch records are not listed."""
     members: Annotated[tuple[MemberStatus, ...], Field(strict=False)] = ()
     """The members."""
     conditions: Annotated[tuple[StatusCondition, ...], Field(strict=False)] = ()
-    """Ready, Available and Degraded, and other conditions while they have something to report."""
+    """The conditions. Ready and Available are always shown. Other conditions appear while they have
+    something to report."""
 
     @property
     def ready_replicas(self) -> int:
@@ -643,23 +678,26 @@ class DWCPCluster(Model):
 
     @property
     def paused(self) -> bool:
-        """True while the operator must only observe. An unclear value counts as paused."""
+        """True if the operator must not change anything. An unknown annotation value means True."""
         return self.metadata.annotations.get(PAUSED_ANNOTATION, "false") not in ("false", "")
 
     @property
     def rotation(self) -> str | None:
-        """The annotation that rotates identity keys when it changes; NAME@VALUE for one member."""
+        """The value of the annotation with which users rotate the members' signing keys.
+
+        Each new value starts a rotation. A value of the form NAME@VALUE selects only one member.
+        """
         asked = self.metadata.annotations.get(ROTATE_KEYS_ANNOTATION)
         return None if asked is None else asked[:64]
 
     @property
     def admin_key_rotation(self) -> str:
-        """The annotation that rotates the admin key when it changes; empty if there is none."""
+        """The value of the annotation with which users rotate the admin key, or an empty string."""
         return self.metadata.annotations.get(ROTATE_ADMIN_KEY_ANNOTATION, "")
 
     @property
     def removals(self) -> frozenset[str]:
-        """Members to remove, such as demo-1,demo-2; names that are not members' are ignored."""
+        """The names of the members that the user wants to remove. Unknown names have no effect."""
         asked = self.metadata.annotations.get(REMOVE_MEMBERS_ANNOTATION, "")
         return frozenset(name.strip() for name in asked.split(",")) - {""}
 

@@ -53,31 +53,33 @@ class AuthorPriority(Model):
     client: Label
     """The client's name in spec.clients."""
     priority: Annotated[int, Field(ge=-1000, le=1000)]
-    """The highest priority wins. Clients that are not listed have 0. Among equals, the last write
-    wins."""
+    """The value from the client with the highest priority wins. Unlisted clients have priority 0.
+    If the priorities are equal, the last write wins."""
 
 
 class ConflictStrategy(Model):
-    """The conflict strategy for a set of documents. The longest match wins."""
+    """The conflict strategy for a set of documents. If several match, the longest match wins."""
 
     model_config = ConfigDict(json_schema_extra={"x-kubernetes-validations": _COHERENT})
 
     document: Annotated[str, Field(min_length=1, max_length=256)] | None = None
-    """Name of one document. Without document and prefix, the strategy applies to all documents."""
+    """Name of one document. If neither `document` nor `prefix` is set, the strategy applies to all
+    documents."""
     prefix: Annotated[str, Field(min_length=1, max_length=256)] | None = None
     """Apply the strategy to documents whose names start with this."""
     path: Annotated[tuple[str, ...], Field(strict=False, max_length=32)] = ()
     """Apply the strategy only below this path of the document."""
     strategy: StrategyName
-    """What to show if values conflict. LastWriteWins: the last write. MultiValue: all.
-    ThreeWayMerge: objects merged key by key. Priority: the value of the author with the highest
-    priority. Manual: the last write, until somebody decides. Custom: the result of your own
-    resolver."""
+    """Decides what readers see if values conflict. LastWriteWins shows the last write. MultiValue
+    shows all values. ThreeWayMerge merges objects key by key. Priority shows the value from the
+    author with the highest priority. Manual shows the last write until somebody resolves the
+    conflict. Custom shows the result of your own resolver."""
     resolver: Annotated[str, Field(min_length=1, max_length=128)] | None = None
-    """For Custom: the name of a Python function that the image offers as an entry point of the
-    group dwcp.resolvers."""
+    """For Custom: the name of your resolver function. It must be installed in the container image,
+    as a Python entry point in the group `dwcp.resolvers`."""
     expression: Annotated[str, Field(min_length=1, max_length=EXPRESSION_MAX)] | None = None
-    """For Custom: a CEL expression over `values`."""
+    """For Custom: a CEL expression that computes the result. The variable `values` holds the
+    conflicting values."""
     priorities: (
         Annotated[tuple[AuthorPriority, ...], Field(strict=False, min_length=1, max_length=64)]
         | None
@@ -109,7 +111,7 @@ class ConflictStrategy(Model):
 
 
 class Documents(Model):
-    """How documents are handled; it may change at any time."""
+    """The settings for documents. You can change them at any time."""
 
     strategies: Annotated[
         tuple[ConflictStrategy, ...], Field(strict=False, max_length=STRATEGIES_MAX)
@@ -118,7 +120,8 @@ class Documents(Model):
 
     keep_edits_days: Annotated[int, Field(ge=1, le=3650)] | None = None
     """Delete edits after this many days, and keep only the resulting document. Members do that
-    earlier if a document has many edits. Later edits still merge. Absent: 7."""
+    earlier if a document has many edits. Edits that arrive after the deletion can still be merged.
+    Absent: 7."""
 
     client_edits_mib: Annotated[int, Field(ge=1, le=1_048_576)] | None = None
     """The maximum size of one client's edits in all documents together, in MiB. Further edits wait

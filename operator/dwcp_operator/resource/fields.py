@@ -29,11 +29,11 @@ from dwcp_operator.resource import rules
 T = TypeVar("T")
 
 EMPTY: Final[dict[str, JsonValue]] = {"default": {}}
-"""The default of a field whose own fields all have defaults."""
+"""The schema default for a nested object in which every field has a default."""
 
 
 def refuse(problem: str | None) -> None:
-    """Fail the validation, unless `problem` is None. Users see "spec.field=value PROBLEM"."""
+    """Fail the validation if `problem` is a message. Users see it after "spec.field=value"."""
     if problem is not None:
         raise PydanticCustomError("dwcp", "{problem}", {"problem": problem})
 
@@ -125,4 +125,4 @@ ClaimName = Annotated[
 Time = Annotated[str, Field(json_schema_extra={"format": "date-time"})]
 Unique = AfterValidator(_unique)
 DURATION: Final = Field(json_schema_extra={"pattern": rules.DURATION_PATTERN, "maxLength": 18})
-"""Text such as 10s; to be used with `checked`."""
+"""The schema of a duration such as 10s. Combine it with `checked` to validate in Python too."""

@@ -1,8 +1,8 @@
 """Parses a YAML manifest into a DWCPCluster, with error messages that say how to fix it.
 
 We first parse the YAML into a tree of nodes, and only then into Python values. The nodes give each
-error a line number. They also reveal duplicate keys, where PyYAML would silently use the last one.
-pydantic then validates the values, and we reword its errors.
+error a line number. They also reveal duplicate keys, which PyYAML would silently accept. pydantic
+then validates the values, and we reword its errors.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from dwcp_operator.resource.cluster import API_VERSION, KIND, DWCPCluster
 MANIFEST_BYTES_MAX: Final = 1_000_000
 
 _PLAIN: Final = re.compile(r"[A-Za-z_][\w.:/-]{0,79}|[0-9]+[A-Za-z]{1,2}")
-"""Text that messages show without quotes. "4" keeps its quotes, because they may be the mistake."""
+"""Matches the strings that error messages show without quotes.
+
+A string such as "4" is shown with quotes, because the user may have quoted a number by mistake.
+"""
 
 Location = tuple[str | int, ...]
 
@@ -54,7 +57,7 @@ class ManifestError(Exception):
 def load_manifest(source: Path | str) -> DWCPCluster:
     """Read a manifest from a file (Path) or from text (str).
 
-    Raises ManifestError with every problem found, each with its line.
+    Raises ManifestError, which lists all problems with their line numbers.
     """
     name, text = _read(source) if isinstance(source, Path) else ("manifest", source)
     root = _compose(name, text)
@@ -124,7 +127,7 @@ def _yaml_problem(error: yaml.YAMLError) -> Problem:
 
 
 def _ambiguities(node: yaml.Node, path: Location, visited: set[int]) -> Iterator[Problem]:
-    """Find what YAML parsers treat differently: aliases, duplicate keys and non-string keys."""
+    """Find aliases, duplicate keys and non-string keys. YAML parsers disagree about these."""
     line = node.start_mark.line + 1
     if id(node) in visited:
         yield Problem(f"{_dotted(path)} is a YAML alias: write the value out", line)
@@ -159,7 +162,7 @@ def _construct(name: str, root: yaml.MappingNode) -> object:
 
 
 def _line_of(root: yaml.Node, location: Location) -> int:
-    """The line of the deepest part of `location` that is written in the document."""
+    """The line number of the field at `location`. For a missing field, use its nearest parent."""
     node = root
     line = root.start_mark.line + 1
     for part in location:
@@ -209,7 +212,7 @@ def _problems(error: ValidationError, root: yaml.Node) -> tuple[Problem, ...]:
 
 
 def first_problem(error: ValidationError) -> str:
-    """The first error of a resource that did not come from a file."""
+    """The message for the first error. Use this if the resource did not come from a file."""
     details = error.errors(include_url=False)[0]
     return _sentence(details, tuple(part for part in details["loc"] if not _is_branch(part)))
 

@@ -1,7 +1,8 @@
-"""The labels and annotations that users can add to a cluster's Pods, Services and claims.
+"""The labels and annotations that users can add to a cluster's Pods, Services and volume claims.
 
-Keys that the operator or Kubernetes sets are refused, because selectors and ownership checks rely
-on them. Each rule is checked in Python, and also goes into the CRD for the API server.
+The operator and Kubernetes set some labels and annotations themselves, and use them to select
+objects and to check ownership. Users must not set those keys. Each rule is checked in Python, and
+also goes into the CRD for the API server.
 """
 
 from __future__ import annotations

@@ -15,21 +15,24 @@ from dwcp_operator.resource.fields import Model
 
 
 class Modes(Model):
-    """The thresholds by which mode Auto chooses."""
+    """The network thresholds for choosing a mode, if spec.mode is Auto."""
 
     round_trip_low_ms: Annotated[int, Field(ge=1, le=3_600_000)] = DEFAULTS.modes.rtt_low_us // 1000
-    """Use Datacenter if the round trip to a quorum is shorter than this, in milliseconds."""
+    """Use Datacenter mode if the round trip to a quorum is shorter than this, in milliseconds."""
     round_trip_high_ms: Annotated[int, Field(ge=1, le=3_600_000)] = (
         DEFAULTS.modes.rtt_high_us // 1000
     )
-    """Use Internet if the round trip to a quorum is longer than this, in milliseconds. Between the
-    two limits, use Hybrid. By default they are equal, and Auto never chooses Hybrid."""
+    """Use Internet mode if the round trip to a quorum is longer than this, in milliseconds. Between
+    the two limits, use Hybrid. By default the limits are equal, so Auto never chooses Hybrid."""
     bandwidth_mbps: Annotated[int, Field(ge=0, le=10_000_000)] = DEFAULTS.modes.rate_bps // 10**6
-    """Use Internet if the bandwidth is lower than this, in megabits per second. 0 ignores the
-    bandwidth."""
+    """Use Internet mode if the bandwidth is lower than this, in megabits per second. Set it to 0 to
+    ignore the bandwidth."""
 
     def policy(self, mode: str, trust: str = "Byzantine") -> ModePolicy:
-        """The members' policy for this spec.mode. Under Crash trust, Auto means Datacenter."""
+        """Build the `ModePolicy` from these thresholds, spec.mode and spec.trust.
+
+        If `trust` is "Crash", the members are assumed not to lie. Auto then means Datacenter.
+        """
         if mode == "Auto" and trust == "Crash":
             mode = "Datacenter"
         return ModePolicy(

@@ -1,7 +1,8 @@
 """The fields of a DWCPCluster for the members' Pods, their placement, updates and monitoring.
 
-`PodTemplate` collects all settings whose change restarts the members. Its hash is the revision, by
-which the operator recognizes outdated Pods. Field docstrings become the descriptions in the CRD.
+`PodTemplate` collects the settings that can only be changed by restarting the members. Its hash is
+called the revision. The operator compares revisions to find outdated Pods. Field docstrings become
+the descriptions in the CRD.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ _COPY: Final = {
     "x-kubernetes-preserve-unknown-fields": True,
     "x-kubernetes-map-type": "atomic",
 }
-"""The loose schema for the status's copy of a template. The full one would only enlarge the CRD."""
+"""A schema that accepts any object. The status uses it for its copy of the `PodTemplate`, because
+repeating the full schema would make the CRD much larger."""
 
 
 class Resources(Model):
@@ -103,24 +105,25 @@ class Upgrade(Model):
     step_deadline: Annotated[str, DURATION, checked(rules.STEP_DEADLINE.problem)] = "300s"
     """How long an updated member may take until it votes again: 10s to 3600s."""
     settle_time: Annotated[str, DURATION, checked(rules.SETTLE_TIME.problem)] = "10s"
-    """How long an updated member must be ready before the next one is updated, up to 600s. Use at
-    least the time for which your cluster's DNS caches addresses, often 5 s or 30 s."""
+    """How long an updated member must be ready before the next one is updated, up to 600s. It
+    should be at least as long as the DNS cache time in your Kubernetes cluster, which is often 5 s
+    or 30 s."""
     window: Window | None = None
     """When working members may be restarted. Absent: at any time."""
 
     @property
     def settle_time_ms(self) -> int:
-        """The pause after a step in milliseconds."""
+        """`settle_time` in milliseconds."""
         return rules.duration_ms(self.settle_time)
 
     @property
     def step_deadline_ms(self) -> int:
-        """The deadline of a step in milliseconds."""
+        """`step_deadline` in milliseconds."""
         return rules.duration_ms(self.step_deadline)
 
 
 class Monitoring(Model):
-    """Objects for the Prometheus operator and Grafana, created if their API is installed."""
+    """Objects for the Prometheus operator and Grafana. Kinds that are not installed are skipped."""
 
     pod_monitor: bool = False
     """Create PodMonitors, so that the Prometheus operator scrapes the members and gateways."""
@@ -141,7 +144,7 @@ class Tracing(Model):
     """Base URL of a collector that accepts OTLP over HTTP, such as http://collector:4318."""
     sample_percent: Annotated[int, Field(ge=0, le=100)] = 1
     """Percentage of calls for which a gateway starts a trace. If a call is already part of a trace,
-    the caller decides."""
+    the gateway uses the caller's sampling decision."""
 
 
 def tracing_variables(tracing: Tracing | None, service: str) -> dict[str, str]:
@@ -189,7 +192,7 @@ class PodTemplate(Model):
     resources: Resources = Field(default_factory=Resources, json_schema_extra=EMPTY)
     """Compute resources of each member."""
     pod_template: PodOverrides | None = None
-    """The members' template."""
+    """A partial Pod that is merged over the members' Pods."""
     log_retention: Size | None = None
     """How much old log each member keeps for incremental backups."""
     tracing: Tracing | None = None
@@ -197,7 +200,8 @@ class PodTemplate(Model):
     restart: Annotated[str, Field(max_length=253)] | None = None
     """The value of the annotation dwcp.dev/restart."""
     machine: MachineSpec | None = None
-    """Members start only if they have this code. The epoch record decides what they execute."""
+    """The custom state machine. A member refuses to start if it lacks the code for this version.
+    The members agree separately on when to switch to the version."""
 
     def arguments(self) -> list[str]:
         """The command-line options of a member."""
@@ -212,8 +216,8 @@ class PodTemplate(Model):
     def revision(self) -> str:
         """A hash of the template, in 16 hex digits.
 
-        Unset fields are omitted, so that a new operator with new fields does not make a Pod look
-        changed.
+        Unset fields are not hashed. Otherwise, an operator release that adds a field would change
+        every hash, and restart all Pods.
         """
         written = self.model_dump(mode="json", by_alias=True, exclude_defaults=True)
         written["image"] = self.image

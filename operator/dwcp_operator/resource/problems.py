@@ -11,11 +11,11 @@ from typing import Final
 
 _GOOD_IF_TRUE: Final = ("ZonesSpread", "NodesSpread", "SitesIndependent", "Consistent")
 _WARNINGS: Final = ("NearlyFull", "DiskLow", "EvidenceClaimed", "NotChecked")
-"""Reasons that need attention, whatever the condition's status is."""
+"""A condition with one of these reasons is shown regardless of its status."""
 
 
 def is_notable(condition: Mapping[str, str]) -> bool:
-    """True for Ready, for Available, and for a condition that reports a problem or a change."""
+    """True if the condition reports a problem or a change. Always True for Ready and Available."""
     kind = condition["type"]
     status = condition["status"]
     is_abnormal = status == ("False" if kind in _GOOD_IF_TRUE else "True")

@@ -19,13 +19,18 @@ from typing import Final
 from dwcp_runtime.durations import parse_ms
 
 NAME_LENGTH_MAX: Final = 50
-"""Leaves room in a DNS label for a member's number and a Service's suffix."""
+"""The maximum length of a cluster's name. Pods and Services add a suffix to the name, and the
+result must fit into a DNS label."""
 
 NAME_PATTERN: Final = "^[a-z]([a-z0-9-]*[a-z0-9])?$"
 LABEL_PATTERN: Final = "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"
 OBJECT_PATTERN: Final = "^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"
 DURATION_PATTERN: Final = "^([0-9]{1,6}(ms|s|m|h)([0-9]{1,3}(ms|s|m)){0,2}|[0-9]{1,4}d)$"
-"""Such as 2s, 1h30m or 7d. Days mix with no other unit, so the API server can check the range."""
+"""Matches durations such as 2s, 1h30m or 7d.
+
+Days cannot be combined with other units. The API server's duration parser does not know days, so
+the CRD's range check has to convert them separately.
+"""
 SIZE_PATTERN: Final = "^[1-9][0-9]{0,5}(Mi|Gi|Ti|M|G|T)$"
 URL_PATTERN: Final = r"^https?://[A-Za-z0-9._:\[\]-]+(/[A-Za-z0-9._~%/-]*)?$"
 TIME_PATTERN: Final = "^([01][0-9]|2[0-3]):[0-5][0-9]$"
@@ -37,8 +42,9 @@ OWN_SECRET_PATTERN: Final = (
 )
 """Matches the names of the operator's own Secrets, which users must not mount in a Pod.
 
-Checking a Secret's labels instead would not be safe. A user could name a Secret that the operator
-creates later, and the Pod would mount it then.
+Checking a Secret's labels instead would not be safe. A user could name a Secret that does not exist
+yet, and so has no labels to check. The Pod would mount that Secret as soon as the operator creates
+it.
 """
 OWN_CLAIM_PATTERN: Final = "-[0-9]+-[0-9a-f]{8}$"
 
@@ -46,7 +52,9 @@ OWN_SECRET: Final = (
     "is reserved for the operator's Secrets: use a name that does not end like -client, "  # noqa: S105
     "-client-NAME, -gateway-ca, -gateway-tls, -0123abcd-WORD, or in ten digits"
 )
-OWN_CLAIM: Final = "is reserved for a member's volume, which holds its key: use another claim"
+OWN_CLAIM: Final = (
+    "is reserved for a member's volume, which holds its signing key: use another claim"
+)
 
 _UNITS: Final = {
     "": 1,
@@ -57,13 +65,13 @@ _UNITS: Final = {
 
 
 def duration_ms(text: str) -> int:
-    """Milliseconds of a duration that was validated."""
+    """Convert a valid duration to milliseconds."""
     return round(parse_ms(text))
 
 
 @dataclass(frozen=True, slots=True)
 class Durations:
-    """The durations that a field accepts. With `allows_never`, 0s is one of them."""
+    """The range of durations that a field accepts. `allows_never` also permits 0s, for "never"."""
 
     least: str
     most: str | None = None
@@ -71,7 +79,7 @@ class Durations:
 
     @property
     def out_of_range(self) -> str:
-        """The error message for any other duration."""
+        """The error message for a duration outside the range."""
         use = f"{self.least} to {self.most}" if self.most else f"{self.least} or more"
         return f"is out of range: use {use}{', or 0s for never' if self.allows_never else ''}"
 
@@ -103,7 +111,10 @@ def size_problem(text: str) -> str | None:
 
 
 def url_problem(text: str) -> str | None:
-    """Why this is not a base URL. A login is refused, because the status repeats the URL."""
+    """Why this base URL is invalid, or None.
+
+    The URL must not contain a user name or password, because it is copied into the status.
+    """
     if re.fullmatch(URL_PATTERN, text):
         return None
     return "is not a base URL: write it like http://collector:4318, without a login or a query"
@@ -152,7 +163,7 @@ def name_problem(name: str) -> str | None:
     if len(name) > NAME_LENGTH_MAX:
         return (
             f"has {len(name)} characters: use at most {NAME_LENGTH_MAX}, "
-            "members' names are made from it"
+            "because members' names are made from it"
         )
     if re.fullmatch(NAME_PATTERN, name) is None:
         return (
@@ -164,7 +175,8 @@ def name_problem(name: str) -> str | None:
 
 def reference_problem(reserved: str, problem: str, name: str) -> str | None:
     """Check the name of a user's object. Returns `problem` if the name matches `reserved`."""
-    # The name becomes part of a URL, where admin?x or x/../admin would reach another object.
+    # The name becomes part of a Kubernetes API URL. A name such as `admin?x` or `x/../admin` would
+    # address a different object.
     if re.fullmatch(OBJECT_PATTERN, name) is None:
         return "is not an object's name: use lower-case letters, digits, hyphens and dots"
     return problem if re.search(reserved, name) else None
@@ -179,7 +191,7 @@ def label_problem(name: str) -> str | None:
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """A field of the spec that cannot change once the cluster is founded, and why."""
+    """A field of the spec that cannot change after the cluster is created, and the reason."""
 
     path: tuple[str, ...]
     reason: str

@@ -1,14 +1,18 @@
 """Identifies a cluster's secrets, independently of where they are stored (secret_store.py).
 
-Kubernetes keeps each secret in a Secret, and a local cluster keeps it in files. In this table, NAME
-is the cluster's name, and ID is the start of its id:
+Kubernetes keeps each secret in a Secret object, and a local cluster keeps it in files. In this
+table, NAME is the cluster's name, and ID is the start of its id:
 
     kind        holds                          on Kubernetes        in a data directory
     admin       the admin's keys               NAME-ID-admin        admin.key, admin.next.key
     site        the site's key                 NAME-ID-site         site.key
     client      a client's newest key          NAME-ID-key-CLIENT   client.key, clients/CLIENT.key
-    published   what a client's Pod mounts     NAME-client-CLIENT   nothing
+    published   files for a client's Pod        NAME-client-CLIENT   nothing
     token       a replica's one-time token     MEMBER-ID-token      tokens/MEMBER
+
+All keys here are private signing keys. The admin key signs changes of the configuration. If a
+cluster spans several sites, each site signs with its own key instead. The operator uses a token to
+enroll a new replica in the cluster.
 """
 
 from __future__ import annotations

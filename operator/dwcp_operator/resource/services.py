@@ -1,7 +1,8 @@
 """The fields of a DWCPCluster for the Services that are reachable from outside Kubernetes.
 
-One Service leads to the gateways, which serve the etcd API. The other leads to this site's members,
-in a cluster that spans several sites. Field docstrings become the descriptions in the CRD.
+One Service leads to the gateways, which serve the etcd API. The second Service is for a cluster
+that spans several sites, such as data centers. It lets the other sites reach the members at this
+site. Field docstrings become the descriptions in the CRD.
 """
 
 from __future__ import annotations
@@ -62,7 +63,8 @@ class OutsideService(ExtraMetadata):
     load_balancer_source_ranges: Annotated[
         tuple[_Range, ...], Field(strict=False, max_length=RANGES_MAX)
     ] = ()
-    """The addresses that the load balancer accepts, such as 192.0.2.0/24. Absent: all."""
+    """The client address ranges that may use the load balancer, such as 192.0.2.0/24. Absent: all
+    addresses."""
 
 
 class GatewayService(OutsideService):
@@ -71,22 +73,23 @@ class GatewayService(OutsideService):
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "ClusterIP"
     """NodePort and LoadBalancer let clients outside Kubernetes connect."""
     certificate_names: Annotated[tuple[_Name, ...], Field(strict=False, max_length=NAMES_MAX)] = ()
-    """More DNS names and IP addresses for the gateways' certificate: those that outside clients
-    use."""
+    """Additional DNS names and IP addresses for the gateways' certificate. List the names by which
+    outside clients connect."""
     node_port: Annotated[int, Field(ge=1, le=65535)] | None = None
     """The port on each node. Absent: Kubernetes chooses one."""
     external_traffic_policy: Literal["Cluster", "Local"] = "Cluster"
-    """With Local, gateways see the addresses of outside clients, but only nodes that run a gateway
-    answer."""
+    """With `Local`, gateways see the real addresses of outside clients. However, a node then
+    accepts connections only if it runs a gateway."""
 
 
 class SiteService(OutsideService):
     """The Service through which other sites reach this site's members."""
 
     type: Literal["ClusterIP", "NodePort", "LoadBalancer"] = "LoadBalancer"
-    """With NodePort, the ports of the site's address are the node ports. Use ClusterIP behind your
-    own proxy, which must pass TLS through."""
+    """The type of the Service. With NodePort, the site's ports (see spec.site.address) are opened
+    on the nodes. Use ClusterIP behind your own proxy, which must pass TLS through."""
     external_traffic_policy: Literal["Cluster", "Local"] = "Local"
-    """With Local, members see the other sites' addresses, and limit each site separately. The
-    site's address must then lead to the member's node. With Cluster, every node answers, but a
-    hostile site can use up the others' share of new connections."""
+    """With `Local`, members see the real source addresses, and can limit the connections of each
+    site separately. Your network must then route each member's traffic to that member's node. With
+    `Cluster`, every node accepts the traffic, but all sites share one limit on new connections. A
+    hostile site can use up that limit."""

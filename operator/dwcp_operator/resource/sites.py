@@ -2,10 +2,11 @@
 
 A site runs some of the members, with its own operator and signing key. Sites need not trust each
 other. Each site describes itself in spec.site. All sites apply the same spec.policy, which lists
-the sites, the key prefixes that each may write, and the shared settings. A site's entry in the
-policy is called its line.
+the sites and the shared settings. The policy also says which parts of the store each site may
+write. A site's entry in the policy is called its line.
 
-Field docstrings become the descriptions in the CRD. Error messages follow the name of the field.
+Field docstrings become the descriptions in the CRD. Most error messages here have no subject,
+because the field's name is printed in front of them.
 """
 
 from __future__ import annotations
@@ -36,12 +37,13 @@ from dwcp_runtime.wire.site_rules import is_address, policy_problem
 from dwcp_runtime.wire.volume import QUOTA_BYTES_MAX
 
 SLOTS: Final = 10
-"""How many replicas a site can run at once. Each takes two ports, starting at the site's port."""
+"""How many replicas a site can run at once. Each replica uses two consecutive ports. The first port
+is the one in the site's address."""
 NAME_LENGTH_MAX: Final = 16
 HOW_TO: Final = "docs/how-to/sites.md"
 NAMES_LENGTH_MAX: Final = 56
 NAMES_TOO_LONG: Final = (
-    f"metadata.name and spec.site.name are too long: use {NAMES_LENGTH_MAX} characters for both"
+    f"metadata.name and spec.site.name are too long: use {NAMES_LENGTH_MAX} characters in total"
 )
 TOO_MANY_CLIENTS: Final = f"is too long for a site: list at most {SITE_CLIENTS_MAX} clients"
 _BAD_ADDRESS: Final = (
@@ -112,7 +114,7 @@ class OwnSite(Model):
     """The site that applies this manifest."""
 
     name: SiteName
-    """The site's name. It cannot change once the site has a genesis."""
+    """The site's name. It cannot change after the site has created or joined a cluster."""
     address: Address
     """Where all sites and clients reach this site: a host and the first of 20 ports, such as
     paris.example:7000. If you change it, the site's members are replaced."""
@@ -137,41 +139,43 @@ class PolicyPrefix(Model):
     """The keys with a prefix: their quota, and the sites that may write them."""
 
     prefix: str
-    """The start of the keys."""
+    """The key prefix."""
     quota: Size
-    """The limit for their size."""
+    """The maximum total size of the data under this prefix."""
     write: Annotated[tuple[Label, ...], Field(strict=False, max_length=SITES_MAX)] = ()
-    """The sites that may write them."""
+    """The sites that may write keys with this prefix."""
 
 
 class PolicyOrigin(Model):
-    """The first state of a recovered cluster."""
+    """Identifies the initial data of a cluster that is recovered from a backup."""
 
     revision: Annotated[int, Field(ge=1, le=10**14 - 1)]
     """The first revision."""
     hash: Hex
-    """The hash of the backup's state, the accepted loss and the revision."""
+    """A hash that covers the backup's data, the first revision, and the description of any data
+    loss that was accepted."""
 
 
 class SharedPolicy(Model):
-    """What all sites apply."""
+    """The configuration that all sites share."""
 
     version: Annotated[int, Field(ge=1, le=2**31)]
-    """1 at first. Raise it with each change."""
+    """The policy's version. Start with 1, and raise it with each change."""
     sites: Annotated[
         tuple[PolicySite, ...], Field(strict=False, min_length=1, max_length=SITES_MAX)
     ]
-    """Each site's line, from its status.policy.line."""
+    """One line for each site. A site finds its own line in status.policy.line."""
     prefixes: Annotated[
         tuple[PolicyPrefix, ...], Field(strict=False, min_length=1, max_length=PREFIXES_MAX)
     ]
-    """The keys that can be written. Prefixes must not overlap."""
+    """The key prefixes under which sites can write. Prefixes must not overlap."""
     append_only: AppendOnly = ()
     """Like spec.appendOnly."""
     allow_veto: bool = False
     """Allow three sites with one member each. Any of them can then stop the cluster."""
     allow_dominant_site: bool = False
-    """Allow a site to have more than f members. It can then stop the cluster and forge answers."""
+    """Allow one site to have more than f members, where f is the number of lying members that the
+    cluster tolerates. Such a site can stop the cluster and forge answers."""
     mode: Literal["Auto", "Datacenter", "Hybrid", "Internet"] = "Auto"
     """Like spec.mode. Absent: Auto."""
     request_timeout: Annotated[str, DURATION, checked(rules.REQUEST_TIMEOUT.problem)] = (
@@ -179,17 +183,19 @@ class SharedPolicy(Model):
     )
     """Like spec.requestTimeout. Absent: 2s."""
     keep_history: Annotated[str, DURATION, checked(rules.HISTORY_AGE.problem)] = "0s"
-    """How long old revisions are kept. A site that writes more than its share in this time is
-    refused. 0s keeps them for as long as there is room."""
+    """How long old revisions are kept. Each site has a share of the space for old revisions. If a
+    site fills its share within this time, its further writes are refused. With 0s, old revisions
+    are kept for as long as there is room."""
     machine: MachineSpec | None = None
     """Like spec.machine. A site approves a new version once its own members have the code."""
     founder: Label | None = None
-    """The site that has the cluster, if an existing cluster grows to several sites."""
+    """If you extend an existing cluster to several sites, name the site that runs it today."""
     origin: PolicyOrigin | None = None
-    """The first state, if the sites recover from a backup. Copy one site's status.policy.origin."""
+    """Identifies the backup, if the sites recover from one. Copy the value from
+    status.policy.origin at one of the sites."""
 
     def encoded(self) -> wire.Policy:
-        """The policy that is signed. It is sorted, so the order of the lines does not matter."""
+        """Convert to the form that sites sign. Lists are sorted, so their order does not matter."""
         sites = (
             wire.Site(site.name, bytes.fromhex(site.key), site.address, site.members)
             for site in self.sites
@@ -236,7 +242,7 @@ class SharedPolicy(Model):
 
 
 def is_founding(policy: wire.Policy) -> bool:
-    """True for a policy with which its sites create a new cluster."""
+    """True if this is the first policy of a completely new cluster."""
     return policy.version == 1 and policy.founder is None
 
 
@@ -248,19 +254,21 @@ class SiteStatus(Model):
     address: str
     """Its address in the policy."""
     joined: bool
-    """False if only the policy in this site's manifest names it."""
+    """True if the site is in the agreed policy. False if it is only proposed in the local
+    manifest."""
     members: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """The names of its members."""
     ready: int = 0
     """How many of its members vote."""
     versions: Annotated[tuple[str, ...], Field(strict=False)] = ()
-    """The versions of DWCP that its members report."""
+    """The DWCP versions of the site's members."""
     policy_version: int | None = None
-    """The version of the policy in its manifest."""
+    """The policy version in that site's manifest."""
     round_trips_us: dict[str, int] = Field(default_factory=dict)
-    """The shortest round trip to each other site, as its members report it."""
+    """The shortest round-trip time to each other site, in microseconds. The site's own members
+    report these times."""
     problem: str | None = None
-    """What is wrong with the site, or how its policy differs."""
+    """A problem with the site, such as a policy that differs from ours."""
 
 
 class PolicyStatus(Model):
@@ -275,13 +283,14 @@ class PolicyStatus(Model):
     line: str
     """This site's line for a policy."""
     origin: str | None = None
-    """The origin for the first policy, if the sites recover from a backup."""
+    """The value to copy into spec.policy.origin, if the sites recover from a backup."""
     version: int | None = None
     """The version of the agreed policy."""
     differs: bool | None = None
     """True if `spec.policy` has no effect, because the sites have agreed on another policy."""
     pending: str | None = None
-    """Such as "version 2: approved by paris and ohio, one more needed"."""
+    """The progress of a proposed policy, such as "version 2: approved by paris and ohio, one more
+    needed"."""
     changes: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """What the pending policy would change."""
 
@@ -291,7 +300,8 @@ def list_size_problem(
 ) -> str | None:
     """An error message if the site's signed list of members and clients would be too large.
 
-    The members would refuse such a list, so no key or right of this site could change any more.
+    The members would refuse such a list. The site could then no longer change its signing keys or
+    its clients' rights.
     """
     # Measure a list with placeholders of the largest possible size.
     line = policy.site(site.name)
@@ -320,6 +330,6 @@ def policy_line(site: OwnSite, key: bytes) -> str:
 
 
 def origin_line(origin: Origin) -> str:
-    """The line for spec.policy with which sites recover from a backup."""
+    """The YAML text that sites add to spec.policy in order to recover from a backup."""
     fields = f'revision: {origin.revision}, hash: "{origin.hash().hex()}"'
     return f"origin: {{{fields}}}  # up to entry {origin.index}"

@@ -2,7 +2,8 @@
 
 The store keeps old revisions of keys as its history, until a compaction deletes them. The quota
 limits data and history together, and must fit on the members' volumes. Field docstrings become the
-descriptions in the CRD. An error message that starts with a dot is shown after "spec".
+descriptions in the CRD. Some error messages start with a dot, because "spec" is printed in front of
+them.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from dwcp_runtime.wire.volume import (
 )
 
 NEARLY_FULL_PERCENT: Final = 75
-"""The status and an alert warn when the store uses more than this share of its quota."""
+"""Users get a warning when the store uses more than this percentage of its quota."""
 ONE_SCHEDULE: Final = "has both age and revisions: remove one"
 VOLUME_TOO_SMALL: Final = (
     f".storage.size is too small: use at least {VOLUME_BYTES_MIN // MIB}Mi, plus spec.logRetention"
@@ -37,14 +38,19 @@ AppendOnly = Annotated[
     tuple[Annotated[str, Field(min_length=1, max_length=50)], ...],
     Field(strict=False, max_length=16),
 ]
-"""Prefixes of write-once keys. Even with 4-byte characters, they fit into `EncodedSettings`."""
+"""Prefixes of keys that can be written only once.
+
+The cluster's encoded settings have a maximum size (see `EncodedSettings`). With these limits, the
+prefixes fit even if every character takes 4 bytes.
+"""
 
 
 class Compaction(Model):
     """The schedule of automatic compactions. Set at most one field."""
 
     age: Annotated[str, DURATION, checked(rules.HISTORY_AGE.problem)] | None = None
-    """Keep the history for this long, such as 30m or 24h. 0s keeps it until a client compacts."""
+    """Keep the history for this long, such as 30m or 24h. With 0s, the history is kept until a
+    client requests a compaction."""
     revisions: Annotated[int, Field(ge=1, le=10**12)] | None = None
     """Keep this many revisions, however old they are."""
 
@@ -61,20 +67,20 @@ class Compaction(Model):
 
     @property
     def keep_all(self) -> bool:
-        """True if only clients compact."""
+        """True if automatic compaction is turned off."""
         return self.age is not None and self.keep_ms == 0
 
 
 class StoreStatus(Model):
-    """The size of the store and its quota, as enough members report them."""
+    """The size of the store and its quota. Enough members must confirm these values."""
 
     size_bytes: int
     """The size of data and history."""
     data_bytes: int
     """The size without the history."""
     retained_bytes: int = 0
-    """The size of the history if spec.compaction is set. The store is full when this and the data
-    reach 15/16 of the quota."""
+    """The size of the history that is kept because of spec.compaction. The store is full when
+    retainedBytes plus dataBytes reaches 15/16 of the quota."""
     quota_bytes: int
     """The quota that applies now."""
 
@@ -85,10 +91,10 @@ class StoreStatus(Model):
 
 
 class DiskStatus(Model):
-    """A member's volume, as the member reports it."""
+    """The disk usage of one member, according to its own report."""
 
     used_bytes: int
-    """The size of all its files."""
+    """The total size of the member's files."""
     free_bytes: int
     """The free space on the volume."""
 

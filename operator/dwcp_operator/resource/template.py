@@ -1,8 +1,9 @@
-"""Merges a user's pod template, which is a partial Pod, over a Pod that the operator has built.
+"""Lets users customize the Pods that the operator builds, by merging a partial Pod over them.
 
-Dicts are merged field by field, and the user's plain values replace ours. The user's list entries
-are appended to ours, with two exceptions. An environment variable replaces ours of the same name.
-A container or spread constraint is merged into ours with the same key (see _MERGE_KEYS).
+The partial Pod is the user's *template*. Dicts are merged field by field, and the user's plain
+values replace the operator's values. The user's list entries are appended, with two exceptions. An
+environment variable replaces an existing variable of the same name. A container or a topology
+spread constraint is merged into the matching entry, if there is one (see `_MERGE_KEYS`).
 """
 
 from __future__ import annotations
@@ -21,19 +22,21 @@ _MERGE_KEYS: Final = {"containers": "name", "topologySpreadConstraints": "topolo
 
 
 class PodOverrides(Model):
-    """A partial Pod, which is merged over the operator's."""
+    """A partial Pod, which is merged over the Pod that the operator builds."""
 
     metadata: ExtraMetadata | None = None
     """Labels and annotations of the Pods."""
-    # Not checked here: the operator must still read, and repair, a cluster whose template is wrong.
+    # This model does not validate `spec`. Otherwise an invalid template would make the whole
+    # resource unreadable, and the operator could no longer repair the cluster.
     spec: Annotated[dict[str, Any], WithJsonSchema(template_schema.schema())] | None = None
     """Fields as in a Pod's spec. See docs/how-to/pod-templates.md."""
 
 
 def with_overrides(pod: Mapping[str, Any], overrides: PodOverrides | None) -> dict[str, Any]:
-    """A Pod, or a Deployment's template, with the user's template merged over it.
+    """Merge the user's template over `pod`, which is a Pod or the Pod template of a Deployment.
 
-    The template must have passed kube/admission.py. Our container stays the first.
+    The user's template must have passed the checks in kube/admission.py. The operator's container
+    stays first in the list of containers.
     """
     overrides = overrides or PodOverrides()
     metadata = (overrides.metadata or ExtraMetadata()).added_to(pod["metadata"])

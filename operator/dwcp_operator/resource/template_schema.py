@@ -1,11 +1,11 @@
 """Defines which fields of a Kubernetes PodSpec users may set in a pod template.
 
-A template must not give its author access to the cluster's keys or to the node. So the table `_POD`
-lists the allowed fields, and any field that Kubernetes adds later is refused. Some forbidden fields
-are listed too, so that the refusal can give a reason.
+A template must not give its author access to the cluster's private keys or to the node. So the
+table `_POD` lists the allowed fields, and any field that Kubernetes adds later is refused. Some
+forbidden fields are listed too, so that the refusal can give a reason.
 
-`schema` turns the table into the CRD's schema, and `problems` checks a template against it in the
-operator. The table describes each value by a shape:
+`schema()` turns the table into the CRD's schema. The operator also checks each template against the
+table, with `problems()`. The table describes each value by a shape:
 
     str, int, bool      a value of this type
     {"name": shape}     an object with these fields
@@ -42,7 +42,10 @@ _TYPES: Final = {str: "string", int: "integer", bool: "boolean", list: "array", 
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """One rule, in CEL for the API server and in Python. `problem` follows the field's name."""
+    """One rule, written both in CEL for the API server and in Python.
+
+    `problem` is the error message. The field's name is printed in front of it.
+    """
 
     cel: str
     holds: Callable[[Any], bool]
@@ -59,7 +62,7 @@ class _Node:
 
 
 def _never(shape: type, why: str) -> _Node:
-    """A forbidden field. A boolean may still be false."""
+    """A forbidden field. If the field is a boolean, the value false is allowed."""
     problem = f"cannot be set: {why}"
     if shape is bool:
         return _Node(bool, {}, (_Rule("!self", lambda value: not value, problem),))
@@ -97,7 +100,11 @@ def _ours(cel_rule: str, holds: Callable[[Any], bool], problem: str) -> _Rule:
 
 
 def _ours_lacks(part: str, key: str, reserved: str, problem: str) -> _Rule:
-    """A rule for our container: no entry of the list `part` has a `key` that matches `reserved`."""
+    """A rule that forbids reserved names in one list of the operator's container.
+
+    `part` names the list, such as "env". `key` names the field to check in each entry, such as
+    "name". That field must not match the pattern `reserved`.
+    """
     return _ours(
         f"!has(self.{part}) || self.{part}.all(x, !x.{key}.matches('{reserved}'))",
         lambda container: (
@@ -108,7 +115,8 @@ def _ours_lacks(part: str, key: str, reserved: str, problem: str) -> _Rule:
 
 
 def _has_safe_prefix(source: dict[str, Any]) -> bool:
-    # Without the underscore, the prefix DW and a key CP_X would combine to DWCP_X.
+    # The prefix must end with an underscore. Otherwise the prefix `DW` and a ConfigMap key `CP_X`
+    # would combine to the reserved variable `DWCP_X`.
     prefix: str = source.get("prefix", "")
     return prefix.endswith("_") and not re.search(_OWN_VARIABLES, prefix)
 

@@ -227,7 +227,7 @@ def test_rights_and_gateways_are_removed_with_the_spec(cluster: Cluster, sandbox
             "its client may write",
         ),
         ({"access": [{"client": "default"}]}, "spec.access: field not declared"),
-        ({"clients": [{"name": "a"}], "documents": {}}, "needs a client that may apply it"),
+        ({"clients": [{"name": "a"}], "documents": {}}, "needs an administrator"),
         ({"gateway": {"service": {"certificateNames": ["a:1"]}}}, "certificateNames"),
         (
             {"gateway": {"service": {"type": "NodePort", "loadBalancerSourceRanges": ["::/0"]}}},

@@ -50,7 +50,7 @@ def test_exactly_one_store_is_named() -> None:
         ({"url": "gs://a_b/c"}, None),
         ({"url": "az://a", "storageAccount": "shop"}, None),
         ({"url": "gs://a", "endpoint": "https://thief.example"}, "set secretName"),
-        ({"url": "s3://a", "region": "s3-eu-west-1"}, "one of AWS"),
+        ({"url": "s3://a", "region": "s3-eu-west-1"}, "an AWS region"),
         ({"url": "gs://a", "region": "eu-west-1"}, "can have region only"),
         ({"url": "az://a"}, "must have storageAccount"),
         ({"url": "s3://a", "storageAccount": "shop"}, "must have storageAccount"),

@@ -146,7 +146,7 @@ DOCUMENT_PROBLEMS = {
     HEAD.replace("demo", "1st") + "spec: {}": "manifest:4: metadata.name=1st is not a DNS "
     "label: use lower-case letters, digits and hyphens, beginning with a letter, such as demo",
     HEAD.replace("demo", "a" * 53) + "spec: {}": f"manifest:4: metadata.name={'a' * 53} has 53 "
-    "characters: use at most 50, members' names are made from it",
+    "characters: use at most 50, because members' names are made from it",
     HEAD.replace("  name: demo", "  namespace: x") + "spec: {}": "manifest:3: metadata.name is "
     "missing: write it",
 }
