@@ -1,8 +1,8 @@
 """Assembles the status of a DWCPCluster, in each round of the reconcile loop.
 
 The input is a `Situation`: what the spec asks for, what each member reports, and what enough
-members agree on. A single member may lie, so facts about the whole cluster come from the agreed
-part. conditions.py computes the conditions, and this module adds the other fields.
+members agree on. A single member may lie, so facts about the whole cluster are taken only from
+`Situation.agreed`. conditions.py computes the conditions, and this module adds the other fields.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def cluster_status(
     now: str,
     failing: Mapping[str, str] | None = None,
 ) -> ClusterStatus:
-    """The part of the status that follows from an observation.
+    """Compute the status fields that depend on the observation `seen`.
 
     `before` is the previous status, and `now` is the current time (RFC 3339). `failing` has the
     time at which each failing member began to fail.
@@ -102,7 +102,7 @@ def _mode(mode: str | None) -> Mode | None:
 
 
 def available_reason(status: ClusterStatus | None) -> str | None:
-    """The reason of the condition Available, or None if there is none."""
+    """The `reason` field of the Available condition, or None if the condition is missing."""
     shown = status.conditions if status is not None else ()
     return next((condition.reason for condition in shown if condition.type == "Available"), None)
 
@@ -113,7 +113,7 @@ def has_quorum(status: ClusterStatus | None) -> bool:
 
 
 def is_available(status: ClusterStatus | None) -> bool:
-    """True if the condition Available holds."""
+    """True if the Available condition is True."""
     return available_reason(status) == Reason.REQUESTS_SUCCEED
 
 
@@ -163,14 +163,15 @@ def machine_status(record: EpochRecord, seen: Situation) -> dict[str, object]:
         member.report.machine_version_needed if member.report else None
         for member in seen.observed.members
     ]
-    # With the minimum, a lying member can at worst make the user keep old code for too long.
+    # Each member reports the oldest version of the code that it still needs. We take the minimum,
+    # so a liar cannot make the user delete code that is still in use.
     oldest = min([agreed.version, *filter(None, needed)]) if all(needed) else None
     machine = MachineSpec(name=agreed.name, version=agreed.version)
     return {"machine": machine, "oldest_machine_version": oldest}
 
 
 def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> UpgradeStatus:
-    """The revisions to record in the status."""
+    """The progress of a rolling update. A revision is a hash of the settings of a member's Pod."""
     revision = target.template.revision
     members = seen.observed.own(seen.desired.members)
     updated = [member for member in members if member.running and member.revision == revision]
@@ -189,14 +190,16 @@ def upgrade_status(cluster: DWCPCluster, target: Rollout, seen: Situation) -> Up
 CONFIRMATIONS: Final = 3
 """A lost quorum is reported after this many consecutive observations."""
 CONFIRMATIONS_IN_CHANGE: Final = 20
-"""The higher count during a change of leader or membership, which briefly interrupts voting."""
+"""Replaces CONFIRMATIONS while the leader or the membership changes. Such a change briefly
+interrupts voting."""
 
 
 class QuorumLossFilter:
     """Counts the consecutive observations in which one cluster had no quorum.
 
     Members answer one after the other. While the leader hands over, some are already in the new
-    term and others are not, so that a single observation may miss a quorum that exists.
+    term and others are not. A single observation may therefore show no quorum although the cluster
+    is fine.
     """
 
     def __init__(self) -> None:
@@ -205,7 +208,7 @@ class QuorumLossFilter:
     def is_unconfirmed(
         self, before: ClusterStatus | None, after: ClusterStatus, quorum: int
     ) -> bool:
-        """True if `after` reports a lost quorum that too few observations have confirmed."""
+        """True if `after` shows a lost quorum, but more observations are needed to confirm it."""
         lost = has_quorum(before) and available_reason(after) == Reason.QUORUM_LOST
         self._misses = self._misses + 1 if lost else 0
         is_changing = lost and before is not None and _is_changing(before, after, quorum)
@@ -213,7 +216,11 @@ class QuorumLossFilter:
 
 
 def _is_changing(before: ClusterStatus, after: ClusterStatus, quorum: int) -> bool:
-    """True if enough members answer for a quorum, or if a sound cluster is being changed."""
+    """True if a change of leader or membership probably explains the missing votes.
+
+    We assume this if a quorum of members still answers. We also assume it if the previous status
+    showed a healthy cluster with a change in progress.
+    """
     shown = {(condition.type, condition.status) for condition in before.conditions}
     answering = sum(member.role in ("leader", "follower") for member in after.members)
     return answering >= quorum or {("Progressing", "True"), ("Degraded", "False")} <= shown

@@ -1,4 +1,4 @@
-"""Describes a problem that the operator finds outside the members, such as a missing Secret.
+"""Describes a problem in a cluster's environment, such as a missing Secret.
 
 Any part of the operator can report a Concern. Users see it in the status condition Degraded.
 """
@@ -11,7 +11,11 @@ from enum import StrEnum
 
 @dataclass(frozen=True, slots=True)
 class Concern:
-    """A problem: the condition's reason, a few words for the summary, and what to do."""
+    """One problem.
+
+    `reason` becomes the reason of the Degraded condition. `summary` describes the problem in a few
+    words. `message` tells the user what to do.
+    """
 
     reason: StrEnum
     summary: str

@@ -4,9 +4,14 @@ In each round, the reconcile loop builds a `Situation`: what the spec asks for, 
 report, and the steps that the planner has chosen. Each condition has a function that turns the
 situation into a `Verdict`. Such a function tests its cases in order, and the first match wins.
 
-A single member may lie. So a fact counts as agreed only if more members report it than may be down.
+A single member may lie. So a fact is "agreed" only if at least d+1 members report it, where d is
+the number of members that may be down.
+
 Missing members are not always a fault: during a start or a rolling update, their absence is
-"planned". A cluster has "begun" once its genesis, the first signed list of members, is published.
+"planned". A cluster has "begun" when its genesis is published. The genesis is the first signed list
+of members. Each later configuration is called an epoch.
+
+A cluster can span several sites. Each site has its own operator, which runs some of the members.
 """
 
 from __future__ import annotations
@@ -132,16 +137,16 @@ class Reason(StrEnum):
 
 _STARTING: Final = (Reason.BOOTSTRAPPING, Reason.HIBERNATED, Reason.STARTING_MEMBERS)
 PLANNED: Final = (*_STARTING, Reason.ROLLING)
-"""The reasons with which Degraded is False although members are missing."""
+"""If Degraded has one of these reasons, members are missing on purpose and its status is False."""
 _DOWN: Final = "down"
 _NOT_VOTING: Final = "not seen to vote"
 ABOUT_MISSING_MEMBERS: Final = (f"member {_DOWN}", f"members {_DOWN}", _NOT_VOTING)
-"""How a summary ends if members are missing for no known cause."""
+"""A summary ends with one of these phrases if members are missing and the cause is unknown."""
 STARTING: Final = "Starting"
 WORKING: Final = ("Healthy", "At a limit", *SUMMARIES.values())
 """The summaries of a working cluster. The summary of a more serious problem may replace them."""
 REJOIN_MS_MAX: Final = 10_000
-"""How long a running member may need to follow the others into a new term or epoch."""
+"""The time that a running member is given to catch up with a new term or epoch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -155,12 +160,13 @@ class Situation:
     good: tuple[str, ...]
     """Members that vote in the agreed view and are not known to be faulty.
 
-    Unlike the planner's `agreed.good`, this includes those that a cut link hides from us.
+    Unlike the planner's `agreed.good`, this includes voting members that we cannot reach because a
+    network link is down.
     """
     planned: Reason | None = None
     """Why members are missing on purpose: all are starting, or one is being restarted."""
     refusing: tuple[str, ...] = ()
-    """The limits that keep refusing requests, each with the client or site that is affected."""
+    """The limits that requests keep exceeding. Each text also names the affected client or site."""
     inconsistency: Inconsistency | None = None
     impairments: tuple[Impairment, ...] = ()
 
@@ -176,13 +182,16 @@ class Situation:
 
     @property
     def has_quorum(self) -> bool:
-        """True if a quorum is seen to vote, or a request has proven that one does."""
+        """True if the reports show a voting quorum, or the operator's test request proves one."""
         request = self.observed.request
         return len(self.good) >= self.quorum or (request is not None and request.proves_quorum)
 
     @property
     def may_have_quorum(self) -> bool:
-        """True if a request is worth trying: a quorum votes, or a member says that it hears one."""
+        """True if the operator should try a test request.
+
+        It is enough that one member claims to be connected to a quorum.
+        """
         if not self.begun or self.inconsistency is not None:
             return False
         for report in verified_reports(self.observed).values():
@@ -193,7 +202,7 @@ class Situation:
 
     @property
     def missing(self) -> list[str]:
-        """The members that are not ready, or of which nothing is known."""
+        """The members that are not known to be ready."""
         others = (name for name in self.desired.members if name not in self.good)
         return [name for name in others if not self.observed.member(name).ready]
 
@@ -219,7 +228,7 @@ class Situation:
 
 
 def situation(desired: Desired, observed: Observed, steps: tuple[PlanStep, ...]) -> Situation:
-    """Evaluate an observation once for all conditions."""
+    """Build the `Situation` from which all conditions are computed."""
     reports = verified_reports(observed)
     agreed = agreement(reports, desired.members, desired.trust)
     hidden = (member.name for member in observed.members if _is_hidden_voter(member, agreed))
@@ -232,7 +241,7 @@ def situation(desired: Desired, observed: Observed, steps: tuple[PlanStep, ...])
 
 
 def _is_hidden_voter(member: MemberObserved, agreed: Agreement) -> bool:
-    """True for a member that we cannot ask because of a cut link, but that reaches the leader."""
+    """True if a broken link hides the member from us, but the member still reaches the leader."""
     if member.report is not None or member.name in agreed.faulty or agreed.primary is None:
         return False
     unreached = agreed.cut_from(member.name)
@@ -242,15 +251,16 @@ def _is_hidden_voter(member: MemberObserved, agreed: Agreement) -> bool:
 
 
 def with_history(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
-    """Add what depends on the conditions of the previous status."""
+    """Fill in `planned` and `refusing`, which depend on the previous status."""
     return replace(_with_planned(seen, previous), refusing=_refusing(seen, previous))
 
 
 def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[str, ...]:
-    """The limits that keep refusing requests, according to enough members.
+    """The limits that requests keep exceeding, according to enough members.
 
-    It takes a quorum to turn LimitReached on. It stays on while more members report a limit than
-    may be faulty. With a single threshold, a liar could turn the condition on and off.
+    LimitReached becomes True when a quorum reports a limit. It stays True while at least f+1
+    members report the limit, where f members may be faulty. With a single threshold, a liar could
+    cast the deciding vote, and turn the condition on and off.
     """
     claims = [
         limit for report in verified_reports(seen.observed).values() for limit in report.refusing
@@ -258,7 +268,8 @@ def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[s
     was_reached = any((c.type, c.status) == ("LimitReached", "True") for c in previous)
     faulty = faulty_max(seen.n, seen.desired.trust)
     names = agreed_values(claims, faulty if was_reached else seen.quorum - 1)
-    # Another site can run into its own limits whenever it likes.
+    # Show only this site's limits. Otherwise another site could trigger our condition at will, by
+    # exceeding its own limits.
     site = seen.desired.site if seen.desired.has_policy else None
     return tuple(sorted(limit for limit in names if not site or limit.endswith(f"/{site.name})")))
 
@@ -266,8 +277,9 @@ def _refusing(seen: Situation, previous: tuple[StatusCondition, ...]) -> tuple[s
 def _with_planned(seen: Situation, previous: tuple[StatusCondition, ...]) -> Situation:
     """Decide whether members are missing on purpose.
 
-    The reason of the condition Degraded carries the decision from one status to the next. It holds
-    until all members vote, or until a member takes longer than spec.upgrade.stepDeadline.
+    The previous decision is stored in the `reason` field of the Degraded condition. An absence
+    remains planned until all members vote, or until a member takes longer than
+    spec.upgrade.stepDeadline.
     """
     last_reason = next(
         (c.reason for c in previous if (c.type, c.status) == ("Degraded", "False")), None
@@ -316,7 +328,7 @@ def condition(
     old: StatusCondition | None,
     now: str,
 ) -> StatusCondition:
-    """A condition with this status, reason and message. `old` is the one that it replaces."""
+    """Build a condition from a verdict. `old` is the previous condition of the same type."""
     status, reason, message = verdict
     return StatusCondition(
         type=kind,
@@ -329,7 +341,7 @@ def condition(
 
 
 def summary(seen: Situation) -> str:
-    """The cluster's health in a few words: the worst thing first."""
+    """The cluster's health in a few words. If there are several problems, name the worst."""
     down = len(seen.missing)
     if seen.inconsistency is not None:
         return seen.inconsistency.summary
@@ -415,7 +427,7 @@ def _all(seen: Situation) -> Iterator[tuple[ConditionType, Verdict]]:
 
 
 def _with_dns(seen: Situation, verdict: Verdict) -> Verdict:
-    """Add a failure of DNS to a problem that it may have caused."""
+    """Mention a DNS failure in the verdict's message, if DNS could be the cause of the problem."""
     status, reason, message = verdict
     if seen.observed.dns_problem and reason in (Reason.REQUESTS_FAIL, Reason.MEMBERS_NOT_READY):
         return Verdict(status, reason, f"{message}; {seen.observed.dns_problem}")
@@ -463,18 +475,20 @@ def _available(seen: Situation) -> Verdict:
 
 def _advice_without_quorum(seen: Situation) -> str:
     """What to do about a lost quorum."""
-    # A recovery can lose data, so we don't advise it while the network or a disk is to blame.
+    # Recovering from a backup can lose data. So we don't advise it if the cause is a problem with
+    # the network or a disk.
     answering = set(verified_reports(seen.observed))
     sound = seen.agreed.heard - seen.agreed.suspected.keys()
     if len(answering | sound) >= seen.quorum:
         if hidden := sorted(sound.intersection(seen.desired.members) - answering):
             return f"enough members run, so check the network from here to {', '.join(hidden)}"
         if any(found.costs_votes for found in seen.impairments):
-            return "enough members run, so repair what the condition Impaired names"
+            return "enough members run, so repair the problem that the condition Impaired shows"
     if len(sound) >= seen.quorum and seen.may_have_quorum:
         return "enough members run and hear each other, but no request has got through yet"
     if seen.desired.has_policy:
-        # From one site, a partition looks like the loss of the others, which may still be writing.
+        # In a network partition, the other sites seem lost to us. But they may still have a quorum
+        # and accept writes.
         return (
             "this site may be cut off, so ask the other sites what they see. "
             f"See {HOW_TO}#respond-to-an-outage"
@@ -483,7 +497,10 @@ def _advice_without_quorum(seen: Situation) -> str:
 
 
 def _machine_refusal(seen: Situation) -> str | None:
-    """Why members refuse the user's state machine, if so many do that no quorum is left."""
+    """The error message if members reject the code of the user's custom state machine.
+
+    Returns None if the remaining members are enough for a quorum.
+    """
     causes = [member.cause for member in seen.observed.members if member.cause is not None]
     texts = [cause.text for cause in causes if cause.reason is CauseReason.MACHINE]
     return texts[0] if len(texts) > seen.down_max else None
@@ -498,7 +515,7 @@ def _is_corrupt(seen: Situation) -> bool:
 
 
 def _accepts_writes(seen: Situation, votes: str) -> Verdict:
-    if _is_corrupt(seen):  # the operator's own request is still answered
+    if _is_corrupt(seen):  # the operator's test request succeeds despite this alarm
         advice = "find out who raised it, then run `etcdctl alarm disarm`"
         return Verdict(
             "False", Reason.REQUESTS_FAIL, f"{votes}, but the alarm CORRUPT is raised: {advice}"
@@ -572,7 +589,8 @@ def _progressing(seen: Situation) -> Verdict:
         )
     rule = seen.desired.mode
     runs = seen.agreed.mode
-    # After a fail-over, the members return to Raft by themselves.
+    # Compare the mode, not the protocol. After a failure, members may fall back from Raft to PBFT,
+    # but they return to Raft without the operator's help.
     if runs and (seen.desired.settings or rule.fixed not in (None, runs)):
         # Leave out the measured round trip, because each new message causes a status write.
         why = mode_reason(rule, runs, seen.agreed.round_trip_us, exact=False)
@@ -581,7 +599,7 @@ def _progressing(seen: Situation) -> Verdict:
 
 
 def _causes(seen: Situation) -> _Problem | None:
-    """Why replicas do not run, except for the usual waits of a planned start."""
+    """Explain why replicas are not running. Normal delays during a planned start are ignored."""
     is_planned = not seen.begun or seen.planned is not None
     needed = () if is_planned else seen.desired.members
     return _described(
@@ -590,7 +608,7 @@ def _causes(seen: Situation) -> _Problem | None:
 
 
 def _usual_waits(seen: Situation) -> _Problem | None:
-    """What the replicas of a planned start wait for, and which of their nodes are away."""
+    """Describe the normal delays during a planned start, and name any unavailable nodes."""
     replicas = _stopped(seen)
     if (described := _described(seen, replicas)) is None:
         return None
@@ -608,7 +626,7 @@ def _stopped(seen: Situation) -> list[MemberObserved]:
 
 
 def _described(seen: Situation, replicas: list[MemberObserved]) -> _Problem | None:
-    """The reason of the first cause, and the messages of all."""
+    """Combine the replicas' causes into one problem, with the reason of the first cause."""
     causes = {replica.name: replica.cause for replica in replicas if replica.cause is not None}
     if not causes:
         return None
@@ -690,15 +708,15 @@ def _is_lost(member: MemberObserved) -> bool:
 
 
 def _fault(seen: Situation) -> _Problem | None:
-    """A fault that the planner or the members report."""
+    """Find a fault in the planner's steps or in the members' reports."""
     genesis = seen.observed.genesis
     is_signing = genesis is not None and not (genesis.complete or genesis.published)
     lost = [member.name for member in seen.observed.members if _is_lost(member)]
     if is_signing and lost:
         return _Problem(
             Reason.VOLUME_LOST,
-            f"the founding needs {lost[0]}. If its volume is lost for good, delete this cluster "
-            "and its members' volumes, which have no data yet, and create it again",
+            f"the new cluster needs {lost[0]}. If its volume is lost for good, delete this cluster "
+            "and its members' volumes, which have no data yet. Then create it again",
         )
     troubles = list(filter(None, map(_trouble, seen.steps)))
     if troubles:
@@ -713,11 +731,11 @@ def _fault(seen: Situation) -> _Problem | None:
             )
         if member.report is not None and member.report.mute is not None:
             message = (
-                f"{member.name} signs nothing ({member.report.mute}): it learns and answers, and "
-                f"counts as one of the {seen.down_max} that may fail"
+                f"{member.name} signs nothing ({member.report.mute}): it still copies the log and "
+                f"answers requests, but counts as one of the {seen.down_max} that may fail"
             )
             if member.has_lost_its_log:
-                message += ". Its log cannot be repaired, so it is replaced while a quorum votes"
+                message += ". Its log cannot be repaired, so it is replaced if there is a quorum"
             return _Problem(Reason.MEMBER_MUTE, message)
     if seen.desired.rolling.failed is not None:
         return _Problem(
@@ -730,7 +748,7 @@ def _fault(seen: Situation) -> _Problem | None:
 
 
 def _degraded_during_bootstrap(seen: Situation) -> Verdict:
-    """Name a member that never started, because it blocks the genesis."""
+    """Report members that never started. A new cluster needs all members to sign its genesis."""
     deadline_ms = seen.desired.rolling.deadline_ms
     late = [
         _with_node(member)
@@ -751,7 +769,7 @@ def _trouble(step: PlanStep) -> _Problem | None:
             return _Problem(
                 Reason.VOLUME_LOST,
                 f"the volume of {member} is gone, and its key with it. Another member takes its "
-                "place while a quorum votes",
+                "place if there is a quorum",
             )
         case steps.ReportForeignVolume(member):
             return _Problem(
@@ -767,9 +785,9 @@ def _trouble(step: PlanStep) -> _Problem | None:
         case steps.ReportRollFailed(member, revision):
             return _Problem(
                 Reason.ROLL_FAILED,
-                f"{member} did not come back with revision {revision} in time, and no other member "
-                "is taken down for it: its log says why. Correct the spec, or replace the member; "
-                "spec.upgrade.rollback rolls back automatically",
+                f"{member} did not come back with revision {revision} in time: its log says why. "
+                "The rollout has stopped. Correct the spec, or replace the member. "
+                "To roll back automatically, set spec.upgrade.rollback",
             )
         case steps.ReportStopped(member, code):
             return _Problem(
@@ -874,7 +892,7 @@ def spread_level(seen: Situation) -> int:
 
 
 def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
-    """Whether the cluster survives the loss of any one zone, or node."""
+    """Whether the cluster survives the loss of any single zone or node, depending on `what`."""
     spread, too_full, not_known = _SPREAD_REASONS[what]
     places = {name: getattr(seen.observed.member(name), what) for name in seen.desired.members}
     counts = Counter(place for place in places.values() if place is not None)
@@ -882,7 +900,8 @@ def _spread(seen: Situation, what: Literal["zone", "node"]) -> Verdict:
     full = [f"{place} holds {n}" for place, n in sorted(counts.items()) if n > bound]
     if full:
         message = f"{', '.join(full)} of {seen.n} members, but only {bound} may be down"
-        # Most regions have no fourth zone.
+        # Most cloud regions have only three zones. So also suggest cluster sizes that survive the
+        # loss of one zone in three.
         sizes = ", or use 6, 9 or 12 members" if len(counts) == 3 and 3 * bound < seen.n else ""
         advice = f"make room in more {what}s{sizes} (docs/how-to/kubernetes.md#placement)"
         return Verdict("False", too_full, f"{message}. Losing that {what} stops writes: {advice}")

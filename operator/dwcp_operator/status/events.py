@@ -1,8 +1,8 @@
 """The events that users see, as Kubernetes Events or as lines on a terminal.
 
 `transitions` compares a cluster's status with the previous one, and yields an event for each change
-that matters. `Warnings` reports health problems. People alert on those events, so a problem that
-may pass by itself must last for a while before it is reported.
+that matters. The class `Warnings` reports health problems. Those events can trigger alerts, and
+many problems go away by themselves. So `Warnings` waits a while before it reports such a problem.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ def _upgrade(before: ClusterStatus | None, after: ClusterStatus) -> Iterator[Tra
     known = before.upgrade if before is not None else None
     failed = after.upgrade.failed if after.upgrade is not None else None
     if failed is not None and (known is None or known.failed != failed):
-        note = f"revision {failed} is given up: the members go back to what they last ran together"
+        note = f"revision {failed} has failed: the members go back to the last revision that worked"
         yield Transition(EventReason.ROLLED_BACK, note, "Warning")
 
 
@@ -164,7 +164,7 @@ _REASONS: dict[str, EventReason] = {
     "Paused": EventReason.PAUSED,
     "Hibernated": EventReason.HIBERNATED,
 }
-"""Reasons of the condition Progressing that cause an event, whatever its status was."""
+"""An event is posted when the Progressing condition changes to one of these reasons."""
 
 
 def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition | None:
@@ -177,15 +177,16 @@ def _condition(old: StatusCondition | None, new: StatusCondition) -> Transition 
         return None
     reason, kind = _CONDITIONS[new.type, new.status]
     if old is None and kind == "Normal":
-        return None  # don't report that a new cluster is not at risk
+        return None  # good news is only worth an event if the condition existed before
     if reason is EventReason.STORE_HAS_SPACE and old is not None and old.status == "Unknown":
-        return None  # the size was only unknown, for example during a start
+        return None  # the store was not reported as full: its size was just unknown
     return Transition(reason, f"{new.reason}: {new.message}", kind)
 
 
 PATIENCE_S: Final = 10.0
 SUSPICION_S: Final = 30.0
-"""Suspicions must last longer, because a member stays suspected for a while after it returns."""
+"""How long other members must suspect a member before we warn. This is longer than PATIENCE_S,
+because a member stays suspected for a while after it returns."""
 _EXPECTED: Final = (Reason.BOOTSTRAPPING, Reason.STARTING_MEMBERS, Reason.HIBERNATED)
 
 
@@ -205,7 +206,7 @@ class Warnings:
 
     Members briefly stop voting whenever they restart, or change their leader or membership. So
     missing votes are reported only after PATIENCE_S, and not at all during a planned start or
-    update. If a member's process has stopped unexpectedly, they are reported at once.
+    update. If a member's process has stopped unexpectedly, missing votes are reported at once.
     """
 
     def __init__(self) -> None:
@@ -213,7 +214,10 @@ class Warnings:
         self._reported: set[tuple[EventReason, str]] = set()
 
     def due(self, status: ClusterStatus, monotonic_s: float) -> list[Transition]:
-        """The warnings to post now. Call this in every round, with all conditions."""
+        """The warnings to post now.
+
+        Call this in every round of the reconcile loop. `status` must include all conditions.
+        """
         problems = {(problem.reason, problem.identity): problem for problem in _problems(status)}
         self._since = {key: self._since.get(key, monotonic_s) for key in problems}
         self._reported &= problems.keys()
@@ -227,7 +231,10 @@ class Warnings:
 
 
 def votes_needed(status: ClusterStatus, quorum: int) -> int:
-    """The number of votes below which to alert: a quorum, or 0 during a start or hibernation."""
+    """The alert threshold: an alert should fire if fewer members than this are voting.
+
+    It is normally the quorum. It is 0 while the cluster is starting or is stopped on purpose.
+    """
     degraded = ((c.status, c.reason) for c in status.conditions if c.type == "Degraded")
     is_expected = any(state == "False" and reason in _EXPECTED for state, reason in degraded)
     is_hibernated = any(c.reason == Reason.HIBERNATED for c in status.conditions)
@@ -262,7 +269,7 @@ def _problems(status: ClusterStatus) -> Iterator[_Problem]:
     impaired = shown.get("Impaired")
     if impaired is not None and impaired.status == "True":
         note = f"{impaired.reason}: {impaired.message}"
-        without_loss = re.sub(r"\d+%", "", note)  # a new estimate is no new problem
+        without_loss = re.sub(r"\d+%", "", note)  # don't warn again if only the loss rate changes
         yield _Problem(EventReason.IMPAIRED, without_loss, note, PATIENCE_S)
     if degraded.status == "True":
         note = f"{degraded.reason}: {degraded.message}"

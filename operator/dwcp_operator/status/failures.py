@@ -1,14 +1,14 @@
 """Tracks how long each member has been failing, so that the operator knows when to replace it.
 
-A member is failing if it does not vote, or is far behind. The time counts only while the others
-have a quorum, and starts again after an outage of the whole cluster.
+A member is failing if it does not vote, or is far behind. Its timer runs only while the other
+members have a quorum. The timer is reset after an outage of the whole cluster.
 
 `failing_since` computes the times for the resource's status, where they survive a restart of the
-operator. `with_failing` reads them back. A restarted operator first gives each member GRACE_S to
-return.
+operator. `with_failing` reads them back. A restarted operator first gives each member `GRACE_S`
+seconds to return.
 
-The stored times are wall-clock times. If the wall clock jumps, `FailureClock` shifts them by the
-same amount, so that a member is replaced neither early nor late.
+The stored times are wall-clock times. If the wall clock jumps, `FailureClock` shifts the stored
+times by the same amount, so that a member is replaced neither early nor late.
 """
 
 from __future__ import annotations
@@ -26,18 +26,21 @@ from dwcp_operator.status.cluster_status import has_quorum
 from dwcp_operator.status.conditions import Situation
 
 GRACE_S: Final = 60.0
-"""Stored failure times count once we have seen a quorum for this long. They are reset once the
-quorum has been missing for this long."""
+"""The operator uses the stored failure times only after it has seen a quorum for this long. It
+discards them if the quorum has been missing for this long."""
 JUMP_S: Final = 30.0
-"""The smallest jump that we correct. A smaller difference may only be due to a slow round."""
+"""The smallest clock jump that we correct. A slow reconcile loop can cause smaller differences."""
 
 
 class FailureClock:
     """Detects jumps of the wall clock, by comparing it with the monotonic clock.
 
-    Both clocks measure the age of the status. The wall clock counts from its `last_seen`, and the
-    monotonic clock from when this process first saw that value. So time in which no operator ran
-    looks like a jump too, and does not count against a member.
+    We measure the age of the status twice. On the wall clock, it is the time since
+    `status.last_seen`. On the monotonic clock, it is the time since this process first read that
+    value. The difference between the two ages is the jump.
+
+    Downtime of the operator adds only to the first age. It is therefore treated as a jump, and is
+    not added to any member's failure time.
     """
 
     def __init__(self) -> None:
@@ -47,7 +50,7 @@ class FailureClock:
     def adjusted(
         self, status: ClusterStatus | None, now: str, monotonic_s: float
     ) -> ClusterStatus | None:
-        """The status, with failure times that fit the wall time `now`."""
+        """Return the status, with its failure times corrected for any jump of the wall clock."""
         if status is None or status.last_seen is None:
             return status
         if self._last_seen != status.last_seen:
@@ -77,7 +80,8 @@ def failing_since(seen: Situation, before: ClusterStatus | None, now: str) -> Ma
     if not seen.begun or seen.desired.paused or seen.desired.hibernate:
         return {}
     if seen.inconsistency is not None:
-        # If this time counted, members would be replaced as soon as the inconsistency is resolved.
+        # The members' data is inconsistent, and repairs are on hold. If the timers kept running,
+        # members would be replaced as soon as the inconsistency is resolved.
         return {}
     members = before.members if before is not None else ()
     known = {
@@ -126,10 +130,13 @@ def with_failing(
 
 
 def _ms_between(since: str, now: str, watched_s: float, after_s: float) -> int:
-    """Milliseconds that a member has been failing. Stored times count after GRACE_S."""
+    """How long a member has been failing, in milliseconds.
+
+    During the grace period `after_s`, only the time that this process has watched is counted.
+    """
     span_s = _seconds_between(since, now)
-    # The stored time may predate an outage of the operator or the cluster. Believing it at once
-    # would replace members that are just coming back.
+    # The stored time may predate an outage of the operator or the cluster. If we trusted that time
+    # at once, we would replace members that are just coming back.
     believed_s = span_s if watched_s >= after_s else min(span_s, watched_s)
     return max(0, int(believed_s * 1000))
 

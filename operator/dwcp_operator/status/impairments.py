@@ -1,8 +1,8 @@
-"""Finds the links, disks and clocks that do not work properly, for the status condition Impaired.
+"""Finds faulty network links, disks and clocks in a cluster, for the status condition `Impaired`.
 
 The findings come from the members' reports, and a member may lie. So a member can report only its
 own disk, its own clock, and its own links. If only one end of a link reports a problem, the message
-says which. Any problem that a liar invents therefore carries the liar's name.
+names that member. Any problem that a liar invents therefore carries the liar's name.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ SUMMARIES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Impairment:
-    """One problem, with its members or the two ends of its link."""
+    """One problem. `members` names the affected members, such as the two ends of a link."""
 
     reason: ImpairmentReason
     members: tuple[str, ...]

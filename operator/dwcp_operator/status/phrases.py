@@ -1,7 +1,10 @@
 """Builds the English messages in a cluster's status.
 
-They describe the steps that the operator is taking or waiting for, and why the cluster is in its
-current mode (Datacenter, Hybrid or Internet). In the tables, {0} stands for a list of names.
+The messages say what the operator is doing, and what it is waiting for. They also explain the
+cluster's mode (Datacenter, Hybrid or Internet), which selects the consensus protocol.
+
+An epoch is one configuration of the cluster. The genesis is the signed record of the first epoch.
+In the tables, {0} stands for a list of names.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ _WAITS: Final[dict[WaitReason, str]] = {
 
 
 def activities(actions: Iterable[PlanStep]) -> str:
-    """Describe the current actions. Those of one kind share a phrase."""
+    """Describe the current actions. Actions of the same kind are combined into one phrase."""
     members: dict[type[PlanStep], list[str]] = {}
     for step in actions:
         names = [step.member] if hasattr(step, "member") else getattr(step, "members", ())
@@ -65,7 +68,7 @@ def activities(actions: Iterable[PlanStep]) -> str:
 
 
 def waiting(waits: Iterable[WaitFor]) -> str:
-    """Describe what the operator is waiting for. Waits with one reason share a phrase."""
+    """Describe what the operator is waiting for, with one phrase for each reason."""
     members: dict[WaitReason, list[str]] = {}
     for wait in waits:
         members.setdefault(wait.reason, []).extend(wait.members)
@@ -80,7 +83,7 @@ _MEMBER: Final = "\0"
 
 
 def listed(names: Sequence[str]) -> str:
-    """Names as in "a, b and c"."""
+    """Join names in the form "a, b and c"."""
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
 
 
@@ -112,7 +115,10 @@ def grouped(cluster: str, messages: Iterable[str]) -> str:
 def mode_reason(
     rule: ModePolicy, runs: str | None, round_trip_us: int | None, *, exact: bool = True
 ) -> str:
-    """Explain why the mode `runs` is active. With `exact`, include the measured round trip."""
+    """Explain why the cluster is in its current mode. The argument `runs` names that mode.
+
+    With `exact`, the text includes the measured round-trip time.
+    """
     if runs is None:
         return "Unknown: too few members report the same mode"
     if rule.fixed == runs:

@@ -1,7 +1,8 @@
-"""The conditions Ready and Stalled, which sum up the others for Flux, Argo CD and `kubectl wait`.
+"""Sums up a cluster's status conditions in two further conditions, Ready and Stalled.
 
-They follow kstatus (kubernetes-sigs/cli-utils): a resource has failed while Stalled is True, is
-current while Ready is True, and is in progress otherwise.
+Tools such as Flux, Argo CD and `kubectl wait` read these two. We use the kstatus convention
+(kubernetes-sigs/cli-utils). If Stalled is True, the resource has failed. If Ready is True, the
+resource is up to date. Otherwise a change is in progress.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ from dwcp_operator.status.conditions import Reason, Status, Verdict, condition
 from dwcp_operator.status.events import EventReason
 
 HOLD_S: Final = 10.0
-"""How long Ready stays True while requests get through, but a running member is slow to answer."""
+"""Ready stays True for this long during a brief hiccup, such as a member that answers slowly."""
 
 _PASSING: Final[Mapping[ConditionType, tuple[str, ...]]] = {
     "Available": (Reason.REQUESTS_SUCCEED, Reason.CHECKING),
     "Degraded": (Reason.ALL_READY, Reason.MEMBERS_NOT_READY, Reason.MEMBERS_REJOINING),
     "Progressing": (Reason.SETTLED, Reason.SWITCHING_MODE, WaitReason.START, WaitReason.READY),
 }
-"""Reasons that a healthy cluster has now and then, such as when its leader or its epoch changes."""
+"""Condition reasons that also occur in a healthy cluster, for example during a leader change."""
 _READY: Final = Verdict("True", Reason.READY, "the cluster matches its spec, and accepts writes")
 _NOT_STALLED: Final = Verdict("False", Reason.NOT_STALLED, "no lasting problem")
 
@@ -78,7 +79,7 @@ class Readiness:
         """Return the new status `after`, with Ready and Stalled added.
 
         `failure` is the error of a step that will be retried. While the operator works on a
-        problem, Stalled becomes True only after `deadline_s`. That time starts again when the spec
+        problem, Stalled becomes True only after `deadline_s`. The timer starts again when the spec
         changes, because the change may fix the problem.
         """
         shown = {c.type: c for c in after.conditions}
@@ -127,7 +128,7 @@ def _ready(shown: Mapping[ConditionType, StatusCondition]) -> Verdict:
 
 
 def _problem(shown: Mapping[ConditionType, StatusCondition]) -> StatusCondition | None:
-    """The condition that says what is wrong, if anything is."""
+    """Return the condition that describes the cluster's problem, or None if all is well."""
     available = shown["Available"]
     progressing = shown["Progressing"]
     if progressing.reason == Reason.PAUSED:

@@ -1,10 +1,12 @@
 """Computes the status fields for a cluster that spans several sites, each with its own operator.
 
 The policy is the shared configuration that lists the sites. A new version takes effect once enough
-sites approve it. Each site tells the others what it wants in a signed notice. `Notices` has the
-notices that we have received, and its `standing` describes our own site.
+sites approve it. Each site publishes a signed *notice*, which tells the other sites which policy it
+wants. The class `Notices` holds the notices that we have received. `Notices.standing` is the state
+of our own site.
 
-Some texts here come from other sites, which may be hostile. `plain` makes them safe to display.
+Some texts here come from other sites, which may be hostile. The function `plain` makes those texts
+safe to display.
 """
 
 from __future__ import annotations
@@ -53,7 +55,10 @@ def policy_status(notices: Notices, site_id: str, origin: Origin | None) -> Poli
 def with_sites(
     status: ClusterStatus, before: ClusterStatus | None, seen: Situation, notices: Notices, now: str
 ) -> ClusterStatus:
-    """Add the sites to a status. SitesIndependent replaces ZonesSpread and NodesSpread."""
+    """Add the sites to a status.
+
+    The condition SitesIndependent replaces the conditions ZonesSpread and NodesSpread.
+    """
     standing = notices.standing
     agreed = standing.agreed if standing.is_founded else None
     previous = before.conditions if before else ()
@@ -118,7 +123,7 @@ def site_status(
 
 
 def pending_text(notices: Notices) -> str | None:
-    """How far the next policy has come, or None if there is none."""
+    """Describe the progress of the proposed policy. Returns None if no policy is proposed."""
     standing = notices.standing
     policy = notices.next_policy()
     if policy is None:
@@ -127,7 +132,9 @@ def pending_text(notices: Notices) -> str | None:
     if standing.is_founded and standing.agreed is not None:
         verb = "approved"
         names = [approval.site for approval in notices.approvals(policy)]
-        if not names:  # no site approves before it has checked the new sites
+        if not names:
+            # A site approves only after it has checked the new sites. Until then, show which sites
+            # have the policy in their manifest.
             verb = "applied"
             names = [site.name for site in notices.supporters(policy)]
         missing = approvals_missing(standing.agreed, names)
@@ -136,8 +143,9 @@ def pending_text(notices: Notices) -> str | None:
     founder = policy.site(policy.founder or "") if standing.record is None else None
     notice = notices.of(founder) if founder else None
     if founder and notice and notice.configuration is None:
-        # The founder is the site whose existing cluster the others join. They start no members
-        # until it is ready, so it would be misleading to report that they don't answer.
+        # The founder is a site that already runs the cluster, and the other sites are joining it.
+        # They start their members only when the founder is ready. So report on the founder, instead
+        # of complaining that the other sites don't answer.
         problem = notices.problem(founder) or "is still moving its members to its address"
         return f"version {policy.version}: {founder.name} {plain(problem)}"
     obstacles = list(notices.obstacles())
@@ -168,7 +176,7 @@ def _policy_differs(standing: Standing) -> bool:
 
 
 def site_concerns(standing: Standing, *, was_listed: bool) -> Iterator[Concern]:
-    """Where this site's manifest and the agreed policy disagree."""
+    """Yield a problem if this site's manifest disagrees with the policy that is in force."""
     agreed = standing.agreed
     wanted = standing.wanted
     if agreed is None or standing.pending is not None:

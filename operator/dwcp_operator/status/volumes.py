@@ -1,7 +1,8 @@
-"""Builds the status's advice for a member whose volume is intact, but which has no working node.
+"""Builds the status message that tells users what to do when a member has no working node.
 
-A network disk can move to another node. But Kubernetes does not detach it from a dead node until
-somebody confirms that the node is off, so the user may have to act.
+If the member's volume is a network disk, it can move to another node. But Kubernetes does not
+detach a disk from a dead node until somebody confirms that the node is off, so the user may have to
+act.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ _OUT_OF_SERVICE = "node.kubernetes.io/out-of-service=nodeshutdown:NoExecute"
 
 
 def volume_advice(members: Sequence[MemberObserved]) -> Iterator[str]:
-    """Yield advice for the members that do not answer, and could run on another node."""
+    """Yield advice for unreachable members whose volumes can move to another node."""
     held_volumes = []
     dead_nodes = set()
     for member in members:
@@ -37,6 +38,6 @@ def volume_advice(members: Sequence[MemberObserved]) -> Iterator[str]:
 
 
 def dead_node_advice(nodes: Iterable[str]) -> str:
-    """How to make Kubernetes remove the Pods of these nodes, and detach their disks."""
+    """Tell the user how to make Kubernetes release the Pods and disks of these dead nodes."""
     command = f"kubectl taint node {' '.join(sorted(nodes))} {_OUT_OF_SERVICE}"
     return f"Make sure that the old node is powered off, then run `{command}`"

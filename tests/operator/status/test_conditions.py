@@ -310,7 +310,7 @@ def test_members_at_different_checkpoints_do_not_mismatch() -> None:
 @pytest.mark.parametrize(
     ("step", "reason", "help_"),
     [
-        (ReportLostVolume("demo-1"), "VolumeLost", "Another member takes its place while"),
+        (ReportLostVolume("demo-1"), "VolumeLost", "Another member takes its place if"),
         (ReportForeignVolume("demo-1"), "VolumeForeign", "put the original back"),
         (ReportStopped("demo-1", 78), "MemberStopped", "its log says"),
     ],
