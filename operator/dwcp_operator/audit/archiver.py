@@ -1,11 +1,13 @@
 """Copies the new rows of a running cluster's audit trail into an archive (`dwcp archive create`).
 
-The members keep the trail only for a limited time, but they remember the hashes of each archive.
+The audit trail is the record of who changed which key. The cluster's members keep it only for a
+limited time. They also remember the hashes of each archive, so that a reader can detect tampering.
 A run repeats these steps until it has all rows:
 
 1. *Prepare*: the members pack the next rows into a *part*, and we store it.
-2. *Commit*: the members add the part to their hashes of the archive.
-3. We store the members' signed answer, the *receipt*. It proves the archive without a cluster.
+2. *Commit*: the members update their hashes of the archive to include the part.
+3. We store the members' signed answer, the *receipt*. With the receipt, a reader can verify the
+   archive even if the cluster is gone.
 """
 
 from __future__ import annotations
@@ -56,7 +58,8 @@ class Archiver:
             _, prepared = await driver.ask(request, audit.ArchivePrepared)
             archive = prepared.archive
             committed_parts = archive.parts - 1 if prepared.part else archive.parts
-            if committed_parts < stored_parts:  # the members forgot it, and restarted under its id
+            if committed_parts < stored_parts:
+                # The members have forgotten our archive, and begun a new one with the same id.
                 raise self._forgotten()
             stored_parts = archive.parts
             if prepared.part:
@@ -72,7 +75,7 @@ class Archiver:
         return archive
 
     def _open(self, genesis: bytes, trusted: TrustedHistory) -> tuple[bytes, int]:
-        """The archive's id, and the number of parts that its receipt names."""
+        """Return the archive's id, and its number of parts according to the stored receipt."""
         try:
             receipt = self._location.receipt(genesis) or b""
             checked = check_receipt(receipt, trusted, kinds=("archive_commit",))
@@ -80,12 +83,16 @@ class Archiver:
             return self._location.archive_id(create=True), 0
         ((_, committed),) = checked.content.executed
         assert isinstance(committed, audit.ArchiveCommitted), "no other kind is accepted"
-        # The file with the id may be lost, or two first runs may have raced to write it.
+        # Restore the id from the receipt. The id file may have been lost. It may also be wrong, if
+        # two runs tried to create the archive at the same time.
         self._location.repair_id(committed.archive.id)
         return committed.archive.id, committed.archive.parts
 
     def _forgotten(self) -> ArchiveError:
-        """The error for a forgotten archive. Going on would overwrite its only valid receipt."""
+        """The error for an archive that the members have forgotten.
+
+        The run must stop, because it would overwrite the archive's only valid receipt.
+        """
         return ArchiveError(
             f"the members have forgotten the archive in {self._location.url}: name a new "
             "location. You can still read this one with --offline"
@@ -98,7 +105,8 @@ class Archiver:
             if archive is not None and archive.trees:
                 self._location.part(archive.trees[-1])
         except RefutedError as error:
-            # Adding to an outdated copy would leave both copies incomplete.
+            # The newest part is missing or wrong, so this may be an outdated copy of the archive.
+            # If we added parts here, no copy would have all parts.
             raise ArchiveError(
                 f"{error}. Put back that file, use the newest copy of this archive, or name a new "
                 "location"

@@ -1,4 +1,7 @@
-"""Selects the rows of the audit trail that `dwcp audit` shows: by key, author, revision or time."""
+"""Selects the rows of the audit trail that `dwcp audit` shows: by key, author, revision or time.
+
+The audit trail is a cluster's record of who changed which key.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ from dwcp.wire.audit import Request, Span, TrailChange
 
 @dataclass(frozen=True, slots=True)
 class Filter:
-    """Which rows to show. They must match all fields that are not None. Bounds are inclusive."""
+    """The search criteria. A row must match every field that is set. Bounds are inclusive."""
 
     key: bytes | None = None
     prefix: bytes | None = None
@@ -23,7 +26,8 @@ class Filter:
     def takes(self, request: Request, change: TrailChange) -> bool:
         """True if the row matches. A row about a range of keys matches each key in that range."""
         prefix = self.prefix
-        # A revision or time of 0 is unknown, so it must not pass an upper bound.
+        # A revision or time of 0 means "unknown". Such a row must not match an upper bound,
+        # although 0 is below every bound.
         return (
             (self.key is None or change.concerns(self.key))
             and (prefix is None or change.key.startswith(prefix) or change.concerns(prefix))

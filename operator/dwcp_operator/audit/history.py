@@ -1,12 +1,13 @@
 """Reads the rows of the audit trail for `dwcp audit`, and finds out who vouches for them.
 
-Recent rows come from the members. Older rows are in an *archive*, whose files (*parts*) are checked
-against hashes. There are two sources for those hashes:
+The audit trail is a cluster's record of who changed which key. Recent rows come from the members.
+Older rows are in an *archive*, whose files (*parts*) are checked against hashes. There are two
+sources for those hashes:
 
-- If the cluster runs, its current members name them. Then even stolen keys of former members cannot
-  forge the archive, and we notice if its newest parts are missing.
-- Otherwise they come from the archive's *receipt*, the members' signed answer at its last update.
-  `TrustedHistory` judges whether those signers can still be trusted.
+- If the cluster is running, we ask its current members. An attacker then cannot forge the archive,
+  even with the signing keys of former members. We also notice if the newest parts are missing.
+- Otherwise we read the archive's *receipt*. This is a statement that the members signed when the
+  archive was last updated. `TrustedHistory` judges whether those signers can still be trusted.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ _Item = TypeVar("_Item")
 
 
 class Spool(Generic[_Item]):
-    """A list that is kept in a temporary file, which must start empty. Add first, then read."""
+    """A list that is kept in a temporary file.
+
+    The file must be empty at first. Add all items before you iterate.
+    """
 
     def __init__(self, file: IO[bytes], shape: type[_Item]) -> None:
         self._file = file
@@ -65,8 +69,8 @@ class Spool(Generic[_Item]):
 class History:
     """The rows that an audit needs, from an archive, from the running cluster, or from both.
 
-    Call `ask_members` or `read_receipt`, and then `rows`. All raise ArchiveError, RefutedError and
-    OSError.
+    Call `ask_members` or `read_receipt`, and then `rows`. Each of these methods can raise
+    ArchiveError, RefutedError or OSError.
     """
 
     location: Location | None
@@ -78,13 +82,20 @@ class History:
     """Every change up to this revision is in the rows, unless `gaps` reports it as missing."""
     is_offline: bool = False
     gaps: dict[Log, Span] = field(default_factory=dict)
-    """The missing rows within the wanted times and revisions, as one span for each log."""
+    """The wanted times and revisions for which rows are missing.
+
+    The trail has a separate `Log` for each client and kind of row. The gaps of one log are merged
+    into one span.
+    """
     progress: str = "asking the members"
-    """What is being done now, for the user. Another thread may read it."""
+    """A progress message for the user. Another thread may read it."""
     _pages: Iterable[TrailPage] = ()
 
     async def ask_members(self, client: Client, pages: Spool[TrailPage] | None) -> None:
-        """Get the archive's hashes. Save the newer rows in `pages`, if given. Raises DWCPError."""
+        """Ask the members for the archive's hashes. Raises DWCPError.
+
+        If `pages` is given, also fetch the rows that are not archived yet, and add them to `pages`.
+        """
         position = TrailPosition()
         if self.location is not None:
             found = await find_archives(client, self.location.archive_id())
@@ -131,13 +142,16 @@ class History:
         self.is_offline = True
 
     def rows(self) -> Iterator[Row]:
-        """Yield the wanted rows and maybe others, oldest first. Afterwards, `gaps` is complete."""
+        """Yield the rows, oldest first. The caller must still filter them with `wanted`.
+
+        `gaps` is complete only after the last row has been read.
+        """
         for page in self._parts_and_pages():
             for gap in page.gaps:
                 self._add_gap(gap)
             try:
                 yield from rows_in(page.records)
-            except msgspec.DecodeError:  # former members can vouch for anything
+            except msgspec.DecodeError:  # dishonest former members may have signed garbage
                 raise RefutedError("the rows of a part cannot be decoded") from None
 
     def _parts_and_pages(self) -> Iterator[Part | TrailPage]:

@@ -1,14 +1,20 @@
 """Reads and writes the files of an audit archive, in a directory or a bucket.
 
+The audit trail is a cluster's record of who changed which key. An archive is a long-term copy of
+the trail, and has these files:
+
     id.dwcpaudit                        the id under which the members know this archive
-    parts/000/000001-HASH.dwcpaudit     a *part*: some rows of the audit trail, 1,000 per folder
-    receipt-GENESIS.dwcpaudit           a cluster's signed confirmation of its last update
+    parts/000/000001-HASH.dwcpaudit     a *part*: a batch of rows (1,000 parts per folder)
+    receipt-GENESIS.dwcpaudit           the members' signed confirmation of the last update
 
-The files are not trusted. The parts form binary trees, in which a part names the hashes of its two
-children. The caller gets the hashes of the roots from the members or from a verified receipt.
+GENESIS is the hash of the cluster's first configuration, and identifies the cluster.
 
-A reader knows each name that it needs, so nothing is ever listed. The hash in a part's name keeps
-two writers, or a restored cluster and its predecessor, from overwriting each other's parts.
+The files are not trusted. The parts form binary trees, in which a part contains the hashes of its
+two children. The caller gets the hashes of the roots from the members or from a verified receipt.
+
+A reader can compute every file name, so it never has to list a folder. A part's name includes its
+hash, so that two writers cannot overwrite each other's parts. For example, a restored cluster and
+the original cluster may both write to the same archive.
 """
 
 from __future__ import annotations
@@ -38,7 +44,7 @@ class ArchiveError(Exception):
 
 
 class Location:
-    """A directory or a bucket. Methods raise ArchiveError and OSError."""
+    """The directory or bucket of an archive. Methods can raise ArchiveError or OSError."""
 
     def __init__(self, url: str, key: bytes | None) -> None:
         self.url = url
@@ -46,7 +52,7 @@ class Location:
         self._key = key
 
     def archive_id(self, *, create: bool = False) -> bytes:
-        """The id of the archive here. With `create`, a location without one gets a new id."""
+        """Read the archive's id. With `create`, generate and store an id if there is none yet."""
         data = self._read(ID_FILE)
         if data is None and create:
             data = _ID_PREFIX + secrets.token_bytes(ARCHIVE_ID_BYTES)
@@ -76,18 +82,19 @@ class Location:
         self._write(receipt_name(genesis), receipt)
 
     def part(self, tree: PartTree) -> Part:
-        """The part at the root of a trusted tree. Also raises RefutedError."""
+        """Read the root part of a trusted tree. Raises RefutedError if it is missing or wrong."""
         name = part_name(tree)
         try:
             data = self._read(name)
-        except ArchiveError as error:  # the key has decrypted the id, so the part is at fault
+        except ArchiveError as error:
+            # The encryption key is right, because it worked for the id file. So the part is bad.
             raise RefutedError(str(error)) from None
         if data is None or part_hash(data) != tree.hash:
             fault = "is missing" if data is None else "is not the part that the members vouch for"
             raise RefutedError(f"{self._storage.url(name)} {fault}")
         try:
             return _decode_part(data)
-        except msgspec.DecodeError:  # former members can vouch for anything
+        except msgspec.DecodeError:  # dishonest former members may have signed garbage
             raise RefutedError(f"{self._storage.url(name)} cannot be decoded") from None
 
     def parts(
@@ -98,7 +105,8 @@ class Location:
             if not is_wanted(tree.span):
                 continue
             part = self.part(tree)
-            # This limits the depth, and the work, even for a tree that former members have forged.
+            # Check that the tree is balanced. This limits the recursion and the work, even if
+            # former members have forged the tree.
             half = tree.parts // 2
             shape = [(tree.number - 1 - half, half), (tree.number - 1, half)] if half else []
             if [(child.number, child.parts) for child in part.children] != shape:
@@ -107,7 +115,7 @@ class Location:
             yield tree.number, part
 
     def write_part(self, tree: PartTree, encoded: bytes) -> None:
-        """Store the part at the root of a tree."""
+        """Store `encoded`, which is the root part of `tree`."""
         self._write(part_name(tree), encoded)
 
     def _read(self, name: str) -> bytes | None:
@@ -129,7 +137,7 @@ class Location:
 
 
 def part_name(tree: PartTree) -> str:
-    """The file with the part at the root of a tree."""
+    """The file name of the tree's root part."""
     return f"parts/{tree.number // 1000:03d}/{tree.number:06d}-{tree.hash.hex()[:16]}{SUFFIX}"
 
 

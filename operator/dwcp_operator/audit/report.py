@@ -1,9 +1,13 @@
-"""Builds the output of `dwcp audit`: the rows of the audit trail, and changes of the configuration.
+"""Builds the output of `dwcp audit`: who changed which key, and how the configuration changed.
 
-Each change of the members, clients or settings begins an *epoch* with a new signed record. The rows
-for these changes come from comparing consecutive records. Such records are never deleted, so these
-rows are complete since the cluster began. Their time and revision come from the trail's "switch"
-rows, and are unknown if the trail no longer has those.
+The rows about keys come from the cluster's *audit trail*, which may have lost old rows.
+
+Each change of the members, clients or settings begins an *epoch* with a new signed record. We build
+the rows about the configuration by comparing consecutive records. These records are never deleted,
+so no such change is missing.
+
+A record has no time or revision. We take both from the trail, which has a "switch" row for each
+change of epoch. If that row is lost, the time and revision are shown as unknown.
 """
 
 from __future__ import annotations
@@ -28,7 +32,7 @@ from dwcp_runtime.wire.log import WALL_MS_MAX
 
 Fields = dict[str, Any]
 COLUMNS: Final = ("revision", "time", "site", "client", "user", "operation", "key", "outcome")
-"""Every row has these fields, and `index`."""
+"""The fields that every row has, in addition to `index`."""
 
 NOT_RECORDED: Final = (
     "reads",
@@ -40,7 +44,7 @@ NOT_RECORDED: Final = (
 
 
 def summary(history: History) -> Fields:
-    """What the rows cover, and what they don't. Call it after they were read."""
+    """Describe how complete the output is. Call this after all rows have been read."""
     gaps = [_gap_fields(log, span) for log, span in sorted(history.gaps.items())]
     return {
         "operation": "covered",
@@ -70,7 +74,7 @@ def _gap_fields(log: Log, span: Span) -> Fields:
 
 
 def _gap_text(gap: Fields) -> str:
-    lost = "the times of changes of the configuration"
+    lost = "the timestamps of configuration changes"
     if gap["client"]:
         site = f" (site {gap['site']})" if gap["site"] else ""
         lost = f"{gap['kind']} by {gap['client']}{site}"
@@ -86,9 +90,9 @@ def _warnings(history: History) -> Iterator[str]:
     restores = archive.restores if archive else ()
     for restore in restores:
         yield (
-            f"the cluster was restored at revision {restore.first_revision}. For the old cluster's "
-            f"configuration, and its rows after revision {restore.archived_revision} as far as "
-            f"they were archived, use --genesis {restore.genesis.hex()} in place of --data"
+            f"the cluster was restored at revision {restore.first_revision}. To audit the old "
+            f"cluster, use --genesis {restore.genesis.hex()} in place of --data. That shows its "
+            f"configuration, and any archived rows after revision {restore.archived_revision}"
         )
     if any(history.records[0].previous) and not restores:
         yield "this cluster was restored: for earlier changes, audit the old cluster's archive"
@@ -100,8 +104,9 @@ def rows(history: History) -> Iterator[Fields]:
     wanted = history.wanted
     restores = history.archive.restores if history.archive else ()
     first_revision = restores[-1].first_revision if restores else 0
-    # Compare the first record with a copy that has no append-only prefixes. The initial prefixes
-    # then get a row too, which tells auditors since when they apply.
+    # Keys under an append-only prefix cannot be changed, and auditors need to know when that
+    # protection began. To get a row for the initial prefixes too, compare the first record with a
+    # copy that has no such prefixes.
     no_rule = replace(records[0].settings, append_only=()).encoded()
     steps = deque(pairwise((replace(records[0], encoded_settings=no_rule), *records)))
     revision = 0
@@ -124,7 +129,8 @@ def rows(history: History) -> Iterator[Fields]:
                 yield _fields(request, change) | more
 
     for request, change in history.rows():
-        # Rows from before a restore name the old cluster's epochs.
+        # If the cluster was restored from a backup, earlier rows have the old cluster's epoch
+        # numbers. Do not match those rows with this cluster's records.
         if change.revision >= first_revision:
             while steps:
                 _, upcoming = steps[0]
@@ -180,7 +186,8 @@ def _differences(old: EpochRecord, new: EpochRecord) -> dict[str, list[str]]:
     after = sites_of(new)
     policy = []
     if after and not (before and before.policy == after.policy):
-        # The settings have their own row.
+        # The policy is the shared configuration of a cluster with several sites. Ignore the
+        # settings in it here, because they get their own row.
         base = before.policy if before else replace(after.policy, sites=(), prefixes=())
         base = replace(base, encoded_settings=after.policy.encoded_settings)
         policy = [f"version {after.policy.version}", *differences(base, after.policy)]
@@ -217,7 +224,7 @@ def _rights(record: EpochRecord) -> list[str]:
 
 
 def _approvers(old: EpochRecord, new: EpochRecord) -> list[str]:
-    """Who has authorized the change. Honest members check these signatures before they agree."""
+    """The names of those who signed the change. The members have verified the signatures."""
     before = sites_of(old)
     after = sites_of(new)
     if before is None or after is None:
