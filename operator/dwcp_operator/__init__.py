@@ -1,6 +1,8 @@
-"""The operator of DWCP: the custom resource, the pure planner, and the actions.
+"""The DWCP operator, which creates clusters and keeps them in the state that the user asks for.
 
-`resource` defines a DWCPCluster, `plan` decides the next steps, and `status` computes the status.
-`cluster` runs the reconcile loop, on Kubernetes (`kube`) or on local processes (`local`).
-`admin`, `backups` and `diagnostics` do the work of the `dwcp` commands that look after a cluster.
+The package `resource` defines the custom resource DWCPCluster. `plan` decides what to do next, and
+`status` computes the resource's status. `cluster` runs the reconcile loop, either on Kubernetes
+(`kube`) or with local processes (`local`).
+
+`admin`, `backups` and `diagnostics` implement the `dwcp` commands for administrators.
 """

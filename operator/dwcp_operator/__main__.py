@@ -1,6 +1,8 @@
-"""Runs handlers.py in a Pod: `python -m dwcp_operator`, configured by environment variables.
+"""The entry point of the operator's Pod: `python -m dwcp_operator`.
 
-Unlike `kopf run`, it logs in DWCP's format and takes the namespaces from DWCP_NAMESPACES.
+It reads the configuration from environment variables, and runs handlers.py with the operator
+framework kopf. Unlike `kopf run`, it uses DWCP's log format and takes the namespaces from
+DWCP_NAMESPACES.
 """
 
 from __future__ import annotations
@@ -28,10 +30,12 @@ async def run(options: OperatorOptions) -> None:
     """Run the operator until SIGTERM or SIGINT."""
     async with await KubeApi.connect() as api:
         scope = await survey(api, options.namespaces or (None,))
-    # kopf starts no daemon until it has listed every namespace, so leave out deleted ones.
+    # kopf starts reconciling only after it has listed the objects in every namespace. A namespace
+    # that we cannot read, such as a deleted one, would block all others.
     readable_namespaces = [name for name in options.namespaces if name not in scope.forbidden]
     await kopf.operator(
-        # Otherwise kopf looks up the user's name, which fails for a bare user id.
+        # Without an identity, kopf looks up the name of the Unix user. That fails if the
+        # container's user has only a numeric id.
         identity=options.identity,  # type: ignore[arg-type]
         clusterwide=not options.namespaces,
         namespaces=readable_namespaces or options.namespaces,

@@ -1,4 +1,4 @@
-"""The errors that the reconcile loop reports to the user before it tries again."""
+"""The errors of the operator's reconcile loop. The loop shows them to the user, and retries."""
 
 
 class ActionError(Exception):
@@ -6,7 +6,11 @@ class ActionError(Exception):
 
 
 class StoreError(ActionError):
-    """Keys or the genesis are missing, damaged or from another cluster. Users must restore them."""
+    """A signing key or the genesis is unusable, and the user must restore it.
+
+    It may be missing or damaged, or belong to another cluster. The genesis is the cluster's first
+    signed list of members.
+    """
 
 
 class RefusedError(ActionError):
@@ -14,8 +18,11 @@ class RefusedError(ActionError):
 
 
 class UnreadableError(Exception):
-    """The resource contains something that this version cannot read."""
+    """The DWCPCluster resource contains something that this operator version cannot read."""
 
 
 class UndecidedError(Exception):
-    """The user must say how a new resource starts; the message says how."""
+    """The operator cannot tell whether a new resource should use an earlier cluster's volumes.
+
+    The user must decide. The message explains the choices.
+    """

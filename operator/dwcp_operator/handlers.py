@@ -1,8 +1,8 @@
 """The operator's kopf handlers. To run them: `kopf run -A -m dwcp_operator.handlers`.
 
-Each cluster and each backup has a daemon. It runs a level-triggered loop: read, plan, act, write
-the status. Events only wake the loop. There are no create, update or delete handlers, and kopf
-writes nothing. docs/design/kopf.md explains why.
+Each cluster and each backup has a kopf daemon, which is a long-running task. The daemon runs a
+level-triggered loop: read, plan, act, write the status. Events only wake the loop. There are no
+create, update or delete handlers, and kopf writes nothing. docs/design/kopf.md explains why.
 
 Several operator processes can run at once. Only the process that holds a Kubernetes Lease acts. The
 others are standbys: they watch the same objects, and wait for the Lease.
@@ -53,7 +53,7 @@ async def reconcile_cluster(namespace: str, name: str, memo: kopf.Memo, **_: Any
 
 @daemon_without_finalizer(BACKUP)
 async def reconcile_backup(namespace: str, name: str, memo: kopf.Memo, **_: Any) -> None:
-    """Take the backups of a DWCPBackup until it is deleted."""
+    """Take the backups that a DWCPBackup asks for, until the resource is deleted."""
     await memo.operator.reconcile(Name(BACKUP.kind, namespace, name), lambda: memo.is_deleted)
 
 
@@ -62,7 +62,7 @@ async def reconcile_backup(namespace: str, name: str, memo: kopf.Memo, **_: Any)
 
 @for_each(kopf.index, *RESOURCES, *OWNED)
 async def owned(body: kopf.Body, memo: kopf.Memo, **_: Any) -> dict[Name, str]:
-    """Index the versions of a resource and of its Pods, Services and other objects."""
+    """Add the object's version to the index, under the DWCPCluster or DWCPBackup that owns it."""
     await memo.first_lists.wait()
     owner = ownership.owner_of(body)
     return {} if owner is None else {owner: ownership.version_of(body)}
@@ -72,9 +72,10 @@ async def owned(body: kopf.Body, memo: kopf.Memo, **_: Any) -> dict[Name, str]:
 async def wake(
     event: kopf.RawEvent, owned: kopf.Index[Name, str], memo: kopf.Memo, **_: Any
 ) -> None:
-    """Wake the owner's loop if its entry in the index has changed."""
+    """Wake the loop of the object's owner, if the owner's entry in the index has changed."""
     memo.is_deleted = event["type"] == "DELETED"  # each object has its own copy of the memo
-    # Wake the previous owner too, because the change may have removed the owner's label.
+    # A label names the object's owner, and this change may have removed that label. So wake the
+    # previous owner too.
     previous_owner = memo.get("owner")
     memo.owner = ownership.owner_of(event["object"])
     for owner in {previous_owner, memo.owner} - {None}:
@@ -95,5 +96,5 @@ async def check_loops(memo: kopf.Memo, **_: Any) -> dict[str, object]:
 
 @kopf.on.cleanup()
 async def stop(memo: kopf.Memo, **_: Any) -> None:
-    """Release the Lease, so that a standby takes over at once. kopf has stopped the daemons."""
+    """Release the Lease, so that a standby takes over at once. The daemons have already stopped."""
     await memo.operator.stop()

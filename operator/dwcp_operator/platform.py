@@ -2,11 +2,14 @@
 
 The package `kube` implements it with Pods, volumes and Secrets. The package `local` implements it
 with processes and files. Any action may raise ActionError. The loop then reports the error, and
-tries again in its next round.
+tries again later.
 
-A replica is a server process with its volume. A member is a replica that the newest epoch record
-lists. Epoch records form a signed chain, with one record for each change of members or settings.
-The first record is the genesis. The operator publishes the records by giving clients a copy.
+A replica is a server process with its volume. A member is a replica that is listed in the newest
+epoch record. Epoch records form a signed chain, with one record for each change of members or
+settings. The first record is the genesis. The operator publishes the records by giving clients a
+copy.
+
+A cluster can span several sites. Each site has its own operator, which runs some of the members.
 """
 
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
@@ -29,19 +32,24 @@ from dwcp_runtime.expiry import Validity
 
 @dataclass(frozen=True, slots=True)
 class StoredGenesis:
-    """The genesis as stored at `place`, and the copy for clients once it is published."""
+    """The stored genesis, and the data that is kept with it.
+
+    `place` names the file or ConfigMap, for messages. `record` is the encoded genesis, and `epochs`
+    holds later epoch records. `published` is the clients' copy of the genesis, if it exists yet.
+    """
 
     place: str
     record: bytes
     epochs: bytes | None = None
     published: bytes | None = None
     history: bytes | None = None
-    """The encoded VerifiedHistory."""
+    """The encoded `VerifiedHistory`: the newest epoch and log entry that the operator has
+    verified."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterState:
-    """What a platform stores about one cluster, except for its keys."""
+    """The data that a platform stores about one cluster, except for the signing keys."""
 
     cluster: DWCPCluster
     cluster_id: str
@@ -54,20 +62,20 @@ class ClusterState:
     joining: tuple[str, ...]
     """Replicas that will become members."""
     orphans: tuple[str, ...]
-    """Replicas that run and are neither members nor joining."""
+    """Running replicas that are neither in `members` nor in `joining`."""
     retained: Mapping[str, str] = field(default_factory=dict)
-    """The volumes of replicas that are neither members nor joining, by the replica's name."""
+    """The volumes of replicas that are neither in `members` nor in `joining`, by replica name."""
     is_adopted: bool = False
-    """Whether an earlier resource has created the cluster."""
+    """True if this resource took the cluster over from an earlier DWCPCluster resource."""
     is_recovered: bool = False
-    """Whether the volumes of an earlier cluster supply the first state."""
+    """True if the cluster's initial data comes from the volumes of an earlier cluster."""
     concerns: tuple[Concern, ...] = ()
     """Problems that only the platform can see."""
     storage_size: str | None = None
     """The largest size that was requested for a volume."""
     gateway: GatewayStatus | None = None
     certificates: Mapping[tuple[str, str], Validity] = field(default_factory=dict)
-    """The certificates in use, by the name of their Secret and file."""
+    """The validity period of each certificate in use, by (Secret name, file name)."""
     refusals: tuple[str, ...] = ()
     """Why the platform refuses the resource's image or templates."""
     nodes: tuple[Node, ...] = ()
@@ -83,12 +91,16 @@ class MemberContact:
     client_url: str
     """The address for clients, as written into epoch records. It never changes."""
     current_url: str | None
-    """Where its client API can be reached right now."""
+    """The URL at which the operator can reach the replica's client API right now."""
 
 
 @dataclass(frozen=True, slots=True)
 class ServedBackup:
-    """The backup that the cluster starts from: its server's state, its origin, and any problem."""
+    """Describes the backup from which a new cluster is restored.
+
+    The new members download the backup from a temporary server. `state` is the state of that
+    server. `origin` identifies the backup. `problem` is an error message, or empty.
+    """
 
     state: Source = Source.ABSENT
     origin: Origin | None = None
@@ -105,18 +117,21 @@ class Platform(SecretStore, Protocol):
     async def read(self) -> bool:
         """Read the resource and its objects into `state`. Returns False if the resource is gone.
 
-        Raises RefusedError, UnreadableError or UndecidedError. The platform has already shown an
-        UndecidedError to the user.
+        Raises RefusedError, UnreadableError or UndecidedError. The caller need not report an
+        UndecidedError, because the platform has already shown it to the user.
         """
 
     async def have_keys_changed(self) -> bool:
-        """Whether keys or certificates have changed since `read`. Such changes cause no event."""
+        """True if signing keys or certificates have changed since `read`.
+
+        The loop has to ask, because no event announces such a change.
+        """
 
     def as_stored(self, status: ClusterStatus) -> Mapping[str, object]:
         """The part of a status that `write_status` keeps."""
 
     async def write_status(self, status: ClusterStatus) -> bool:
-        """Store the status; False when the resource has changed since it was read."""
+        """Store the status. Returns False if the resource has changed since it was read."""
 
     async def report(self, reason: EventReason, note: str, *, kind: EventKind = "Normal") -> None:
         """Report an event to the user."""
@@ -125,10 +140,10 @@ class Platform(SecretStore, Protocol):
         """Report why nothing can be done for this resource."""
 
     def upkeep(self, seen: Situation) -> Iterator[tuple[str, Awaitable[object]]]:
-        """Actions that reconcile the platform's supporting objects, by name."""
+        """Yield (name, action) pairs that reconcile the supporting objects, such as Services."""
 
     def concerns(self, seen: Situation) -> Iterator[Concern]:
-        """Problems of the supporting objects that only the user can repair."""
+        """Yield problems with the supporting objects. Only the user can fix these problems."""
 
     def waits(self, seen: Situation) -> Iterator[WaitFor]:
         """The supporting objects that do not match the resource yet."""
@@ -142,10 +157,11 @@ class Platform(SecretStore, Protocol):
         urls: Mapping[str, str] | None = None,
         used: frozenset[str] | None = None,
     ) -> None:
-        """Set the members of the newest epoch record (None if there is none), and those joining.
+        """Tell the platform which replicas are members, and which are joining.
 
-        `urls` has the members' URLs from the verified records, including members at other sites.
-        `used` has the names of all present and former members. It is None if records are missing.
+        `members` comes from the newest epoch record, and is None if there is no record yet. `urls`
+        has the members' URLs from the verified records, including members at other sites. `used`
+        has the names of all present and former members. It is None if records are missing.
         """
 
     def member(self, name: str) -> MemberObserved:
@@ -158,7 +174,7 @@ class Platform(SecretStore, Protocol):
         """Create the member's volume, or grow it to the size in the resource."""
 
     async def keep_volume(self, name: str) -> None:
-        """Protect the volume from deletion, before its replica gets a genesis or an invitation."""
+        """Protect the volume from deletion. Call this before the replica can become a member."""
 
     async def start_member(
         self,
@@ -169,37 +185,45 @@ class Platform(SecretStore, Protocol):
         next_members: tuple[str, ...] = (),
         place: Place | None = None,
     ) -> None:
-        """Start the member. With `published=False`, it gets a one-time token for its enrollment.
+        """Start the member.
 
-        While a change adds members, `next_members` lists all members after that change.
-        `place` is where a new member must run.
+        With `published=False`, the member gets a one-time token, which the operator needs to enroll
+        it in the cluster. If members are being added, `next_members` is the complete future list of
+        members. `place` is where a new member must run.
         """
 
     async def restart_member(self, name: str, template: PodTemplate) -> bool:
-        """Stop the member so that it starts again from `template`; False if it was stopping."""
+        """Stop the member so that it starts again from `template`.
+
+        Returns False if the member was already stopping.
+        """
 
     async def note_move(self, name: str, place: Place | None) -> None:
-        """Remember that the member leaves its node, so that the members are spread more evenly.
+        """Record that the operator moves this member off a crowded node.
 
         `place` is where the member starts next. It is None if a new member replaces this one.
         """
 
     def resting_zones(self) -> frozenset[str | None]:
-        """The zones whose members must not move yet, because the last move there was undone."""
+        """The zones where moves are paused, because the last move there had no lasting effect."""
 
     async def stop_member(self, name: str) -> bool:
-        """Stop the member and keep its volume; False if there was nothing to stop."""
+        """Stop the member and keep its volume. Returns False if there was nothing to stop."""
 
     async def allow_drain(self, *, is_allowed: bool) -> bool:
         """Allow or forbid the drain of a node that runs one of this site's members.
 
-        Returns True if the caller must withdraw the permission soon.
+        Returns True if a temporary permission is now in force. The caller must then check again
+        soon, and withdraw the permission if a drain is no longer safe.
         """
 
     # --- genesis ---------------------------------------------------------------------------------
 
     def authority(self) -> bytes | None:
-        """The authority (PEM) of the members' certificates; None if the records pin them."""
+        """The CA certificate (PEM) that verifies the members' TLS certificates.
+
+        Returns None if the members' certificates are pinned in the epoch records instead.
+        """
 
     def genesis_on_volume(self, name: str) -> bytes | None:
         """The genesis on the member's volume, if the platform can read volumes."""
@@ -211,12 +235,12 @@ class Platform(SecretStore, Protocol):
         """Store the encoded VerifiedHistory durably. It is kept with the genesis."""
 
     async def publish(self, files: Mapping[str, bytes], clients: Sequence[str]) -> bool:
-        """Give these clients their key and `files`. Returns True if anything changed."""
+        """Give each client its signing key and `files`. Returns True if anything changed."""
 
     # --- starting from a backup ------------------------------------------------------------------
 
     async def served_backup(self, *, begun: bool) -> ServedBackup:
-        """The backup that the members start from."""
+        """Check on the backup's server. `begun` means that the new cluster already exists."""
 
     async def serve_backup(self) -> None:
         """Serve the backup to the members."""

@@ -1,4 +1,4 @@
-"""The interface through which the operator stores a cluster's keys and tokens.
+"""The interface through which the operator stores a cluster's signing keys and tokens.
 
 A secret is a named set of small files. Each platform (Kubernetes, local processes) implements
 `SecretStore`, so that `cluster/keys.py` can create and rotate keys in the same way on both.

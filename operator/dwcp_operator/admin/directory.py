@@ -1,7 +1,8 @@
-"""Reads the genesis, the admin key and the epoch records in a cluster's directory, for commands.
+"""Reads the files in a cluster's data directory that the `dwcp` commands need.
 
-The *genesis* is the first signed record of the cluster's members. Each later *epoch record* is
-verified against the earlier ones, so together they form a *chain*.
+The *genesis* is the first signed record of the cluster's members. Each change of the configuration
+adds an *epoch record*. A record is verified against the earlier records, so together they form a
+*chain*. The *admin key* is the private key with which the administrator signs changes.
 """
 
 from __future__ import annotations
@@ -41,8 +42,11 @@ def load_genesis(data_dir: Path) -> SignedGenesis:
 def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519Signer:
     """Load the admin key. Raises NoClusterError.
 
-    During an unfinished rotation, load the next key if `record` already names it. If several sites
-    share the cluster, there is no admin key, so load this site's key.
+    During a key rotation, the directory has both the old and the new key. This returns the new key
+    if `record` already names it.
+
+    A cluster that spans several independent sites has no admin key. For such a cluster, this
+    returns the local site's signing key.
     """
     with suppress(KeyFileError):
         successor = Ed25519Signer.load(data_dir / "admin.next.key")
@@ -56,7 +60,7 @@ def load_admin_key(data_dir: Path, record: EpochRecord | None = None) -> Ed25519
 
 
 def admin_key_of(data_dir: Path, record: EpochRecord) -> Ed25519Signer:
-    """Load the admin key that `record` names. Raises AdminError if the directory lacks it."""
+    """Load the admin key, and check that it matches `record`. Raises AdminError."""
     key = load_admin_key(data_dir, record)
     if key.public_key != record.admin:
         raise AdminError(
@@ -67,7 +71,7 @@ def admin_key_of(data_dir: Path, record: EpochRecord) -> Ed25519Signer:
 
 
 def load_records(data_dir: Path, warn: Warn) -> tuple[CertifiedRecord, ...]:
-    """The saved epoch records, not yet verified. They name the members that joined later."""
+    """Load the epoch records that come after the genesis, without verifying them."""
     try:
         return stored_records(data_dir)
     except (msgspec.DecodeError, OSError) as error:
@@ -76,7 +80,7 @@ def load_records(data_dir: Path, warn: Warn) -> tuple[CertifiedRecord, ...]:
 
 
 def load_chain(data_dir: Path, warn: Warn) -> RecordChain:
-    """The genesis and the saved epoch records, as far as they are valid. Raises AdminError."""
+    """Load and verify the chain, stopping at the first invalid record. Raises AdminError."""
     chain = RecordChain(load_genesis(data_dir).record, SHARED_VERIFIER)
     if fault := chain.extend(load_records(data_dir, warn)):
         warn(f"the epoch records in {data_dir} are not valid: {fault}")

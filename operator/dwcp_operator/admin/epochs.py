@@ -1,7 +1,8 @@
 """Fetches and verifies a cluster's epoch records, so that a command knows the current members.
 
-An *epoch* is a period with fixed members, settings and protocol. The first record is the *genesis*.
-No replica is trusted: a later record counts only if a quorum of the previous members has signed it.
+An *epoch* is a period with fixed members, settings and protocol. Each epoch is described by a
+signed record. The first record is the *genesis*. No replica is trusted: a later record is accepted
+only if a quorum of the previous members has signed it.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ async def newest_chain(
 ) -> RecordChain:
     """Like `fetch_chain`, starting from the records in a directory. Raises AdminError.
 
-    A directory skips records that only switch the protocol. `with_recent` fetches the recent ones.
+    Some epochs only switch the consensus protocol, and the directory does not keep all of their
+    records. With `with_recent`, the recent records of this kind are fetched from the members.
     """
     known = load_records(data_dir, warn)
     trust = load_trust(data_dir)

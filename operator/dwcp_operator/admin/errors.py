@@ -1,4 +1,4 @@
-"""Errors of an administrator's commands. Every message says what to do."""
+"""The errors that the `dwcp` commands for administrators report. Every message says what to do."""
 
 from __future__ import annotations
 
