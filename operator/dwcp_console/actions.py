@@ -1,7 +1,8 @@
 """The web console's interface for actions that change a cluster, such as scaling it.
 
 The page lists the offered actions, shows a preview of the chosen one, and then applies it. This
-module defines the JSON messages for those steps. dwcp_operator implements them.
+module defines the JSON messages for those steps. The package `dwcp_operator` implements the
+actions.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ Kind = Literal["scale", "replace", "hand-over", "mode", "backup"]
 class Action(Struct, frozen=True):
     """A requested change.
 
-    To apply it, copy `basis` from its preview. The change is refused if that preview is outdated.
+    `basis` identifies the state on which a preview was based. To apply the change, copy `basis`
+    from the `ActionPreview`. The change is refused if that preview is outdated.
     """
 
     kind: Kind
@@ -25,7 +27,10 @@ class Action(Struct, frozen=True):
 
 
 class ActionOffer(Struct, frozen=True):
-    """An action, its possible values, and the current one. `refusal` says why it is unavailable."""
+    """An action that the page shows, with its possible values and its current value.
+
+    If the action is unavailable, `refusal` says why.
+    """
 
     kind: Kind
     choices: tuple[str, ...] = ()
@@ -43,7 +48,7 @@ class ActionPreview(Struct, frozen=True):
 
 
 class Actions(Protocol):
-    """One user's actions on one cluster. All methods raise errors.Refused."""
+    """One user's actions on one cluster. All methods can raise errors.Refused."""
 
     async def offers(self) -> list[ActionOffer]:
         """The actions to show."""

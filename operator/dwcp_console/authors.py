@@ -21,7 +21,7 @@ class Author(Struct, frozen=True, rename="camel"):
     """Who made a change.
 
     client: the client that sent the request; empty if a lease expired
-    user: the user that the client says it acted for
+    user: the user on whose behalf the client acted, according to the client
     owner: the owner of the lease, if the key was deleted because its lease ended
     at_ms: the time of the change by the clock of the cluster's leader
     """
@@ -33,8 +33,12 @@ class Author(Struct, frozen=True, rename="camel"):
 
 
 async def authors_of(backend: Backend, key: bytes) -> dict[int, Author | None]:
-    """The author of each revision in a key's history, or None if the trail no longer has it."""
-    # The members check only the gateway's client, which may have more rights than this user.
+    """Map each revision in a key's history to its author.
+
+    The author is None if the audit trail no longer covers that revision.
+    """
+    # Check the user's permission here. The cluster sees only the client identity that signs our
+    # requests, and that client may have more rights than this user.
     session = await session_of(backend)
     if not session.audit:
         deny()

@@ -1,12 +1,16 @@
 """Lets several browser windows of the web console edit a document together.
 
-A document is a CRDT: its copies (replicas) merge concurrent edits. Each client of this gateway
-keeps one replica in memory, which syncs with the cluster. All windows of its users share it.
+A document is a CRDT: its copies (replicas) merge concurrent edits. This server reaches the cluster
+through `Client` objects, and several users may share a client. Each client keeps one replica of the
+document in memory, and syncs it with the cluster. All windows that use the same client share that
+replica.
 
-The browser has no CRDT. It sends an edit of a text as a position and the version that it has seen.
-In the CRDT, each character is an *element* with its own number. We remember the elements of recent
-versions, and translate the position into an element. So the edit lands in the right place, whatever
-others have typed since.
+The browser has no CRDT. To edit a text, the browser sends a position, together with the document
+version that it is showing. In the CRDT, each character is an *element* with its own number. We
+remember the elements of recent versions, and translate the position into an element. So the edit
+lands in the right place, even if other users have changed the text in the meantime.
+
+Rights on the document NAME are granted as rights on the store key `documents/NAME`.
 """
 
 from __future__ import annotations
@@ -51,9 +55,9 @@ from dwcp_gateway.backend import Backend
 
 TOO_OLD: Final = "your version of the document is too old"
 VERSIONS_MAX: Final = 200
-"""Versions of a document that edits may still refer to."""
+"""How many recent versions of a document we remember. An edit must refer to one of them."""
 OPEN_MAX: Final = 100
-"""Documents that each client keeps in memory."""
+"""The maximum number of documents that each client keeps in memory."""
 NAMES_MAX: Final = 100
 
 Path = Annotated[tuple[str, ...], Meta(min_length=1, max_length=32)]
@@ -69,7 +73,7 @@ class Choice(Struct, frozen=True, rename="camel"):
 
 
 class Field(Struct, frozen=True, rename="camel"):
-    """An object of the document. `choices` are empty unless its values conflict."""
+    """One field of the document. If the field has conflicting values, `choices` lists them."""
 
     path: Path
     kind: str
@@ -85,7 +89,9 @@ class DocumentView(Struct, frozen=True, rename="camel"):
 
 
 class SpliceEdit(Struct, frozen=True, tag="splice"):
-    """Replace `remove` characters from position `at` on, as counted in `version`.
+    """Delete a number of characters (`remove`) at a position (`at`), and insert new text there.
+
+    The position refers to the text as it was in `version`.
 
     A window resends an edit if it gets no answer. Edits with the same `id` are applied only once.
     """
@@ -125,14 +131,14 @@ class DocumentEdit(Struct, frozen=True):
 
 
 class Names(Struct, frozen=True):
-    """A page of documents' names, in order. `more` is true if others follow."""
+    """A sorted page of document names. `more` is true if there is another page."""
 
     names: tuple[str, ...]
     more: bool
 
 
 async def document_names(backend: Backend, prefix: str, after: str) -> Names:
-    """The documents that the user may read, with this prefix and after this name."""
+    """List the user's readable documents with this prefix, starting after the name `after`."""
     names: list[str] = []
     more = True
     for first, end in await _readable(backend, prefix):
@@ -142,14 +148,14 @@ async def document_names(backend: Backend, prefix: str, after: str) -> Names:
                 prefix, after=after, timeout_ms=backend.timeout_ms
             )
             names += [name for name in page.names if await _may_read(backend, name)]
-            # `after` is never sent to the page: it may be a name that the user must not see.
+            # `after` is never sent to the browser: it may be a name that the user must not see.
             more = page.more
             after = page.after
     return Names(tuple(names[:NAMES_MAX]), len(names) > NAMES_MAX)
 
 
 async def _readable(backend: Backend, prefix: str) -> list[tuple[bytes, bytes]]:
-    """The intervals of documents' keys with this prefix that the user may read, in order."""
+    """The sorted key ranges that the user may read, limited to documents with this prefix."""
     low = _key_of("") + prefix.encode(errors="replace")
     high = prefix_end(low)
     session = await session_of(backend)
@@ -168,7 +174,11 @@ async def _readable(backend: Backend, prefix: str) -> list[tuple[bytes, bytes]]:
 
 
 def _name_before(key: bytes) -> str:
-    """A name that sorts just before the key's document, because listings start after a name."""
+    """Return a name that sorts just before the document name in `key`.
+
+    A listing excludes the name at which it starts. Starting at the returned name therefore includes
+    the document itself.
+    """
     text = key.removeprefix(_key_of("")).decode(errors="replace")
     valid_text, _, _ = text.partition("\ufffd")
     name = valid_text[: NAME_MAX - 1]
@@ -196,7 +206,8 @@ class OpenDocuments:
         self._open_max = open_max
         self._sync_ms = sync_ms
         self._open: dict[Client, dict[str, OpenDocument | None]] = {}
-        """None stands for a document that is not synced yet, but already counts as open."""
+        """A value of None means that the document is still syncing. It already counts towards
+        `open_max`."""
 
     def forget(self, client: Client) -> None:
         """Drop the documents of a client that is closed."""
@@ -241,8 +252,8 @@ class OpenDocuments:
         watched = [document for document in opened.values() if document and document.windows]
         if len(watched) >= self._open_max // 2:
             raise errors.Busy("too many documents are open in the console: close some windows")
-        # Let the members store pending edits first. The wait is limited, because they may refuse
-        # an edit forever. Dropping such an edit is safe: it was never confirmed to its window.
+        # Let the members store pending edits first. The wait is limited, because the members may
+        # never accept an edit. Dropping such an edit is safe: it was never confirmed to its window.
         with suppress(TimeoutError, errors.DWCPError):
             async with asyncio.timeout(self._sync_ms / 1000):
                 while unsafe := [
@@ -257,7 +268,10 @@ class OpenDocuments:
 
 
 def _check_reader(client: Client, key: bytes) -> None:
-    """Raise errors.Refused unless the client may still read a document that we hold in memory."""
+    """Raise errors.Refused if the client may not read this document.
+
+    The client may have lost that right since we loaded the document into memory.
+    """
     rights = rights_in(client.record).get(client.public_key, NO_RIGHTS)
     if not KeyRights(grants_of(rights)).covers(key, b"", write=False):
         raise denied(f"to read {keys_text(key, b'')}", client.record)
@@ -269,14 +283,17 @@ def _key_of(name: str) -> bytes:
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """A text's visible elements in one version, with the numbering of that time."""
+    """A text's visible elements in one version, numbered as they were in that version."""
 
     runs: Runs
     sequence: ElementSequence
     graph: Graph
 
     def now(self, elements: list[int], sequence: ElementSequence, graph: Graph) -> list[int]:
-        """The current numbers of these elements, which a compaction changes. Raises Refused."""
+        """Translate old element numbers into current numbers. Raises errors.Refused.
+
+        The numbers change when the document's history is compacted.
+        """
         if graph is self.graph:
             return elements
         numbers = []
@@ -298,23 +315,25 @@ class OpenDocument:
         self._backend = backend
         self.doc = doc
         self.windows = 0
-        """How many windows follow this document."""
+        """The number of windows that are showing this document."""
         self._heads: list[bytes] | None = None
         self._generation = doc.document.generation
-        # Start at the current time, so that versions from before a restart are not reused.
+        # Start at the current time, so that version numbers from before a restart are not reused.
         self._version = time.time_ns() // 1_000_000
         self._first = self._version
         """The first version since the document's elements were last renumbered."""
         self._texts: OrderedDict[int, dict[Path, _Seen]] = OrderedDict()
         self._applied: deque[str] = deque(maxlen=VERSIONS_MAX)
-        """The ids of the latest edits. A repeat of an older edit is refused for its old version."""
+        """The ids of the latest edits, to detect duplicates. Older ids are not needed: such a
+        duplicate refers to a version that we have forgotten, and is refused."""
 
     async def versions(self, reader: Backend) -> AsyncIterator[bytes]:
-        """JSON of the current version, and of each later one that the reader may see."""
+        """Yield the current version and each later one as JSON, while the reader has access."""
         self.windows += 1
         try:
             async for _ in self.doc.changes():
-                # The replica is shared, so the members cannot check this reader for us.
+                # We read from the shared replica in memory, without asking the cluster. So we must
+                # check the reader's rights ourselves.
                 await reader.rights.permit(RangeRequest(self._key))
                 _check_reader(reader.client, self._key)
                 yield msgspec.json.encode(self._view())
@@ -322,7 +341,7 @@ class OpenDocument:
             self.windows -= 1
 
     async def edit(self, edit: SpliceEdit | AssignEdit | MakeEdit | RemoveEdit) -> int:
-        """Apply an edit. Once the members have stored it safely, return a version that has it."""
+        """Apply an edit, and wait until it is safely stored. Returns a version that includes it."""
         edit_id = edit.id if isinstance(edit, SpliceEdit) else ""
         try:
             if not edit_id or edit_id not in self._applied:
@@ -364,7 +383,8 @@ class OpenDocument:
             raise errors.Refused(Code.INVALID_ARGUMENT, "the edit is outside the text")
         at = 0
         if isinstance(text, SequenceObject) and then is not None:
-            # Translate the removed elements, and the one before them, which anchors the insertion.
+            # Find the current numbers of the elements to remove. Include the element just before
+            # them, because the new text is inserted after that element.
             touched = seen[max(0, edit.at - 1) : edit.at + edit.remove]
             gone = then.now(touched, text.elements, self.doc.document.graph)
             at = _after(text.elements, gone.pop(0)) if edit.at else 0
@@ -373,12 +393,13 @@ class OpenDocument:
         transaction.insert(edit.path, at, edit.insert)
 
     def record_version(self) -> int:
-        """Number the current version, and remember the elements of its texts."""
+        """Assign a number to the current version, and remember the elements of its texts."""
         heads = self.doc.heads
         generation = self.doc.document.generation
         if generation != self._generation:
-            # The elements were renumbered. Keep only the versions with the previous numbering,
-            # because each numbering keeps a copy of the document in memory.
+            # The elements were renumbered. Each old numbering keeps a copy of the document in
+            # memory. So keep the versions that use the most recent old numbering, and drop all
+            # earlier versions.
             self._texts = OrderedDict(
                 (version, texts) for version, texts in self._texts.items() if version >= self._first
             )
@@ -422,7 +443,8 @@ class OpenDocument:
 def _objects(path: Path, parent: MapObject, view: Any) -> Iterator[tuple[Path, Any, Any]]:
     """Yield (path, CRDT object, value) for each leaf below a map.
 
-    The object is None for a field of a plain dict that was written as one value.
+    A plain dict can be written as one value. Its fields then have no CRDT objects of their own, and
+    the object is None.
     """
     for key, value in sorted(view.items()):
         children = list(parent.kinds(key))
@@ -451,7 +473,7 @@ def _is_visible(sequence: ElementSequence, element: int, position: int) -> bool:
 def _current_spans(sequence: ElementSequence, elements: list[int]) -> list[tuple[int, int]]:
     """The spans (position, count) that these elements now fill. Deleted elements are skipped.
 
-    The last span comes first, so that deleting one does not move the others.
+    The last span comes first, so that deleting a span does not shift the remaining spans.
     """
     positions = []
     for element in elements:

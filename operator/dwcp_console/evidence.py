@@ -1,7 +1,7 @@
 """Gives the web console the proofs that members of the cluster have lied.
 
 A proof consists of two contradicting statements of one member. The browser gets the signed bytes
-and the member's key, and verifies the signatures itself.
+and the member's public key, and verifies the signatures itself.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from dwcp_runtime.wire.log import DoubleVote, Evidence, Fork
 
 
 class SignedStatement(Struct, frozen=True, rename="camel"):
-    """What a member signed: the exact bytes, and its signature."""
+    """The exact bytes that a member signed, and the signature."""
 
     message: bytes
     signature: bytes
 
 
 class Proof(Struct, frozen=True, rename="camel"):
-    """A member and two of its statements. `key` is its public key in the epoch's record."""
+    """Two contradicting statements of one member. `key` is the public key that verifies them."""
 
     member: str
     key: bytes
@@ -32,7 +32,7 @@ class Proof(Struct, frozen=True, rename="camel"):
 
 async def proofs(cluster: Epochs) -> list[Proof]:
     """Ask the cluster for one valid proof against each member that is known to have lied."""
-    # This import loads the consensus engine, which most gateways never need.
+    # Import this only when needed, because it loads the whole consensus engine.
     from dwcp_replica.diagnostics.evidence import ask_convictions
 
     genesis = cluster.genesis

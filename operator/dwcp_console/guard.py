@@ -1,12 +1,12 @@
 """Protects the web console from other web sites, and sets its session cookie.
 
-A browser sends requests with its user's rights, even if a page of another site asks for them. Four
-rules prevent such requests:
+A browser sends requests with its user's rights, even if a page of another site asks for them. The
+console's server (the gateway) blocks such requests with four rules:
 
-- the Host header names this gateway. Otherwise another site could point its own name at
+- the Host header must name this gateway. Otherwise another site could point its own name at
   127.0.0.1 (DNS rebinding), and its page would count as ours;
-- Origin and Sec-Fetch-Site, if the browser sends them, say that the page is ours;
-- requests that change data carry a header that other sites' pages can't set;
+- if the browser sends Origin or Sec-Fetch-Site, these headers must show that the page is ours;
+- requests that change data must carry a header that other sites' pages can't set;
 - the session cookie is SameSite=Strict, and no script can read it.
 
 The page itself may run only its own script and style, and load data from this server only.
@@ -49,7 +49,7 @@ _SAFE: Final = ("GET", "HEAD")
 
 
 def page_headers(page: bytes) -> dict[str, str]:
-    """HEADERS, with a policy that allows the page's script and its style by their hashes."""
+    """Return HEADERS, extended so that the browser accepts the page's inline script and style."""
     policy = HEADERS["Content-Security-Policy"]
     for tag in ("script", "style"):
         _, _, after_tag = page.partition(f"<{tag}>".encode())
@@ -62,7 +62,8 @@ def page_headers(page: bytes) -> dict[str, str]:
 def refusal(request: web.Request, names: Collection[str]) -> str | None:
     """Why a request must be refused, or None if it is allowed.
 
-    `names` are the host names by which people reach this gateway, besides addresses and localhost.
+    `names` are the host names by which people reach this gateway. IP addresses and localhost are
+    always allowed.
     """
     try:
         host = urlsplit(f"//{request.host}").hostname or ""
@@ -100,7 +101,7 @@ def _is_ours(host: str, names: Collection[str]) -> bool:
 
 
 def set_session(request: web.Request, response: web.Response, token: str, age_s: int) -> None:
-    """Give the browser a token, for requests of the console's own page only."""
+    """Set the session cookie. The browser sends it only with requests from the console's page."""
     response.set_cookie(
         COOKIE,
         token,

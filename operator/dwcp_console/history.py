@@ -1,8 +1,8 @@
 """Keeps a day of a cluster's measurements for the web console's charts. It does no I/O.
 
 A chart spans five minutes, an hour or a day. Each span has its own ring buffer of SAMPLES_MAX
-samples. A sample holds the averages of its interval, so longer spans are coarser, and the memory
-stays the same however long the console runs.
+samples. A sample holds the averages of its interval, so longer spans are coarser, and memory use is
+bounded.
 """
 
 from __future__ import annotations
@@ -19,18 +19,22 @@ SAMPLES_MAX: Final = 240
 SPANS_S: Final = (300, 3600, 86_400)
 
 _Figures = Mapping[tuple[str, str], float]
-"""Values by (member, name of the figure). For the whole cluster, the member is empty."""
+"""Measurements by (member name, metric name). Cluster-wide metrics have an empty member name."""
 
 
 class Charts(Struct, frozen=True, rename="camel"):
-    """The age of each sample, oldest first, and each figure's values. None marks a gap."""
+    """The data for the charts, oldest sample first.
+
+    `ages_ms` has the age of each sample. `series` has the values of each metric. A value of None
+    marks a gap.
+    """
 
     ages_ms: list[int]
     series: dict[str, list[float | None]]
 
 
 class _Ring:
-    """The samples of one span, and the sums for the next one."""
+    """The ring buffer for one span, and the running sums for its next sample."""
 
     def __init__(self, span_s: int) -> None:
         self.span_s = span_s
@@ -55,7 +59,7 @@ class _Ring:
 
 
 class ChartHistory:
-    """The figures of one cluster and of its members. Times are those of a monotonic clock."""
+    """The measurements of one cluster and its members. All times come from a monotonic clock."""
 
     def __init__(self) -> None:
         self._rings = [_Ring(span_s) for span_s in SPANS_S]
@@ -63,7 +67,7 @@ class ChartHistory:
         self._revision: int | None = None
 
     def note(self, current: Overview, now_s: float) -> None:
-        """Add the figures of an overview."""
+        """Record the measurements in an overview."""
         length_ms = max(1, round((now_s - (self._last_s or now_s)) * 1000))
         figures = self._of_cluster(current, length_ms)
         for member in current.members:
@@ -81,8 +85,8 @@ class ChartHistory:
         figures = dict[tuple[str, str], float]()
         if agreed.store is not None:
             figures["", "sizeBytes"] = agreed.store.size_bytes
-        # With too few reports, a lying member could hold the revision down, and then let it jump.
-        # The chart would show a false peak of writes.
+        # The write rate is the growth of the store's revision. If too few members answer, a liar
+        # could make the revision seem to stall and then jump. The chart would show a false peak.
         answers = sum(member.report is not None for member in current.members)
         if agreed.revision is None or answers < current.quorum:
             self._revision = None
@@ -95,7 +99,10 @@ class ChartHistory:
         return figures
 
     def _ring_for(self, span_s: int) -> _Ring:
-        """The finest ring that covers the span, or that still has all samples since the start."""
+        """Choose the ring with the highest resolution that covers the span.
+
+        A ring that is not full yet covers any span, because it has not dropped a sample.
+        """
         for ring in self._rings:
             if ring.span_s >= span_s or len(ring.samples) < SAMPLES_MAX:
                 return ring

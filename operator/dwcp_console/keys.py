@@ -1,7 +1,7 @@
 """Lets the web console browse, edit and watch keys and leases, with the signed-in user's rights.
 
-Keys and values are bytes, and travel as base64 in JSON. An edit names the revision that its author
-saw, and is refused if somebody else has changed the key since.
+Keys and values are bytes, and travel as base64 in JSON. An edit includes the key's revision at the
+time the user opened it. The edit is refused if somebody else has changed the key since.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from dwcp_gateway.backend import Backend
 PAGE_MAX: Final = 50
 HISTORY_MAX: Final = 100
 CHANGES_MAX: Final = 100
-"""A watch sends at most this many changes at once. Earlier ones are left out."""
+"""The maximum number of changes in one watch update. If there are more, only the last are sent."""
 LEASES_MAX: Final = 200
 LEASE_KEYS_MAX: Final = 5
 
@@ -52,9 +52,10 @@ Revision = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
 
 class Row(Struct, frozen=True, rename="camel", tag="key"):
-    """A version of a key. `value` has its first bytes, or is None for a deletion.
+    """One version of a key.
 
-    `size` counts all bytes of the value.
+    `value` holds only the first bytes of the value, and is None if the key was deleted. `size` is
+    the length of the full value.
     """
 
     key: bytes
@@ -65,7 +66,7 @@ class Row(Struct, frozen=True, rename="camel", tag="key"):
 
 
 class FolderRow(Struct, frozen=True, rename="camel", tag="folder"):
-    """A prefix that ends with a slash; `count` includes the keys of its subfolders."""
+    """A prefix that ends with a slash. `count` is its number of keys, including subfolders."""
 
     key: bytes
     count: int
@@ -74,7 +75,7 @@ class FolderRow(Struct, frozen=True, rename="camel", tag="folder"):
 class Listing(Struct, frozen=True, rename="camel"):
     """A page of keys and folders in order; `count` is the number of all keys with the prefix.
 
-    `following` is the start of the next page, or empty.
+    `following` is the key at which the next page starts. It is empty on the last page.
     """
 
     prefix: bytes
@@ -87,8 +88,8 @@ class Listing(Struct, frozen=True, rename="camel"):
 class KeyDetails(Struct, frozen=True, rename="camel"):
     """A key's whole value and its changes, newest first. `value` is None for a missing key.
 
-    `more` is true if older changes are left out. `compacted` is the revision before which changes
-    were deleted, or 0 if none were.
+    `more` is true if older changes are left out. A compaction has deleted the changes before the
+    revision `compacted`. That field is 0 if nothing was deleted.
     """
 
     key: bytes
@@ -103,7 +104,10 @@ class KeyDetails(Struct, frozen=True, rename="camel"):
 
 
 class Edit(Struct, frozen=True, rename="camel"):
-    """A new value, or None to delete the key; `seen` is its revision as the author saw it."""
+    """A request to write a key. If `value` is None, the key is deleted.
+
+    `seen` is the key's revision at the time the user opened it.
+    """
 
     key: Annotated[bytes, Meta(min_length=1)]
     seen: Revision
@@ -111,7 +115,7 @@ class Edit(Struct, frozen=True, rename="camel"):
 
 
 class LeaseRow(Struct, frozen=True, rename="camel"):
-    """A lease with its first keys; times in seconds. The id is hexadecimal, as in etcdctl."""
+    """A lease and the first few of its keys. The id is hexadecimal, as in etcdctl."""
 
     id: str
     ttl_s: int
@@ -119,7 +123,8 @@ class LeaseRow(Struct, frozen=True, rename="camel"):
     keys: tuple[bytes, ...]
     more_keys: bool
     holder: Row | None
-    """The lease's key in a lock or an election, if any. Its value names the program behind it."""
+    """The key of the lock or election that uses this lease, if any. The key's value identifies the
+    program that holds the lease."""
 
 
 class LeaseList(Struct, frozen=True):
@@ -167,7 +172,10 @@ async def value_at(backend: Backend, key: bytes, revision: int) -> bytes:
 
 
 async def edit(backend: Backend, wanted: Edit) -> int:
-    """Write or delete a key, and return the revision. Raises errors.Refused if it changed."""
+    """Write or delete a key, and return the new revision.
+
+    Raises errors.Refused if somebody else has changed the key in the meantime.
+    """
     request: PutRequest | DeleteRangeRequest = DeleteRangeRequest(wanted.key)
     if wanted.value is not None:
         request = PutRequest(wanted.key, wanted.value, ignore_lease=wanted.seen > 0)
@@ -212,7 +220,7 @@ async def _lease(backend: Backend, lease: int) -> LeaseRow | None:
 
 
 async def revoke(backend: Backend, lease: str) -> None:
-    """End a lease that the user sees in the list, and delete its keys."""
+    """Revoke a lease, which deletes its keys. The user must be allowed to see the lease."""
     try:
         number = int.from_bytes(int(lease, 16).to_bytes(8), signed=True)
     except (ValueError, OverflowError):
@@ -225,7 +233,7 @@ async def revoke(backend: Backend, lease: str) -> None:
 
 
 async def events(backend: Backend, prefix: bytes) -> AsyncIterator[bytes]:
-    """JSON of each revision's changes below a prefix, from now on."""
+    """Watch a prefix, and yield the changes of each new revision as JSON."""
     async with backend.watch(prefix, prefix_end(prefix)) as watch:
         yield msgspec.json.encode([])
         async for response in watch:

@@ -1,7 +1,7 @@
 """The messages with which the web console shows a cluster's last backup and its certificates.
 
-The cluster's members don't have this information. It comes from the console's host, which is a
-gateway or the console's server on Kubernetes.
+The cluster's members don't have this information. It comes from the console's host, the process
+that serves the console. The host is either an etcd API gateway or a separate server on Kubernetes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 LAST_BACKUP_FILE: Final = "last-backup.json"
-"""A Backup as JSON, in the data directory of a local cluster."""
+"""A file in the data directory of a local cluster. It contains a `Backup` as JSON."""
 
 
 class Backup(Struct, frozen=True, rename="camel"):
@@ -19,7 +19,7 @@ class Backup(Struct, frozen=True, rename="camel"):
 
     time: str
     revision: int | None
-    """None if the backup has had no trial restore."""
+    """The store's revision in the backup. It is None if no trial restore has been run."""
     size_bytes: int
 
 

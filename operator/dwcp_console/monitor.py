@@ -1,7 +1,7 @@
 """Polls the status of a cluster's members, and sends it to the web console's open pages.
 
-All browsers share one `Monitor`. After each poll, it builds an overview from the members' reports,
-and adds it to the timeline of events and to the charts.
+All browsers share one `Monitor`. After each poll, the monitor builds an overview from the members'
+reports. It then updates the timeline of events and the charts.
 """
 
 from __future__ import annotations
@@ -30,9 +30,10 @@ POLL_S: Final = 0.5
 """The polling interval while a browser is connected."""
 IDLE_POLL_S: Final = 5.0
 ASK_S_MAX: Final = 1.0
-"""The timeout of a poll. It allows for another continent, yet finds a stopped member within 2 s."""
+"""The timeout of a poll. It is long enough for a member on another continent, and short enough to
+detect a stopped member within 2 s."""
 PATIENCE_S: Final = 0.15
-"""How long an update waits for a member. A later answer counts in the next update."""
+"""How long an update waits for a member. A late answer is used in the next update."""
 
 Status = Callable[[], Awaitable[Mapping[str, Any]]]
 """Returns the status that the operator wrote for the cluster, or an empty mapping."""
@@ -51,17 +52,18 @@ class Epochs(Protocol):
 
     @property
     def chain(self) -> RecordChain:
-        """The records that are kept."""
+        """The stored records, which form a chain of signatures."""
 
     def heard_of(self, epoch: int) -> None:
-        """Fetch the records up to this epoch soon."""
+        """Report that this epoch exists, so that the missing records are fetched soon."""
 
 
 class OverviewUpdate(Struct, frozen=True, rename="camel", omit_defaults=True):
-    """Everything that the overview, or a member's page, shows.
+    """The data for the overview page, or for the page of one member.
 
-    `places` has the node and the zone of each member, if Kubernetes tells them. `sites` and
-    `policy` are those of the status, if the cluster has sites.
+    `places` has the Kubernetes node and zone of each member, if they are known. `sites` and
+    `policy` are copied from the operator's status. They are set only if the cluster spans several
+    sites.
     """
 
     at_ms: int
@@ -122,13 +124,14 @@ class Monitor:
     # --- helpers -------------------------------------------------------------------------------
 
     async def _ask_all(self, http: aiohttp.ClientSession, tasks: asyncio.TaskGroup) -> None:
-        """Poll each member whose last poll has ended. A slow member does not delay the update."""
+        """Poll all members, but skip a member if its previous poll is still running."""
         self._asking = {name: task for name, task in self._asking.items() if not task.done()}
         members = (known for known in self.cluster.record.members if known.name not in self._asking)
         asked = {member.name: tasks.create_task(self._ask(http, member)) for member in members}
         self._asking |= asked
         if asked:
-            # Without a viewer, wait for slow members. Their answers would be old by the next poll.
+            # If no browser is connected, wait longer for slow members. The next update is then
+            # several seconds away, and a late answer would be stale by that time.
             is_urgent = self._watchers or self.newest is None
             await asyncio.wait(asked.values(), timeout=PATIENCE_S if is_urgent else ASK_S_MAX)
 
@@ -168,7 +171,8 @@ class Monitor:
 
     async def _update(self, current: Overview, span_s: int, member: str) -> OverviewUpdate:
         status = await self._status()
-        # The operator's status can lag. Its reason is shown only if it is for the current mode.
+        # The operator's status explains why the consensus mode was chosen, but the status can be
+        # outdated. Show the explanation only if it is about the current mode.
         mode, _, reason = status.get("modeReason", "").partition(": ")
         return OverviewUpdate(
             at_ms=_now_ms(),

@@ -1,7 +1,10 @@
 """Computes the web console's overview of a cluster from its members' reports. It does no I/O.
 
-Up to f members may lie. So a report fills only its own member's row, and its texts are cut short.
-A figure about the whole cluster needs f+1 reports that agree, of which at least one is honest.
+Up to f members may lie. So a member's claims about itself appear only in that member's row, and
+long texts are truncated. A value about the whole cluster is shown only if f+1 members agree on it.
+At least one of those members is honest.
+
+An epoch is one configuration of the cluster. Its `EpochRecord` lists the members.
 """
 
 from __future__ import annotations
@@ -30,19 +33,20 @@ unknown: its first poll has not ended yet
 TEXT_CHARS_MAX: Final = 300
 VERSION_CHARS_MAX: Final = 32
 MEASURED_MAX: Final = 3_600_000_000
-"""No honest member measures a longer time, in microseconds or in milliseconds."""
+"""A reported duration above this number is ignored as a lie. The same limit is used for values in
+microseconds and in milliseconds."""
 _SUSPICIONS: Final = {
     "unheard": "the other members have never heard from it",
     "silent": "the other members hear nothing from it",
     "mute": "it signs nothing",
     "old-epoch": "it is in an earlier epoch",
 }
-"""The complaints of other members that show that a member's votes do not arrive."""
+"""Complaints that members can make about a peer. Each means that the peer's votes do not arrive."""
 
 
 @dataclass(frozen=True, slots=True)
 class Observation:
-    """A member's last report, the age of that report, and why the latest poll failed, if it did."""
+    """A member's last report, with its age. If the latest poll failed, `problem` says why."""
 
     report: StatusView | None = None
     age_ms: int | None = None
@@ -50,9 +54,10 @@ class Observation:
 
 
 class OwnReport(Struct, frozen=True, rename="camel", kw_only=True):
-    """What a member says about itself. `lag` counts the final log entries that it has yet to apply.
+    """A member's report about itself.
 
-    The other fields are those of StatusView.
+    `lag` is the number of log entries that the cluster has decided, but this member has not applied
+    yet. The other fields are copied from `StatusView`.
     """
 
     lag: int
@@ -73,7 +78,8 @@ class OwnReport(Struct, frozen=True, rename="camel", kw_only=True):
 class MemberRow(Struct, frozen=True, rename="camel", kw_only=True):
     """One member.
 
-    `report` is None if its latest poll failed. `last_contact_ms` is None if it has never answered.
+    `report` is None if the latest poll failed. `last_contact_ms` is None if the member has never
+    answered.
     """
 
     name: str
@@ -85,7 +91,7 @@ class MemberRow(Struct, frozen=True, rename="camel", kw_only=True):
 
 
 class LinkRow(Struct, frozen=True, rename="camel"):
-    """The link between two members, by their position in the list; round trip in microseconds."""
+    """The network link between two members. `a` and `b` are indexes into `Overview.members`."""
 
     a: int
     b: int
@@ -95,7 +101,7 @@ class LinkRow(Struct, frozen=True, rename="camel"):
 
 
 class AgreedValues(Struct, frozen=True, rename="camel"):
-    """The values on which f+1 members agree. All others are None.
+    """The values on which f+1 members agree. A field is None if there is no such agreement.
 
     `commit_ms` is the exception: only the leader measures it.
     """
@@ -113,7 +119,7 @@ class AgreedValues(Struct, frozen=True, rename="camel"):
 
 
 class Overview(Struct, frozen=True, rename="camel", kw_only=True):
-    """The cluster's current state. `quorum` members must vote."""
+    """The cluster's current state. `quorum` is the number of members that must vote."""
 
     cluster: str
     namespace: str
@@ -127,7 +133,7 @@ class Overview(Struct, frozen=True, rename="camel", kw_only=True):
 
 
 def overview(record: EpochRecord, observations: Mapping[str, Observation]) -> Overview:
-    """The cluster as the members of `record` report it."""
+    """Build the overview from the reports of the members that `record` lists."""
     observed = [observations.get(member.name, Observation()) for member in record.members]
     reports = [seen.report for seen in observed if seen.report is not None and seen.problem is None]
     agreed = agree(record, reports)
@@ -158,7 +164,8 @@ def agree(record: EpochRecord, reports: Sequence[StatusView]) -> AgreedValues:
     reports = [report for report in reports if report.epoch is not None]
     if len(reports) <= f:
         return AgreedValues()
-    # Take the newest agreed term, not the most frequent. A liar could side with a lagging member.
+    # Take the newest term that f+1 members report, not the most frequent term. Liars and lagging
+    # members together could make an old term the most frequent.
     terms = (
         (report.epoch, report.view or 0, report.primary or "")
         for report in reports
@@ -194,9 +201,9 @@ def _is_plausible(measured: float | None) -> bool:
 
 
 def _suspected(record: EpochRecord, reports: Sequence[StatusView]) -> dict[str, str]:
-    """The members whose votes the others do not get, and why."""
-    # A complaint needs more members than may fail in any way. Liars accuse honest members, and a
-    # member that is cut off accuses everybody.
+    """Find the members whose votes do not reach their peers. Returns the reason for each name."""
+    # Believe a complaint only if f+1 members make it. Here f includes members that may be down, not
+    # only liars: an honest member that is cut off also complains about everybody.
     f = faulty_max(len(record.members), record.trust)
     claims = (
         claim
@@ -248,7 +255,7 @@ def _row(
 
 
 def _links(rows: Sequence[MemberRow], reports: Sequence[StatusView]) -> Iterable[LinkRow]:
-    """One link for each pair of members, with the slower of its two ends' measurements."""
+    """Yield a link for each pair of members. Both ends measure it, and we show the worse values."""
     peers = {(report.name, peer.name): peer for report in reports for peer in report.peers}
     silent = {
         (report.name, peer)

@@ -3,16 +3,16 @@
     GET  /console/                 the page, with its script and style
     GET  /console/api/session      who is signed in, and what they may do
     POST /console/api/login, logout
-    GET  /console/api/overview     the overview, live; ?span=SECONDS&member=NAME choose its charts
+    GET  /console/api/overview     the overview, live (chart options: ?span=SECONDS&member=NAME)
     GET  /console/api/maintenance  the last backup, and the certificates
     GET  /console/api/keys, key, authors, value, leases, watch
     POST /console/api/edit, revoke
-    GET  /console/api/documents    a page of their names
+    GET  /console/api/documents    a page of document names
     GET  /console/api/document     a document, live
-    POST /console/api/document     an edit of it
+    POST /console/api/document     an edit of a document
     GET  /console/api/users        clients, users and roles
     GET  /console/api/evidence     proofs that members lied
-    GET  /console/api/actions      the changes of the cluster that the user can make
+    GET  /console/api/actions      the actions that the user can take, such as scaling
     POST /console/api/preview, apply
     GET  /console/api/clusters     on Kubernetes, the clusters to choose from
 
@@ -56,9 +56,9 @@ from dwcp_runtime.http_server import Handler, trust
 PREFIX: Final = "/console"
 BODY_BYTES_MAX: Final = 4 * 1024 * 1024
 LOGIN_BYTES_MAX: Final = 32 * 1024
-"""The limit for a body without credentials. A Kubernetes token of 16 KiB fits into it."""
+"""The maximum body size for routes that need no sign-in. A Kubernetes token of 16 KiB fits."""
 HEARTBEAT_S: Final = 2.0
-"""How often a stream checks that its browser is still there, and its user still has the right."""
+"""How often a stream checks that the browser is still connected and the user still has access."""
 STATUS: Final[dict[int, int]] = {
     Code.INVALID_ARGUMENT: 400,
     Code.NOT_FOUND: 404,
@@ -69,7 +69,7 @@ STATUS: Final[dict[int, int]] = {
     Code.UNIMPLEMENTED: 501,
     Code.UNAUTHENTICATED: 401,
 }
-"""HTTP's status for gRPC codes; 503 for all others."""
+"""The HTTP status for each gRPC error code. All other codes become 503."""
 
 
 class Login(Struct):
@@ -141,7 +141,7 @@ class Console:
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
-        """Refuse requests from other web pages and from strangers, and return errors as JSON."""
+        """Refuse cross-site requests and unauthorized callers, and return errors as JSON."""
         if (reason := refusal(request, self._site.host_names())) is not None:
             return _problem(403, reason)
         try:
@@ -163,7 +163,7 @@ class Console:
             if failure is None:
                 raise
             code, message = failure
-            if code == Code.UNAVAILABLE:  # our own text says what to do, unlike etcd's
+            if code == Code.UNAVAILABLE:  # the etcd-style message would not say what to do
                 message = str(error)
             return _problem(STATUS.get(code, 503), message.removeprefix("etcdserver: "))
 
@@ -219,7 +219,7 @@ class Console:
         return False
 
     async def _has_backend(self, request: web.Request, backend: Backend) -> bool:
-        """True if the user of an open stream is still signed in, and acts as the same client."""
+        """True if a stream's user is still signed in, and still uses the same cluster client."""
         with suppress(errors.DWCPError):
             current = await self._backend(request)
             return current.client is backend.client
@@ -315,7 +315,10 @@ def _load_page(*, kubernetes: bool) -> tuple[bytes, dict[str, str]]:
 async def _stream(
     request: web.Request, updates: AsyncIterator[bytes], is_allowed: Callable[[], Awaitable[bool]]
 ) -> web.StreamResponse:
-    """Send each update as a server-sent event, until the browser leaves or `is_allowed` fails."""
+    """Send each update as a server-sent event.
+
+    The stream ends when the browser disconnects, or when `is_allowed` returns False.
+    """
     headers = HEADERS | {"Content-Type": "text/event-stream", "Cache-Control": "no-store"}
     response = web.StreamResponse(headers=headers)
     await response.prepare(request)
@@ -329,7 +332,8 @@ async def _stream(
                 if time.monotonic() >= beat_s:
                     if not await is_allowed():
                         return response  # the page connects again, and learns the reason
-                    await response.write(b":\n\n")  # a comment, which fails if the browser has left
+                    # Send an empty comment line. The write fails if the browser has disconnected.
+                    await response.write(b":\n\n")
                     beat_s = time.monotonic() + HEARTBEAT_S
                 if not following.done():
                     continue

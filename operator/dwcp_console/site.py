@@ -1,7 +1,8 @@
-"""Connects the web console to its host, which authenticates users and reaches the cluster.
+"""Connects the web console to its host, which is the server that the console runs in.
 
-`ConsoleHost` is the interface. `GatewayHost` implements it for a console inside a gateway. The
-implementation for Kubernetes is in dwcp_operator.
+The host authenticates users, and gives them access to the cluster. `ConsoleHost` is the interface.
+`GatewayHost` implements it for a gateway, the server that offers the etcd API. The implementation
+for Kubernetes is in dwcp_operator.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ def method_of(request: web.Request) -> str:
 
 
 class ConsoleHost(Protocol):
-    """The console's host. Methods with a request check its user, and raise errors.Refused."""
+    """The console's host.
+
+    Methods that take a request also check the user's access, and can raise errors.Refused.
+    """
 
     kubernetes: bool
     """Whether users sign in with a Kubernetes token, and choose among several clusters."""
@@ -49,7 +53,7 @@ class ConsoleHost(Protocol):
         """Do background work until cancelled."""
 
     async def admit(self, request: web.Request) -> None:
-        """Refuse a caller who may not use the route. Every request passes this first."""
+        """Refuse the request if the caller lacks access to the route. Runs before every handler."""
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> str:
         """Check the credentials, and return the value of the session cookie."""
@@ -70,14 +74,17 @@ class ConsoleHost(Protocol):
         """The cluster's last backup, and its certificates."""
 
     async def backend(self, request: web.Request) -> Backend:
-        """The user's backend, for keys and documents."""
+        """The object through which this user reads and writes keys and documents."""
 
     async def actions(self, request: web.Request) -> Actions:
-        """The user's actions, which change the cluster."""
+        """The actions with which this user can change the cluster."""
 
 
 class GatewayHost:
-    """Serves one cluster to the gateway's users. `actions` lets administrators reconfigure it."""
+    """Serves one cluster to the gateway's users.
+
+    If `actions` is given, administrators can also reconfigure the cluster.
+    """
 
     kubernetes = False
 
@@ -107,14 +114,14 @@ class GatewayHost:
         await self.backend(request)
 
     async def sign_in(self, request: web.Request, name: str, password: str) -> str:
-        """Return a token like those of etcd's clients, which lasts for the whole session."""
+        """Return an etcd authentication token that is valid for the whole browser session."""
         return await log_in(await self.backend(request), name, password, SESSION_S)
 
     def sign_out(self, request: web.Request) -> None:
         """Do nothing. The gateway does not store tokens, so it has nothing to forget."""
 
     async def session(self, request: web.Request) -> UserSession:
-        """The user, and the rights of the user's client."""
+        """The signed-in user's name and rights."""
         return await session_of(await self.backend(request))
 
     async def clusters(self, request: web.Request) -> Sequence[object]:
@@ -147,7 +154,10 @@ class GatewayHost:
             raise
 
     async def actions(self, request: web.Request) -> Actions:
-        """Return the actions. They use the cluster's admin key, so only administrators get them."""
+        """Return the actions that change the cluster.
+
+        Actions are signed with the cluster's admin key, so only administrators may use them.
+        """
         session = await self.session(request)
         if not session.admin:
             raise errors.Refused(Code.PERMISSION_DENIED, ONLY_ADMINS)

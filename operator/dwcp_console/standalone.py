@@ -1,4 +1,7 @@
-"""Serves the web console without a gateway, as `dwcp console` does on Kubernetes."""
+"""Runs the web console as a server of its own. `dwcp console` uses this on Kubernetes.
+
+Elsewhere, the console is part of a gateway, the server that offers the etcd API.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +27,8 @@ async def serve(
 ) -> None:
     """Serve until SIGTERM or SIGINT. Raises OSError.
 
-    `on_ready` is called with the port once it is open. `prefix` is the page's path. Any path but
-    the default is treated as a secret.
+    `on_ready` is called with the port number when the server is listening. `prefix` is the URL path
+    of the page. A custom prefix is treated as a secret, so "/" does not redirect to it.
     """
     registry = new_registry()
     monitor = TlsMonitor(registry)
@@ -48,7 +51,8 @@ async def serve(
         app.add_subapp(prefix, Console(site).application())
         server = HttpServer(runner_of(app, shutdown_s=1, line_bytes_max=CONSOLE_LINE_BYTES_MAX))
         try:
-            # Users sign in with Kubernetes tokens, which must not cross the network unencrypted.
+            # Users sign in with Kubernetes tokens, which must not cross the network unencrypted. So
+            # without TLS, listen only on localhost.
             host = "127.0.0.1" if context is None else ""
             bound_port = await server.start(host, port, context)
             on_ready(bound_port)
@@ -58,7 +62,7 @@ async def serve(
 
 
 async def _explain_address(_request: web.Request) -> web.Response:
-    """Answer "/" if the page's path is secret. A redirect would reveal it to any local user."""
+    """Handle "/" if the page's path is secret. A redirect would reveal the path to local users."""
     text = (
         "The console's address contains a key, so that other users of this machine cannot use "
         "it.\nOpen the address that `kubectl dwcp console` has printed in your terminal.\n"

@@ -2,7 +2,8 @@
 
 An epoch is one configuration of the cluster. Each has a signed record, and events about epochs come
 from those records. So even a very short epoch is not missed. Events about leaders, modes and
-members come from comparing each overview with the previous one.
+members come from comparing each `Overview` with the previous one. An overview is the result of one
+poll of the members.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ PROTOCOLS: Final = {"raft": "Raft", "pbft": "PBFT"}
 
 
 class TimelineEvent(Struct, frozen=True, rename="camel"):
-    """Something that happened. `at_ms` is Unix time, or None if it was before the console began."""
+    """One event. `at_ms` is Unix time, or None if the event happened before the console started."""
 
     at_ms: int | None
     kind: Literal["epoch", "leader", "mode", "member", "evidence"]
     text: str
     members: tuple[str, ...] = ()
-    """The members that it is about."""
+    """The members that the event concerns."""
 
 
 class Timeline:
@@ -44,18 +45,21 @@ class Timeline:
         self._convicted: set[str] = set()
 
     def note(self, current: Overview, record: EpochRecord, at_ms: int) -> None:
-        """Add what has changed since the last overview. `record` is the newest verified one."""
+        """Add events for the changes since the last overview.
+
+        `record` is the newest verified epoch record.
+        """
         self._note_epoch(current.agreed.epoch, record.epoch, at_ms)
         self._events += (*self._of_cluster(current, at_ms), *self._of_members(current, at_ms))
         while len(self._events) > EVENTS_MAX:
-            # Drop the oldest event of the busiest source. A flapping member then pushes out only
-            # its own events.
+            # Group the events by kind and members, and drop the oldest event of the largest group.
+            # A flapping member then pushes out only its own events.
             sources = [(event.kind, event.members) for event in self._events]
             [(busiest, _)] = Counter(sources).most_common(1)
             del self._events[sources.index(busiest)]
 
     def events(self, records: Sequence[EpochRecord]) -> list[TimelineEvent]:
-        """All events, the oldest first. `records` are those of the verified chain."""
+        """Return all events, oldest first. `records` must be the verified epoch records."""
         epochs = [
             event
             for at in range(max(0, len(records) - EPOCHS_MAX), len(records))
@@ -66,7 +70,8 @@ class Timeline:
     def _note_epoch(self, agreed: int | None, verified: int, at_ms: int) -> None:
         """Remember when each new epoch was first seen, in members' reports or in a record."""
         if self._epoch is None:
-            # Epochs up to this one began before the console did, even if their records come later.
+            # The first epoch that we see began before the console started. So it gets no start
+            # time, and neither do earlier epochs, even if we fetch their records later.
             self._epoch = None if agreed is None else max(agreed, verified)
         elif (newest := max(agreed or 0, verified)) > self._epoch:
             kept = range(max(0, newest - EPOCHS_MAX) + 1, newest + 1)
@@ -81,7 +86,7 @@ class Timeline:
     def _of_epoch(self, before: EpochRecord, record: EpochRecord) -> Iterator[TimelineEvent]:
         first = before.epoch + 1
         last = record.epoch - 1
-        # Records can be missing from the chain, but only if they changed no members or clients.
+        # The list can skip epochs. A skipped epoch never changed the members or clients.
         if first <= last:
             which = f"Epoch {first}" if first == last else f"Epochs {first} to {last}"
             yield TimelineEvent(self._began_ms.get(first), "epoch", f"{which} had the same members")
@@ -108,8 +113,8 @@ class Timeline:
 
     def _of_cluster(self, current: Overview, at_ms: int) -> Iterator[TimelineEvent]:
         agreed = current.agreed
-        # Report only a later term. While the members that are up to date do not answer, the others
-        # can agree on a former leader.
+        # Ignore terms older than the last one that we reported. If only lagging members answer a
+        # poll, they can agree on a former leader.
         if agreed.leader and (self._leader or ()) < (agreed.epoch, agreed.term, agreed.leader):
             verb = "became the leader" if self._leader else "was the leader when this console began"
             text = f"{agreed.leader} {verb} (epoch {agreed.epoch}, term {agreed.term})"

@@ -1,10 +1,12 @@
-"""Tells the web console the rights of the signed-in user, and of all clients, users and roles.
+"""Provides the web console with access rights: those of the signed-in user, and everybody else's.
 
-A *client* is a key that the cluster itself knows. *Users* and *roles* belong to etcd's API, and a
-gateway enforces them.
+A *client* is an identity with a signing key. The cluster itself enforces a client's rights. *Users*
+and *roles* belong to the etcd API. Their rights are enforced by the gateway, which serves that API
+and connects to the cluster as a client. A gateway can also read its users from a *user file*, which
+maps each user to a client.
 
-The page hides what its user may not do. Only administrators see the names, public keys and rights
-of others, and nobody sees a password's hash.
+The page hides actions that its user may not take. Only administrators see the names, public keys
+and rights of others, and nobody sees a password's hash.
 """
 
 from __future__ import annotations
@@ -41,9 +43,10 @@ class Right(Struct, frozen=True, rename="camel"):
 
 
 class UserSession(Struct, frozen=True, rename="camel"):
-    """Who is signed in, and as which client of which cluster. `rights` is None for all rights.
+    """The signed-in user, and the client through which the user accesses the cluster.
 
-    `signs_in`: users must sign in. Otherwise anyone who can reach the gateway acts as its client.
+    `rights` is None if the user has all rights. `signs_in` is True if users must sign in. If it is
+    False, anyone who can reach the gateway has the rights of the gateway's client.
     """
 
     cluster: str
@@ -73,7 +76,8 @@ async def session_of(backend: Backend) -> UserSession:
             rights = rights_of(grant for role in roles for grant in accounts.role(role))
             admin = False
             audit = False
-    # A cluster that spans several sites has a different namespace in each, so none is shown.
+    # A cluster can span several sites, each with its own Kubernetes namespace. In that case, show
+    # only the cluster's name.
     cluster = record.cluster if record.has_sites else f"{record.namespace}/{record.cluster}"
     return UserSession(cluster, name or "", client, user is not None, admin, audit, rights)
 
@@ -84,7 +88,7 @@ def rights_of(grants: Iterable[Grant]) -> tuple[Right, ...]:
 
 
 class ClientRow(Struct, frozen=True, rename="camel"):
-    """A client and its public key, in hexadecimal. `rights` is None for all rights."""
+    """A client and its public key, in hexadecimal. `rights` is None if it has all rights."""
 
     name: str
     key: str
@@ -103,7 +107,7 @@ class UserRow(Struct, frozen=True, rename="camel"):
 
 
 class RoleRow(Struct, frozen=True, rename="camel"):
-    """A role. `rights` is None for root, which has all rights whatever it was granted."""
+    """A role. `rights` is None for the role `root`, which always has all rights."""
 
     name: str
     rights: tuple[Right, ...] | None
@@ -115,7 +119,7 @@ class Users(Struct, frozen=True, rename="camel"):
     admin_key: the public key that signs changes of members and clients
     enabled: callers must sign in
     in_file: the users come from this gateway's user file
-    problem: why users and roles are unknown; usually empty
+    problem: the error message if users and roles could not be read
     """
 
     admin_key: str
@@ -167,7 +171,7 @@ def _client_rights(rights: ClientRights) -> tuple[Right, ...] | None:
 
 
 def _roles(accounts: Accounts) -> tuple[RoleRow, ...]:
-    # The role root can be granted without being created.
+    # Users can have the role `root` even if nobody has created that role.
     names = {*accounts.roles, *(role for user in accounts.users.values() for role in user.roles)}
     return tuple(
         RoleRow(name, None if name == ROOT else rights_of(accounts.roles.get(name, ())))
