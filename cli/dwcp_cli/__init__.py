@@ -23,7 +23,8 @@ def main() -> None:
         sys.exit("DWCP does not run under `python -O`: its invariants are asserts")
     if not has_server_extra():
         sys.exit(SERVER_EXTRA_MISSING)
-    # Commands print the client's warnings themselves. Without a handler, they would appear twice.
+    # Commands print the client's warnings themselves. If the logger had no handler, Python would
+    # print each warning a second time.
     logging.getLogger("dwcp").addHandler(logging.NullHandler())
     gc.set_threshold(20_000)  # by default, garbage collection takes a tenth of the start-up time
     try:

@@ -1,9 +1,10 @@
 """The `dwcp` command itself: a table of all commands, and the click group that loads them.
 
-Importing every command would make each start slow. So the table holds only a command's location
-and its line for `--help`, and the command's module is imported when the command runs.
+Importing all commands would slow down start-up. So the table holds only each command's import path
+and its line for `--help`. A command's module is imported when the command runs.
 
-Other packages add commands through the entry point group `dwcp.commands`, as tests/packages does.
+Other packages can add commands through the entry point group `dwcp.commands`. The test tools in
+tests/packages do this.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from dwcp_cli.examples import EXAMPLES, add_examples
 
 @dataclass(frozen=True, slots=True)
 class Lazy:
-    """An entry of the table. `path` is the command's `module:attribute` below dwcp_cli."""
+    """An entry of the table. `path` is the command's `module:attribute`, relative to dwcp_cli."""
 
     path: str
     short_help: str
@@ -34,7 +35,7 @@ Sections = Mapping[str, Mapping[str, Lazy]]
 """Commands by name, under the headings of `--help`."""
 
 TRIALS: Final = "Try and test"
-"""The commands that other packages add appear under this heading."""
+"""Commands from other packages appear under this heading."""
 SECTIONS: Final[Sections] = {
     "Run a cluster on this machine": {
         "up": Lazy("cluster.lifecycle:up", "Start a cluster, or apply a changed manifest to it."),
@@ -94,9 +95,9 @@ CHECKOUT_ONLY: Final = ("demo", "sim", "torture")
 
 
 def plugins() -> dict[str, str]:
-    """The commands of other packages, as `module:attribute` by name.
+    """Find the commands of other packages. Map each name to its `module:attribute`.
 
-    This searches all installed packages, so built-in commands must not call it.
+    Built-in commands must not call this function, because searching all installed packages is slow.
     """
     from importlib.metadata import entry_points
 
@@ -111,7 +112,7 @@ def load(path: str) -> click.Command:
     return command
 
 
-@cache  # adds the examples only once
+@cache  # without the cache, a second call would add the examples again
 def _built_in(name: str) -> click.Command:
     command = load(f"dwcp_cli.{COMMANDS[name].path}")
     add_examples(name, command, EXAMPLES)
@@ -127,7 +128,7 @@ def short_helps(sections: Sections) -> dict[str, dict[str, str]]:
 
 
 class LazyGroup(click.Group):
-    """A group of the commands in the table, and of those that other packages add."""
+    """A click group that imports commands on demand, from the table or from other packages."""
 
     hidden_names: tuple[str, ...] = tuple(HIDDEN)
 
@@ -139,7 +140,7 @@ class LazyGroup(click.Group):
         return lines
 
     def paths(self) -> Iterable[str]:
-        """The full names of commands and subcommands, such as `lease grant`. Loads none."""
+        """List the full command names, such as `lease grant`, without loading any command."""
         return [*EXAMPLES, *plugins()]
 
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002 - click's interface

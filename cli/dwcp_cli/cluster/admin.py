@@ -1,9 +1,11 @@
-"""`dwcp admin`: changes members, clients and keys, and verifies the history of those changes.
+"""`dwcp admin`: manages members, clients and signing keys, and verifies their history.
 
-An epoch is a period in which the cluster's configuration is fixed. Its record lists the members and
-the clients. The first record is the genesis, and the members of each epoch sign the next record, so
-the records form a chain. Stolen keys of former members could sign a false chain. To rule that out,
-the admin can sign the hash of a recent record. That signed hash is called an anchor.
+An epoch is a period in which the cluster's configuration is fixed. Each epoch has a record, which
+lists the members and the clients. The first record is called the genesis. The members of each epoch
+sign the next record, so the records form a chain.
+
+An attacker who steals the keys of former members could forge such a chain. To identify the real
+chain, the admin can sign the hash of a recent record. That signed hash is called an anchor.
 
 This module has `anchor` and `verify-chain`. The other subcommands are in members.py and clients.py.
 """
@@ -63,8 +65,9 @@ def anchor(data_dir: Path) -> None:
     """Print the signed hash of the current epoch record, as a trust anchor for clients."""
     genesis = load_genesis(data_dir).record
     chain = asyncio.run(newest_chain(genesis, data_dir, warn))
-    # A cluster that several sites share has no admin. A site's key cannot sign instead, because a
-    # forged chain could claim that any key belongs to a site.
+    # If several organizations (sites) share the cluster, there is no admin key. A site cannot sign
+    # the anchor instead. The sites' keys are listed in the chain itself, so a forger could list his
+    # own key as a site's key.
     if chain.current.has_sites:
         fail(EXIT_REFUSED, f"with spec.policy, no admin key can sign an anchor. {_SITES_ADVICE}")
     signer = admin_key_of(data_dir, chain.current)
@@ -80,7 +83,7 @@ def verify_chain(data_dir: Path, anchor: Path | None) -> None:
     """Verify the epoch records from genesis on, without trusting any member.
 
     Old epochs are listed only if they changed the members, the clients or the admin key. A change
-    counts as proven only if your directory or your anchor confirms it.
+    is reported as proven only if it is confirmed by the records in --data, or by --anchor.
     """
     genesis = load_genesis(data_dir)
     chain = asyncio.run(newest_chain(genesis.record, data_dir, warn, with_recent=True))
@@ -88,8 +91,8 @@ def verify_chain(data_dir: Path, anchor: Path | None) -> None:
     trusted = check_records(chain, known, anchor)
     if trusted.newest is not None and trusted.newest.epoch > chain.current.epoch:
         refute(
-            f"the members' records end at epoch {chain.current.epoch}, and those that you trust "
-            f"at epoch {trusted.newest.epoch}"
+            f"the members' records end at epoch {chain.current.epoch}, but your trusted records "
+            f"reach epoch {trusted.newest.epoch}"
         )
     rows = [
         _row(record) | {"verdict": trusted.judge_record(record).verdict.value}

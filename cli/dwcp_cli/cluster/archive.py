@@ -1,9 +1,11 @@
 """`dwcp archive`: keeps the audit trail for longer than the cluster does.
 
 The audit trail is a list of rows that say who changed which key. The cluster keeps only the newest
-rows, and an archive holds copies in a directory or a bucket. The members remember a summary of each
-archive, so they can later confirm ("vouch") that its files are genuine. A gap is a range of rows
-that the cluster dropped before they were archived. dwcp_operator/audit does the work.
+rows. An archive preserves the rows as files in a directory or a bucket. The members store a summary
+of each archive, so they can later confirm ("vouch") that the files are genuine. If the cluster
+drops rows before they are archived, the archive has a gap.
+
+The implementation is in dwcp_operator/audit.
 """
 
 from __future__ import annotations
@@ -47,8 +49,8 @@ from dwcp_operator.backups.runs import repeat, save_failure, save_result
 def archive() -> None:
     """Keep the audit trail in a directory or a bucket.
 
-    A LOCATION is a directory or a bucket's URL, as for backups. The client needs the right
-    `audit`. To ask who changed what, give the location to `dwcp audit`.
+    A LOCATION is a directory or a bucket's URL. The client needs the `audit` permission. To search
+    an archive, pass its location to `dwcp audit`.
     """
 
 
@@ -146,14 +148,15 @@ def _archive_id(text: str) -> bytes:
 @click.option("--yes", is_flag=True, help="Do not ask first.")
 @options
 def forget(archive_id: bytes, *, yes: bool, source: Source, timeout_s: float) -> None:
-    """Make the members forget an archive. Its files stay.
+    """Make the members forget an archive. The archive's files are not deleted.
 
-    Nobody can add to the archive afterwards. You can still read it with --offline, but it becomes
-    unproven when the members are replaced.
+    Nobody can add to the archive afterwards. You can still read it with --offline, which checks the
+    members' signatures in the files. After those members are replaced, their signatures no longer
+    prove that the archive is genuine.
     """
     found = with_client(source, timeout_s, partial(find_archives, archive_id=archive_id))
     if found and not yes:
-        question = f"The members will never vouch for its {found[0].rows:,} rows again. Continue?"
+        question = f"The members will stop vouching for {found[0].rows:,} archived rows. Continue?"
         click.confirm(question, abort=True, err=True)
     with_client(source, timeout_s, partial(forget_archive, archive_id=archive_id))
     show({"archive": archive_id.hex()}, f"Forgot the archive {archive_id.hex()}.")

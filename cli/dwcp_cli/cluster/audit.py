@@ -1,11 +1,12 @@
 """`dwcp audit`: lists who changed which key, after verifying the list.
 
-The rows come from the cluster's audit trail, and optionally from an archive of older rows. Files
-can be edited, so something must vouch for them. This "voucher" is either the running members, or a
-receipt that they signed earlier and that is stored in the archive. The verdict is proven, unproven
-or refuted (see common/trust.py).
+The rows come from the cluster's audit trail, and optionally from an archive of older rows. An
+attacker could edit the archive's files, so we need a "voucher" that confirms their content.
+Normally, the running members are the voucher. Offline, the voucher is a receipt in the archive,
+which the members signed earlier. The verdict is `proven`, `unproven` or `refuted` (see
+common/trust.py).
 
-dwcp_operator/audit reads and verifies the rows. This module parses the filters and prints.
+dwcp_operator/audit reads and verifies the rows. This module parses the filters and prints the rows.
 """
 
 from __future__ import annotations
@@ -58,7 +59,8 @@ VOUCHER_OPTIONS: Final = stacked(
     click.option(
         "--offline",
         is_flag=True,
-        help="Use the archive's receipt, and ask no member. --genesis and --anchor imply this.",
+        help="Check the archive's receipt instead of asking the members. "
+        "--genesis and --anchor imply this option.",
     ),
     GENESIS_HASH,
     ANCHOR,
@@ -68,7 +70,7 @@ VOUCHER_OPTIONS: Final = stacked(
 """The options for `find_voucher`."""
 BLOCK_ROWS: Final = 128
 _LINE: Final = "%-*s  %-24s  %-8s  %-16s  %-8s  %-12s  %-24s  %s"
-"""The columns have fixed widths, because there may be too many rows to measure in memory."""
+"""The column widths are fixed, because fitting them would require holding all rows in memory."""
 _REVISION: Final = click.IntRange(1, 2**63 - 1)
 
 
@@ -101,7 +103,11 @@ def exit_on_archive_errors() -> Iterator[None]:
 @click.argument("url", metavar="[LOCATION]", required=False)
 @click.option("--key", type=os.fsencode, metavar="KEY", help="Only this key.")
 @click.option("--prefix", type=os.fsencode, metavar="PREFIX", help="Only keys with this prefix.")
-@click.option("--client", metavar="NAME", help="Only this client. With sites: CLIENT.SITE.")
+@click.option(
+    "--client",
+    metavar="NAME",
+    help="Only this client. If several sites share the cluster, write CLIENT.SITE.",
+)
 @click.option("--user", type=os.fsencode, metavar="NAME", help="Only this user of a gateway.")
 @click.option(
     "--since",
@@ -117,10 +123,10 @@ def exit_on_archive_errors() -> Iterator[None]:
 @VOUCHER_OPTIONS
 @exit_on_archive_errors()
 def audit(url: str | None, key_file: Path | None, **options: Any) -> None:
-    """List who changed what, after verifying it. The client needs the right `audit`.
+    """List who changed what, from the verified audit trail.
 
-    The cluster keeps only its newest rows. To include older ones, give the LOCATION of an archive
-    from `dwcp archive create`.
+    The client needs the `audit` permission. The cluster keeps only the newest rows of the trail. To
+    include older rows, give the LOCATION of an archive from `dwcp archive create`.
     """
     # The user probably forgot to name the archive, and would silently miss the older rows.
     if key_file and url is None:
@@ -130,7 +136,8 @@ def audit(url: str | None, key_file: Path | None, **options: Any) -> None:
     location = None if url is None else Location(url, read_key(key_file))
     history = History(location, wanted)
     with TemporaryFile() as pages_file, TemporaryFile() as rows_file:
-        # No row is shown before all are verified. They wait in a file, as there may be very many.
+        # Verify all rows before showing any. Buffer them in a file, because they may not fit in
+        # memory.
         rows = Spool(rows_file, Fields)
         with progress(lambda: history.progress):
             find_voucher(history, Spool(pages_file, TrailPage), **options)
@@ -154,14 +161,14 @@ def find_voucher(
     anchor: Path | None,
     timeout_s: float,
 ) -> None:
-    """Ask the members or read the archive's receipt, as VOUCHER_OPTIONS say."""
+    """Ask the members to vouch for `history`. When offline, read the archive's receipt instead."""
     if not (offline or genesis or anchor):
         with_client(source, timeout_s, partial(history.ask_members, pages=pages))
     elif history.location is None:
         raise click.UsageError("--offline, --genesis and --anchor need a LOCATION")
     elif isinstance(source, Path):
         history.read_receipt(load_trusted(genesis, anchor, source))
-    else:  # the cluster is on Kubernetes, and a client's Secret has the records that we trust
+    else:  # on Kubernetes, the trusted configuration comes from a client's Secret
         with exit_on(EXIT_NO_CLUSTER, BadCluster):
             trusted = load_history(genesis, anchor.read_bytes() if anchor else None)
             files = source.client_files()
@@ -187,7 +194,7 @@ def _check_client(history: History) -> None:
         return
     if history.archive is None or not history.archive.restores:
         raise click.UsageError(f"--client must be one of: {cell_text(', '.join(names))}")
-    # The name may belong to a client of the cluster from which this one was restored.
+    # This cluster was restored from an older cluster, which may have had a client of this name.
     warn("no client has had this name since the restore")
 
 
@@ -200,7 +207,7 @@ def print_coverage(summary: Fields) -> None:
             f"up to epoch {summary['epoch']}{exceptions}."
         ),
         f"Not recorded: {', '.join(summary['notRecorded'])}.",
-        "Only claims: TIME is the leader's, and USER the client's.",
+        "Not verified: TIME is reported by the leader, and USER is reported by the client.",
     ]
     if summary["offline"]:
         lines.append("Offline: only the members can tell whether the archive had newer rows.")
@@ -237,7 +244,10 @@ def _line(revision_width: int, row: Fields) -> str:
 
 @lru_cache
 def _word(value: object) -> str:
-    """Format a cell. Quote text that a reader could mistake for "-", two cells or a new line."""
+    """Format a cell, with quotes if the text could be misread.
+
+    For example, text with a space would look like two cells, and "-" would look like an empty cell.
+    """
     if value is None:
         return "-"
     text = str(value)

@@ -1,11 +1,15 @@
-"""`dwcp backup`: takes backups, verifies them, and restores a cluster from one.
+"""`dwcp backup`: takes backups, verifies them, and restores a cluster from a backup.
 
-A chain is a full backup together with the incremental backups that follow it. Before a backup is
-used, its signatures are checked against something that the user trusts, such as the hash of the
-cluster's first configuration (the genesis). common/trust.py has those options and the verdicts.
+A chain is a full backup plus the incremental backups that build on it. A volume is a member's data
+directory.
 
-dwcp_operator/backups does the work. On Kubernetes, the operator runs these commands in Pods, and
-the hidden options are meant for that.
+Before a backup is used, its signatures are checked against something that the user trusts, such as
+the hash of the cluster's first configuration (the genesis). A genuine backup gets the verdict
+`proven`. The verdict is `unproven` if the keys of former members could have forged the backup. See
+common/trust.py.
+
+The implementation is in dwcp_operator/backups. The hidden options are for the Kubernetes operator,
+which runs these commands in Pods.
 """
 
 from __future__ import annotations
@@ -94,15 +98,16 @@ def backup() -> None:
     """Take, check and restore backups.
 
     A LOCATION is a directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://CONTAINER/PREFIX.
-    A SOURCE is a location, or one backup in it. A bucket's credentials come from the AWS_, GOOGLE_
-    or AZURE_ variables. If those are not set, the identity of this Pod or machine is used.
+    A SOURCE is a location, or a single backup file in a location. A bucket's credentials come from
+    the environment variables AWS_*, GOOGLE_* or AZURE_*. If no credentials are set, the identity of
+    this Pod or machine is used.
     """
 
 
 @backup.command()
 @click.argument("file", type=_FILE)
 def keygen(file: Path) -> None:
-    """Write a new encryption key to FILE, and add it to the .gitignore in its folder."""
+    """Write a new encryption key to FILE, and add FILE to the .gitignore in the same folder."""
     from dwcp_runtime.gitignore import ignore_key_file
 
     with exit_on(EXIT_REFUSED, BackupError, OSError):
@@ -140,7 +145,7 @@ def keygen(file: Path) -> None:
     "--keep-days",
     type=Duration(0, unit="d", whole=True),
     default=0,
-    help="Keep what is needed to restore any point in this many days.",
+    help="Number of days for which every point in time must stay restorable.",
 )
 @click.option(
     "--every",
@@ -152,7 +157,8 @@ def keygen(file: Path) -> None:
     "--volumes",
     type=click.Path(path_type=Path, exists=True, file_okay=False),
     metavar="DIR",
-    help="Read a stopped member's volume, or all volumes in DIR, instead of asking the members.",
+    help="Read the data from disk instead of asking the members. DIR is a stopped member's "
+    "volume, or a directory of such volumes.",
 )
 @click.option(
     "--until",
@@ -163,7 +169,9 @@ def keygen(file: Path) -> None:
 @SKIP_COMMANDS
 @click.option("--permit", "permit_file", type=click.Path(path_type=Path, exists=True), hidden=True)
 @click.option("--result", type=click.Path(path_type=Path), hidden=True)
-@timeout_option(60.0, "How long to keep trying. With --volumes: how long one entry may take.")
+@timeout_option(
+    60.0, "How long to keep trying. With --volumes: the time limit for replaying one log entry."
+)
 @RESULT
 @exit_on_admin_errors()
 def create(
@@ -194,7 +202,9 @@ def create(
         raise click.UsageError("--volumes takes one full backup: leave out --incremental, --every")
     stopped = None
     if volumes is not None:
-        is_for_resource = permit_file is not None  # only the operator combines these two options
+        is_for_resource = (
+            permit_file is not None
+        )  # only the operator combines --volumes and --permit
         stopped = Volumes(
             volumes, until, timeout_s, "--until", warn, skip_commands_from, is_for_resource
         )
@@ -208,7 +218,7 @@ def create(
             ignore_backups(Path(location))
 
     def take_backup() -> int:
-        """Return the exit code."""
+        """Take one backup, and return the exit code."""
         attempt = None
         try:
             with TemporaryDirectory() as scratch:
@@ -272,7 +282,7 @@ def list_(location: str) -> None:
     "--max-age",
     "max_age_s",
     type=Duration(0),
-    help="Fail if the newest good backup is older.",
+    help="Fail if the newest good backup is older than this.",
 )
 @RESULT
 def verify(
@@ -286,9 +296,11 @@ def verify(
 ) -> None:
     """Check the backups in SOURCE with a trial restore. Needs no cluster.
 
-    Old backups become unproven as members and keys are replaced. With --max-age, one recent backup
-    that is proven is enough. If the records in --data have changed since the last backup, an
-    unproven backup causes only a warning.
+    By default, every backup must be proven genuine. Old backups become unproven when members and
+    their keys are replaced.
+
+    With --max-age, only one recent backup must be proven. If the cluster's configuration in --data
+    has changed since the last backup, an unproven backup causes a warning instead of a failure.
     """
     from dwcp_operator.backups.verification import is_excused, judge_all, judge_recent, verify_all
 
@@ -342,8 +354,8 @@ def export(
 ) -> None:
     """Check SOURCE, and write one file from which `dwcp up` can restore a cluster.
 
-    SOURCE can also be a stopped member's volume. If you name several sources, the file gets the
-    longest log, and the document edits from all of them.
+    SOURCE can also be a stopped member's volume. If you name several sources, the keys come from
+    the source with the longest log. Shared documents are merged from all sources.
     """
     from dwcp_operator.backups.sources import Sources
 
@@ -392,9 +404,11 @@ def restore(
 ) -> None:
     """Check SOURCE, and start a new local cluster from it, in the background.
 
-    Without -f, the cluster gets the old one's name, clients and settings. A warning names the
-    settings that a backup lacks. The cluster has new keys, and the old one is not changed.
-    With several clients, its gateway starts only if you use -f or --gateway.
+    Without -f, the new cluster gets the old cluster's name, clients and settings. Some settings are
+    not stored in backups, and a warning lists them. The new cluster has new signing keys. The old
+    cluster is not changed.
+
+    If the cluster has several clients, the gateway starts only if you use -f or --gateway.
     """
     from dwcp_operator.backups.local_restore import prepare_restore
     from dwcp_operator.backups.sources import Sources
@@ -428,29 +442,50 @@ def restore(
     if disable_unsafe_gateway(layout, verified.record, wanted, is_port_named=is_port_named):
         start["gateway_port"] = None
         say(
-            "The gateway is off, because the backup does not say which client it used. To run it "
-            f"as the first client, use `dwcp up --gateway 2379 {layout.flag}`."
+            "The gateway is off, because the backup does not say which client the old gateway "
+            "used. To run the gateway as the first client, "
+            f"use `dwcp up --gateway 2379 {layout.flag}`."
         )
     context.invoke(up, file=manifest, data_dir=new_dir, detach=True, **start)
 
 
 @backup.command(hidden=True)
 @_sources
-@click.option("--compare", multiple=True, metavar="SOURCE", help="Fail if this one has more data.")
-@data_option(default=None, show_default=False, callback=None, help="The old cluster's records.")
+@click.option(
+    "--compare",
+    multiple=True,
+    metavar="SOURCE",
+    help="Fail if this source has more data than the served backup.",
+)
+@data_option(
+    default=None,
+    show_default=False,
+    callback=None,
+    help="A directory with the old cluster's signed configuration.",
+)
 @GENESIS_HASH
 @MACHINES
 @ACCEPT_UNPROVEN
 @_at
 @KEY_FILE
 @click.option("--listen", type=HostPort(), default="127.0.0.1:7430", show_default=True)
-@click.option("--revision", type=int, help="The first revision, if sites have agreed on one.")
-@click.option("--origin-port", default=7431, show_default=True, help="Serves only its hashes.")
+@click.option(
+    "--revision",
+    type=int,
+    help="The new cluster's first revision, if several sites have agreed on it.",
+)
+@click.option(
+    "--origin-port",
+    default=7431,
+    show_default=True,
+    help="A second port, which serves only the backup's hashes.",
+)
 @click.option(
     "--tls",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     required=True,
-    help="The server's tls.crt and tls.key, and ca.crt, which verifies the members.",
+    help="A directory with tls.crt, tls.key and ca.crt. The server verifies the members' "
+    "certificates with ca.crt.",
 )
 def serve(
     names: tuple[str, ...],
@@ -467,12 +502,13 @@ def serve(
     machines: tuple[str, ...],
     accepts_unproven: bool,
 ) -> None:
-    """Check SOURCE, then serve it to the members of a cluster that is restored from it.
+    """Check a backup, then serve it to the members of a new cluster during a restore.
 
     The operator runs this command in a Pod. For a local cluster, use `restore`.
 
-    Several sources are joined as for `export`. A SOURCE can also be the https URL of another such
-    server. Without --genesis or --data, any cluster's sources are accepted, but not a mixture.
+    Several sources are merged in the same way as in `export`. A SOURCE can also be the https URL of
+    another backup server. All sources must come from the same cluster. Use --genesis or --data to
+    require a particular cluster.
     """
     from dwcp_operator.backups.server import prepare_backup, serve_backup
     from dwcp_operator.backups.sources import Sources

@@ -1,8 +1,9 @@
-"""`dwcp admin client`: manages the clients of a local cluster, with their keys and rights.
+"""`dwcp admin client`: manages the clients of a local cluster, with their signing keys and rights.
 
-A client is a named key pair that may read and write certain prefixes. The clients are listed in the
-cluster's signed configuration, the epoch record, so every change starts a new epoch. The commands
-edit the stored manifest, and then wait until the members have agreed on the new record.
+A client has a name, a signing key, and the rights to read and write certain prefixes in the store.
+The clients are listed in the cluster's signed configuration, which is called the epoch record.
+Every change needs a new record, and so starts a new epoch. The commands edit the stored manifest,
+and then wait until the members have agreed on the new record.
 """
 
 from __future__ import annotations
@@ -57,10 +58,19 @@ def list_(data_dir: Path) -> None:
 
 @client.command()
 @click.argument("name")
-@click.option("--read", multiple=True, metavar="PREFIX", help="Keys that it may read; '' for all.")
-@click.option("--write", multiple=True, metavar="PREFIX", help="Keys that it may write.")
-@click.option("--admin", is_flag=True, help="It may compact, handle alarms, and manage users.")
-@click.option("--audit", is_flag=True, help="It may see who changed which key, but no values.")
+@click.option(
+    "--read",
+    multiple=True,
+    metavar="PREFIX",
+    help="Allow reading keys with this prefix. Use '' for all keys.",
+)
+@click.option(
+    "--write", multiple=True, metavar="PREFIX", help="Allow writing keys with this prefix."
+)
+@click.option("--admin", is_flag=True, help="Allow compacting, and managing alarms and users.")
+@click.option(
+    "--audit", is_flag=True, help="Allow seeing who changed which key, without the values."
+)
 @CHANGE_OPTIONS
 def add(
     name: str,
@@ -71,10 +81,11 @@ def add(
     data_dir: Path,
     timeout_s: float,
 ) -> None:
-    """Add a client. Without --read, --write, --admin and --audit, it may do nothing.
+    """Add a client. It has only the rights that you grant with the options.
 
     Repeat --read and --write for more prefixes. --write does not include reading. Locks, elections
-    and conditional updates need both. Commands to a state machine need `--write machine/`.
+    and conditional updates need both rights. To send commands to a custom state machine, the client
+    needs `--write machine/`.
     """
     from dwcp.rights import rights_text
     from dwcp.wire.rights import ClientRights
@@ -86,7 +97,8 @@ def add(
     record = _change(data_dir, lambda layout: AddClient(layout, name, wanted), timeout_s)
     with local_cluster(data_dir) as layout:
         key = own_clients(layout, record)[name]
-    # If several sites share the cluster, their policy may grant less than the user asked for.
+    # If several organizations share the cluster, their agreed policy may grant fewer rights than
+    # the user asked for. So print the actual rights.
     say(f"{name} may {rights_text(rights_in(record)[key])}. To change that, edit spec.clients.")
     say(completed(f"To get its files, run `dwcp admin client export {name} {name}-client`"))
 
@@ -105,11 +117,14 @@ def revoke(name: str, data_dir: Path, timeout_s: float) -> None:
 @click.argument("name")
 @CHANGE_OPTIONS
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
-    """Give a client a new key with the same rights, and revoke the old one."""
+    """Give a client a new signing key, and revoke the old key. The rights stay the same."""
     from dwcp_operator.local.changes import RotateClientKey
 
     _change(data_dir, lambda layout: RotateClientKey(layout, name), timeout_s)
-    say(f"If you have exported {name}, export it again now. Its programs wait for the new key.")
+    say(
+        f"If you have exported {name}, export it again now. "
+        "Programs that use this client are waiting for the new key."
+    )
 
 
 @client.command()
@@ -118,7 +133,10 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
 @DATA
 @RESULT
 def export(name: str, directory: Path, data_dir: Path) -> None:
-    """Write a client's key and the genesis to DIRECTORY, to use with `--data` elsewhere."""
+    """Write a client's signing key and the cluster's configuration to DIRECTORY.
+
+    To connect as this client, for example from another machine, pass that directory as --data.
+    """
     from dwcp_operator.local.control import export_client
 
     with uninterrupted(), local_cluster(data_dir) as layout:

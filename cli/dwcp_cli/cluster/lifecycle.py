@@ -1,11 +1,12 @@
 """`dwcp up` and `dwcp down`: start, change and stop a cluster on this machine.
 
-A process called the supervisor runs the cluster's members, and a gateway that serves etcd's API.
-`up` starts the supervisor, or gives a new manifest to one that already runs. The steps are in
-dwcp_operator/local/up.py. This module reads the options, calls the steps, and prints their results.
+A process called the supervisor runs the cluster's members. It also runs a gateway, which serves
+etcd's API. `up` starts the supervisor. If the supervisor is already running, `up` gives it the new
+manifest. The logic is in dwcp_operator/local/up.py. This module reads the options and prints the
+results.
 
-Several organizations can share one cluster. Each runs a part, called a site, and all of them sign
-a policy that lists the sites.
+Several organizations can share one cluster. Each organization runs a part, called a site. All sites
+sign a common policy, which lists the sites.
 
 Functions import the operator's code only when they need it, because it is slow to load.
 """
@@ -65,7 +66,8 @@ def _port_or_off(text: str) -> int | None:
 @click.option(
     "--create",
     is_flag=True,
-    help="If DIR has no cluster, create one with four members. Not needed with -f, or for ./.dwcp.",
+    help="If DIR has no cluster, create one with four members. "
+    "This is implied if you use -f or the default DIR.",
 )
 @click.option("--detach", is_flag=True, help="Leave the supervisor running in the background.")
 @click.option(
@@ -81,7 +83,7 @@ def _port_or_off(text: str) -> int | None:
     envvar="DWCP_GATEWAY",
     metavar="PORT|off",
     help="The port on localhost for etcd's clients and the console. You can change it "
-    "while the cluster runs. Later starts keep it.",
+    "while the cluster runs. The port is remembered across restarts.",
 )
 @RESULT
 def up(
@@ -96,18 +98,23 @@ def up(
 ) -> None:
     """Start a local cluster, or apply a changed manifest to it.
 
-    It prints and applies the fields that you have edited since you last applied the manifest. It
-    keeps the changes of commands such as `dwcp scale` and `dwcp admin client add`. It warns about
-    fields that have no effect here, and refuses those that would have limited access.
+    The command prints and applies the fields that you have edited since you last applied the
+    manifest. Changes made with other commands, such as `dwcp scale` or `dwcp admin client add`, are
+    kept.
 
-    In the foreground, it prints one line per event. Ctrl-C stops the members, and keeps the data.
+    Some fields have no effect on a local cluster, and cause a warning. If ignoring a field would
+    weaken security, the manifest is refused.
+
+    In the foreground, the command prints one line per event. Ctrl-C stops the members, and keeps
+    the data.
     """
     from dwcp_operator.local.control import check_machine
     from dwcp_operator.local.errors import AlreadyRunningError, LocalError
     from dwcp_operator.local.layout import check_format
     from dwcp_operator.local.up import choose_gateway_port, implied_manifest
 
-    # This comes first, or the user would correct an old manifest only to be refused afterwards.
+    # Check the data format before the manifest. Otherwise the user might fix an outdated manifest,
+    # and only then learn that this version cannot read the data.
     with exit_on(EXIT_NO_CLUSTER, LocalError):
         check_format(data_dir)
     if file is None:
@@ -155,7 +162,7 @@ def _run_in_foreground(layout: Layout, lock: SupervisorLock, timeout_s: float) -
     context = click.get_current_context()
 
     def emit(line: str) -> None:
-        # The thread that watches the directory calls this too, and it has no click context.
+        # A background thread also calls `emit`, and that thread has no click context.
         with context.scope(cleanup=False):
             _print_event(line)
 
@@ -180,7 +187,8 @@ def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, SupervisorLoc
     from dwcp_operator.local.layout import prepare
     from dwcp_operator.local.ports import NoFreePortsError
 
-    # --data has checked this already, but the original cluster may have started since then.
+    # A copy of a cluster's directory must not be used while the original cluster runs. This was
+    # checked when --data was parsed, but the original may have started since then.
     refuse_copy(data_dir)
     try:
         return prepare(data_dir, wanted, partial(_announce, data_dir))
@@ -193,7 +201,7 @@ def _prepare(wanted: DWCPCluster, data_dir: Path) -> tuple[Layout, SupervisorLoc
 def _apply(
     file: Path, wanted: DWCPCluster, data_dir: Path, timeout_s: float, new_port: int | None
 ) -> None:
-    """Apply the manifest to the running cluster, and give its gateway `new_port`, if any."""
+    """Apply the manifest to the running cluster. If `new_port` is set, move the gateway there."""
     from dwcp_operator.local.control import wait_gateway, waits_for_sites
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.gateway import running_port
@@ -208,7 +216,8 @@ def _apply(
         with if_interrupted(CHANGE_CONTINUES):
             status = wait_applied(layout, timeout_s, _print_event)
     if new_port is not None:
-        # If the port opened earlier, its callers would get the rights that the old manifest gave.
+        # Open the port only after the manifest is applied. Otherwise the gateway's callers would
+        # briefly get the rights from the old manifest.
         _move_gateway(data_dir, new_port)
     elif old_port and not waits_for_sites(status) and not wait_gateway(layout, old_port):
         say(f"Warning: the gateway has not started again: see {layout.supervisor_log}")
@@ -224,7 +233,7 @@ def _apply(
 
 
 def _print_policy_lines(layout: Layout) -> bool:
-    """If this is a site without a policy, print its lines for the policy and return True."""
+    """If this site has no policy yet, print the YAML lines that describe it, and return True."""
     from dwcp_operator.local.errors import LocalError
     from dwcp_operator.local.up import missing_policy_lines
 

@@ -1,8 +1,9 @@
 """`dwcp scale|mode|restart` and `dwcp admin remove|replace|rotate-key|rotate-admin-key`.
 
-These commands change a cluster on this machine. Each edits the stored manifest, as `dwcp up -f`
-would, and waits until the cluster's supervisor process has carried out the change. A change of
-members or keys starts a new epoch: the members sign a new record of their configuration.
+These commands change a cluster on this machine. Each command edits the stored manifest, and waits
+until the cluster's supervisor process has carried out the change. A change of members or signing
+keys starts a new epoch, which is a period with a fixed configuration. The members sign that
+configuration, and the result is called the epoch record.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ def replace(names: tuple[str, ...], data_dir: Path, timeout_s: float) -> None:
 @click.argument("name")
 @CHANGE_OPTIONS
 def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
-    """Give a member a new identity key. The old one is erased once the next epoch is settled."""
+    """Give a member a new signing key.
+
+    The old key is erased after a quorum has started the new epoch.
+    """
     from dwcp_operator.cluster.changes import RotateKey
 
     _make(data_dir, RotateKey(name), timeout_s)
@@ -66,7 +70,7 @@ def rotate_key(name: str, data_dir: Path, timeout_s: float) -> None:
 @click.command("rotate-admin-key")
 @CHANGE_OPTIONS
 def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
-    """Replace the admin key. From the next epoch on, the old one has no effect."""
+    """Replace the admin key. From the next epoch on, the old key has no effect."""
     from dwcp_operator.local.changes import RotateAdminKey
 
     record = make_record(data_dir, RotateAdminKey, timeout_s)
@@ -83,7 +87,7 @@ def rotate_admin_key(data_dir: Path, timeout_s: float) -> None:
 )
 @CHANGE_OPTIONS
 def scale(replicas: int, data_dir: Path, timeout_s: float) -> None:
-    """Change the number of members: 4 to 13 (with spec.trust Crash: 1, 3 or 5)."""
+    """Change the number of members (4 to 13). If spec.trust is Crash, choose 1, 3 or 5."""
     from dwcp_operator.cluster.changes import Scale
 
     _make(data_dir, Scale(replicas), timeout_s)
@@ -93,7 +97,10 @@ def scale(replicas: int, data_dir: Path, timeout_s: float) -> None:
 @MODE
 @CHANGE_OPTIONS
 def mode(mode: str, data_dir: Path, timeout_s: float) -> None:
-    """Set spec.mode: Datacenter or Hybrid (Raft), Internet (PBFT), or Auto."""
+    """Set spec.mode, which selects the consensus protocol.
+
+    Datacenter and Hybrid run Raft. Internet runs PBFT. Auto lets the members choose.
+    """
     from dwcp_operator.cluster.changes import SetMode
 
     _make(data_dir, SetMode(mode), timeout_s)
@@ -104,9 +111,9 @@ def mode(mode: str, data_dir: Path, timeout_s: float) -> None:
 def restart(data_dir: Path, timeout_s: float) -> None:
     """Restart the members on this machine, for instance after an upgrade of dwcp.
 
-    Restarts one member at a time, and only while the others have a quorum. The leader is last, and
-    hands over before it stops. The supervisor and the gateway restart too, if they run another
-    version.
+    Members restart one at a time, and only while the other members have a quorum. The leader
+    restarts last, after handing over its leadership. The supervisor and the gateway restart too if
+    their version differs from this command's version.
     """
     from dwcp_operator.cluster.changes import Restart
     from dwcp_operator.local import upgrade
@@ -138,7 +145,7 @@ def make_record(
 
 @contextmanager
 def local_cluster(data_dir: Path) -> Iterator[Layout]:
-    """Open a local cluster. If the block's change is refused, exit with the error message."""
+    """Open a local cluster. If a change in the `with` block is refused, exit with the error."""
     from dwcp.identity import KeyFileError
     from dwcp_operator.local.errors import LocalError, NotADataDirectoryError
     from dwcp_operator.local.layout import open_layout

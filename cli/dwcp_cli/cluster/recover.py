@@ -1,9 +1,9 @@
 """`dwcp recover`: creates a new cluster from the disks of a cluster that has lost its quorum.
 
-If too many members are lost, the others cannot agree on anything, not even on replacing them. The
-way out is a new cluster that starts from the surviving members' data directories (their volumes).
-The newest writes may be missing there, so the user must accept the loss with --lose-above.
-dwcp_operator/backups/recovery.py does the work.
+If too many members are lost, the survivors cannot agree on anything. They cannot even replace the
+lost members. The way out is a new cluster that starts from the survivors' data directories (their
+volumes). The newest writes may be missing there, so the user must accept the loss with
+--lose-above. The implementation is in dwcp_operator/backups/recovery.py.
 """
 
 from __future__ import annotations
@@ -46,10 +46,14 @@ from dwcp_cli.common.trust import (
     help="The last log entry to keep. All later ones are lost.",
 )
 @SKIP_COMMANDS
-@click.option("--backup", type=EXISTING_FILE, help="At a site: the backup that all sites use.")
+@click.option(
+    "--backup",
+    type=EXISTING_FILE,
+    help="If several sites share the cluster: the backup from which all sites recover.",
+)
 @MACHINES
 @ACCEPT_UNPROVEN
-@timeout_option(60.0, "How long one entry may take.")
+@timeout_option(60.0, "The time limit for replaying one log entry.")
 @RESULT
 @exit_on_admin_errors()
 def recover(
@@ -63,14 +67,17 @@ def recover(
     machines: tuple[str, ...],
     accepts_unproven: bool,
 ) -> None:
-    """Recover a cluster that has permanently lost its quorum, from its members' volumes.
+    """Recover a cluster that has permanently lost its quorum.
 
-    This also helps if a log entry stops every member, or if their states differ. Without
-    --lose-above the command only says what would be lost. It prepares the new directory, with the
-    same keys; `dwcp up` starts it. The old members must never come back.
+    The command reads the members' volumes, and prepares the directory of a new cluster with the
+    same admin and client keys. Start that cluster with `dwcp up`. Never start the old members
+    again. Without --lose-above, the command only says what would be lost.
 
-    If several sites share the cluster, each needs --backup. A site needs --lose-above only if its
-    own volumes have more data than the backup.
+    You can also use this command if a log entry makes every member crash, or if the members' states
+    have diverged.
+
+    If several organizations (sites) share the cluster, each site must pass --backup. A site needs
+    --lose-above only if its own volumes have more data than the backup.
     """
     from dwcp.directory import data_flag
     from dwcp_operator.backups.recovery import QuorumAliveError, prepare_recovery

@@ -1,8 +1,10 @@
 """`dwcp status`: prints the health of a cluster and of each member.
 
-The status arrives here as a `tree`: the nested dicts and lists that `-o json` prints. It has the
-same form on Kubernetes, so `kubectl dwcp status` prints it with this module too. If several
-organizations share a cluster, the status also lists each one's part, which is called a site.
+In this module, `tree` is the status as nested dicts and lists, exactly as `-o json` prints it. The
+status has the same form on Kubernetes, so `kubectl dwcp status` uses this module too.
+
+Several organizations can share a cluster. Each organization runs a part, called a site. The status
+then also lists the sites.
 """
 
 from __future__ import annotations
@@ -38,12 +40,15 @@ WATCH: Final = click.option(
 def status(data_dir: Path, output: str, *, watch: bool) -> None:
     """Show the cluster and every member.
 
-    Term, leader and mode are shown if more members report them than may be down. The supervisor
-    asks the members all the time. If it doesn't run, this command asks them itself. It also does
-    so if DIR is a client's directory, on any machine that reaches the members.
+    A single member could lie. So the term, the leader and the mode are shown only if enough members
+    agree on them, for example two of four.
 
-    The exit code is 1 unless the cluster is available, which means that a write would succeed.
-    A lost quorum can take 3 s to show. For all details, use `-o yaml`.
+    The status normally comes from the supervisor, the process that `dwcp up` starts. If the
+    supervisor isn't running, this command asks the members directly. DIR can also be a client's
+    directory, on any machine that can reach the members.
+
+    The exit code is 0 if the cluster can accept writes, and 1 if it cannot. It can take 3 s to
+    notice a lost quorum. For all details, use `-o yaml`.
     """
     from dwcp_operator.diagnostics.status import status_reader
 
@@ -52,7 +57,7 @@ def status(data_dir: Path, output: str, *, watch: bool) -> None:
 
 
 def show_status(read: Callable[[], dict[str, Any]], output: str, *, watch: bool) -> None:
-    """Print the status, and fail unless the cluster is available. `watch` prints every change."""
+    """Print the status, and fail if the cluster is unavailable. `watch` prints every change."""
     from dwcp_operator.diagnostics.status import is_available
 
     if watch:
@@ -123,13 +128,13 @@ def _print_status(tree: Mapping[str, Any]) -> None:
 
 
 def _condition_rows(conditions: Sequence[Mapping[str, str]]) -> list[tuple[str, str, str]]:
-    """Make a row for each notable condition. A message that several share is shown only once."""
+    """Make a row for each notable condition. Repeated messages are shown only once."""
     from dwcp_operator.resource.problems import is_notable
 
     rows: list[tuple[str, str, str]] = []
     for condition in filter(is_notable, conditions):
         if (condition["type"], condition["status"]) == ("Ready", "True"):
-            continue  # it only sums up the others
+            continue  # `Ready` only summarizes the other conditions
         text = condition["reason"]
         if not any(shown.endswith(f" {condition['message']}") for _, _, shown in rows):
             text += f": {condition['message']}"
@@ -138,7 +143,7 @@ def _condition_rows(conditions: Sequence[Mapping[str, str]]) -> list[tuple[str, 
 
 
 def sites_table(sites: Sequence[Mapping[str, Any]]) -> str:
-    """The sites of a status, with the round trips between them."""
+    """Lay out the sites as a table, with the round-trip times between them."""
     names = [site["name"] for site in sites if site["joined"]]
 
     def row(site: Mapping[str, Any]) -> list[object]:

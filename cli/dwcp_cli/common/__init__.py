@@ -1,1 +1,1 @@
-"""What all commands share: options, output, exit codes, progress and Ctrl-C."""
+"""Code shared by all commands: options, output, exit codes, progress and Ctrl-C handling."""

@@ -1,8 +1,9 @@
-"""Completes the commands that messages suggest, so that they reach the user's cluster.
+"""Adds the user's options to the commands that are suggested in error messages.
 
-An error message often suggests a command. The code that writes the message, such as the client
-library, does not know that the user has passed `--data staging`. If the user copied the suggestion
-as it is, it would act on the default cluster. So `completed` adds that option before printing.
+An error message often suggests a command, such as `dwcp status`. The message may come from the
+client library, which does not know that the user has passed `--data staging`. Without that option,
+the suggested command would act on the default cluster. So the function `completed` adds the option
+before the message is printed.
 """
 
 from __future__ import annotations
@@ -21,7 +22,10 @@ _LOCATIONS: Final = ("--data", "--control")
 
 
 def completed(message: str) -> str:
-    """Add the user's `--data` or `--control` to each `dwcp ...` in `message` that accepts it."""
+    """Add the user's `--data` or `--control` to each `dwcp ...` command in `message`.
+
+    A command stays unchanged if it does not accept the option.
+    """
     context = click.get_current_context(silent=True)
     if context is None:
         return message
@@ -38,7 +42,7 @@ def completed(message: str) -> str:
 
     def complete(match: re.Match[str]) -> str:
         words = match[1].split()
-        if words == ["migrate"]:  # this advice is about another cluster than the current one
+        if words == ["migrate"]:  # this suggestion is meant for a different cluster
             return match[0]
         for option in _command(context.find_root(), words).params:
             name = option.opts[0]
@@ -52,7 +56,7 @@ def completed(message: str) -> str:
 
 
 def _command(root: click.Context, words: list[str]) -> click.Command:
-    """Find the command or subcommand that the first words name."""
+    """Find the command or subcommand whose name is at the start of `words`."""
     command = root.command
     for word in words:
         if not isinstance(command, click.Group):

@@ -1,6 +1,6 @@
 """Stops commands from using a copy of a cluster's directory while the original cluster runs.
 
-A copy has the same ports and keys as the original. So a write that is meant for the copy would
+A copy has the same ports and signing keys as the original. So a write meant for the copy would
 change the original's data. The copy's supervisor, the process that manages its members, would even
 give orders to the original's members.
 
@@ -22,13 +22,13 @@ _UNREADABLE: Final = (OSError, ValueError, KeyError, TypeError)
 
 
 def refuse_copy(data_dir: Path) -> None:
-    """Fail if the cluster in this directory is running in another one."""
+    """Fail if the cluster in this directory is running in another directory too."""
     try:
         cluster = json.loads((data_dir / "cluster.json").read_bytes())
     except _UNREADABLE:
-        return  # this is a client's directory, or the command will report the problem
+        return  # clients have no such file, and the command itself reports a damaged file
     if _has_supervisor(data_dir):
-        return  # the usual case, which is much faster to check than all processes
+        return  # in this usual case, we can skip the slow search through all processes
     other = _running_elsewhere(data_dir, cluster)
     if other is None:
         return

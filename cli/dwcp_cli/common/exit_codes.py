@@ -1,7 +1,7 @@
 """Turns errors into one line on stderr and an exit code.
 
-Scripts rely on the codes, so each code here has the same meaning for all commands. The codes 5 to 7
-are left to individual commands.
+Scripts rely on the codes, so each code here has the same meaning for all commands. Individual
+commands define their own meanings for the codes 5 to 7.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def fail(code: int, message: object) -> NoReturn:
 
 @contextmanager
 def exit_on_os_errors() -> Iterator[None]:
-    """Fail with a sentence instead of a traceback if a file, socket or text cannot be used."""
+    """Turn an OS error or an encoding error into a one-line message instead of a traceback."""
     try:
         yield
     except BrokenPipeError:

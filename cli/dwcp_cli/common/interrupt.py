@@ -1,7 +1,7 @@
-"""Two ways for a command to handle Ctrl-C, so that the user knows what state it leaves behind.
+"""Handles Ctrl-C, so that the user knows what an interrupted command has done.
 
-With `if_interrupted`, the command stops and says what may still happen. With `uninterrupted`, it
-finishes a short step that must not be left half done.
+With `if_interrupted`, the command stops and says what may still happen. With `uninterrupted`, the
+command ignores Ctrl-C during a short step that must run to completion.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ CHANGE_CONTINUES: Final = (
 
 @contextmanager
 def if_interrupted(outcome: str = "") -> Iterator[None]:
-    """On Ctrl-C, print `outcome` and exit with 130. click's own code, 1, means a refusal."""
+    """On Ctrl-C, print `outcome` and exit with code 130.
+
+    By default, click would exit with code 1, which we use for refused requests.
+    """
     try:
         yield
     except KeyboardInterrupt:
@@ -34,7 +37,7 @@ def if_interrupted(outcome: str = "") -> Iterator[None]:
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Ignore Ctrl-C during the last step of a command, which must be short."""
+    """Ignore Ctrl-C during the block. Use this only for a short step at the end of a command."""
     # Only the main thread receives signals, and only it may set a handler.
     if threading.current_thread() is not threading.main_thread():
         yield

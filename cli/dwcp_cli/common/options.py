@@ -39,18 +39,25 @@ _directory: Final = partial(
 data_option: Final = partial(_directory, "--data", "data_dir")
 """Creates the decorator for --data. Keyword arguments override the settings above.
 
-The option refuses a copy of a running cluster's directory (see copies.py). A command that cannot
-harm the original passes `callback=None` to skip that check.
+The option refuses a copy of a running cluster's directory (see copies.py). If a command cannot harm
+the original cluster, it can skip that check with `callback=None`.
 """
 ANY_DIRECTORY: Final = data_option(
     type=click.Path(path_type=Path), help="The local cluster's directory, or a client's."
 )
 SOURCE: Final = _directory("--data", "source")
-"""--data under the name `source`. `kubectl dwcp` passes its cluster in that argument instead."""
+"""The --data option for commands that are shared with `kubectl dwcp`.
+
+The command gets the directory in its argument `source`. `kubectl dwcp` passes a Kubernetes cluster
+in that argument instead.
+"""
 
 
 class Duration(click.ParamType[float]):
-    """A duration such as 500ms, 60s or 1h30m. Bare numbers, limits and results are in `unit`."""
+    """A duration such as 500ms, 60s or 1h30m.
+
+    `unit` is the unit of `least`, `most` and the result. It also applies if the user gives no unit.
+    """
 
     name = "duration"
 
@@ -102,7 +109,7 @@ def timeout_option(
 
 
 def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
-    """One decorator for several options, in the order in which the help lists them."""
+    """Combine several options into one decorator. The help lists them in the given order."""
 
     def add(command: Command) -> Command:
         for option in reversed(options):
@@ -114,14 +121,14 @@ def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
 
 TLS_OPTIONS: Final = stacked(
     click.option(
-        "--tls-certificate", type=EXISTING_FILE, help="Serve TLS with this certificate, PEM."
+        "--tls-certificate", type=EXISTING_FILE, help="Serve TLS with this certificate (PEM)."
     ),
-    click.option("--tls-key", type=EXISTING_FILE, help="The key of that certificate, PEM."),
+    click.option("--tls-key", type=EXISTING_FILE, help="The certificate's private key (PEM)."),
 )
 TLS_CLIENT_AUTHORITY: Final = click.option(
     "--tls-client-authority",
     type=EXISTING_FILE,
-    help="Require a client certificate signed by this certificate authority, PEM.",
+    help="Require a client certificate signed by this certificate authority (PEM).",
 )
 
 
@@ -136,12 +143,13 @@ NEW_DIR: Final = click.option(
 
 
 class WithNegativeNumbers(click.Command):
-    """A command whose arguments may be negative numbers. click would take -5 for an option."""
+    """A command whose arguments may be negative numbers. Normally, click reads -5 as an option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the command line. Unknown options are still refused."""
-        # click can treat unknown options as arguments, but then `put key --prev-kw` would store
-        # the typo as the value. So first let click check the line without the numbers' signs.
+        # click can treat unknown options as arguments. But then `put key --prev-kw` would store the
+        # mistyped option as the value. To catch such typos, first parse a copy of the command line
+        # in which the numbers have no minus signs.
         unsigned = [word[1:] if _NEGATIVE_NUMBER.fullmatch(word) else word for word in args]
         if unsigned != args:
             self.make_parser(ctx).parse_args(unsigned)
@@ -150,7 +158,7 @@ class WithNegativeNumbers(click.Command):
 
 
 class WithSubcommands(click.Group):
-    """A command that also has subcommands. Its own function runs only if none is named."""
+    """A command with optional subcommands. Its own function runs only without a subcommand."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs | {"invoke_without_command": True})
@@ -168,8 +176,8 @@ class WithSubcommands(click.Group):
         name, command, args = self.resolve_command(ctx, ctx.meta[__name__])
         assert command is not None, "an unknown name has raised an error"
         for option in self.params:
-            # The subcommand does not see these options. Without this error,
-            # `gateway --data a disable-auth` would change the default cluster instead of `a`.
+            # A subcommand does not receive the options that come before its name. Without this
+            # error, `gateway --data staging disable-auth` would change the default cluster.
             source = ctx.get_parameter_source(option.name or "")
             if source is click.core.ParameterSource.COMMANDLINE:
                 raise click.UsageError(f"write {option.opts[-1]} after `{name}`", ctx)

@@ -18,7 +18,7 @@ import click
 
 
 class _Format(click.Choice[str]):
-    """An output format. `simple`, as in etcdctl, and `text` are other names for `table`."""
+    """An output format. The format `table` has two aliases: `text`, and etcdctl's `simple`."""
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
@@ -44,12 +44,15 @@ _option = partial(
 OUTPUT: Final = _option(default="table")
 """Passes the format to the command, as the argument `output`."""
 RESULT: Final = _option(default="table", expose_value=False)
-"""For commands that print only with `show` and `say`."""
+"""The same option without that argument, for commands that print only with `show` and `say`."""
 JSON_RESULT: Final = _option(default="json", expose_value=False)
 _ESCAPES: Final = {
     code: repr(chr(code))[1:-1] for code in (*range(0x20), *range(0x7F, 0xA0), 0x2028, 0x2029)
 }
-"""Escapes for control characters, which an attacker could use to forge rows in the terminal."""
+"""Escape sequences for control characters.
+
+With raw control characters, an attacker could forge rows in the terminal.
+"""
 
 
 def output_format() -> str:
@@ -58,7 +61,10 @@ def output_format() -> str:
 
 
 def show(data: object, text: str | bytes | None = None, *, indent: int | None = None) -> None:
-    """Print a command's result. The table format prints `text`, if given, instead of `data`."""
+    """Print a command's result.
+
+    JSON and YAML show `data`. The format `table` shows `text`, or `data` if there is no `text`.
+    """
     output = output_format()
     if output != "table":
         click.echo(serialize(data, output, indent=indent))
@@ -90,7 +96,7 @@ def _rows(data: object, path: tuple[str, ...]) -> Iterator[tuple[str, str]]:
 def serialize(data: object, output: str, *, indent: int | None = None) -> str:
     """Return `data` as JSON or YAML. Both formats contain the same values.
 
-    Each YAML document starts with `---`, so that a command can print a stream of them.
+    Each YAML document starts with `---`, so that a command can print several documents in a row.
     """
     text = json.dumps(data, indent=indent, ensure_ascii=False)
     if output == "json":  # json.dumps has escaped only the control characters below 0x20
@@ -109,7 +115,7 @@ def table(
 ) -> str:
     """Lay out rows in columns, as plain text. No cell is wrapped, truncated or read as markup.
 
-    Headings are printed in upper case. The columns from number `right_from` on are right-aligned.
+    Headings are printed in upper case. `right_from` is the index of the first right-aligned column.
     """
     from rich.cells import cell_len
 
@@ -126,12 +132,12 @@ def table(
 
 
 def row_text(row: Mapping[str, object]) -> str:
-    """Names and values on one line."""
+    """Format the names and values on one line."""
     return "  ".join(f"{key} {value}" for key, value in row.items())
 
 
 def cell_text(value: object) -> str:
-    """Format a value for a row: yes, no, "-" for None, or its text without control characters."""
+    """Format a value for a table cell, and escape its control characters."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     return "-" if value is None else str(value).translate(_ESCAPES)

@@ -1,15 +1,15 @@
 """Options and output for commands that verify a signed file, such as a backup or a receipt.
 
-To check signatures, a command must know the members' keys. They are listed in a chain of signed
-configuration records, and the user says which chain to trust:
+To check signatures, a command must know the members' public keys. Those keys are listed in a chain
+of signed records, one for each configuration of the cluster. The user says which chain to trust:
 
     --genesis    the hash of the cluster's first record
     --anchor     the hash of a later record, signed by the admin
     --data       a directory with the records themselves
 
-The result is one of three verdicts, each with its own exit code. A file is proven if it is genuine,
-and refuted if it is not. It is unproven if its signatures are valid, but could have been made with
-the keys of former members, which may have been stolen since.
+The result is one of three verdicts, each with its own exit code. `proven` means that the file is
+genuine. `refuted` means that it is forged or damaged. `unproven` means that the signatures are
+valid, but the signers may no longer be members. An attacker could have stolen their old keys.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from dwcp_cli.common.output import output_format, show
 from dwcp_runtime.os_errors import explain
 
 VERDICT_HELP: Final = (
-    "Exit codes: 0 proven; 1 refuted, or it cannot be checked; 2 wrong usage; 3 what you trust "
-    "cannot be read; 8 unproven, because it may rest on former members' keys."
+    "Exit codes: 0 proven; 1 refuted, or the check could not run; 2 wrong usage; 3 your trusted "
+    "files cannot be read; 8 unproven, because the signers may no longer be members."
 )
 EXIT_CODES: Final = {
     Verdict.PROVEN: 0,
@@ -63,13 +63,14 @@ MACHINES: Final = click.option(
     "machines",
     multiple=True,
     metavar="MODULE:CLASS",
-    help="Allow importing this state machine, if no trusted record names it.",
+    help="Allow importing this custom state machine. Not needed if your trusted records list it.",
 )
 ACCEPT_UNPROVEN: Final = click.option(
     "--accept-unproven",
     "accepts_unproven",
     is_flag=True,
-    help="Use a backup that rests on former members' keys, instead of exiting with 8.",
+    help="Use a backup even if its signers may no longer be members. By default, such a backup "
+    "causes exit code 8.",
 )
 
 
@@ -78,10 +79,11 @@ def load_trusted(
 ) -> TrustedHistory:
     """Combine --genesis, --anchor and --data. If all are missing, fail and print `advice`.
 
-    Without --data, the default directory is used, unless the other options name another cluster.
+    Without --data, the default directory is used. That directory is ignored if --genesis or
+    --anchor belongs to a different cluster.
     """
     context = click.get_current_context()
-    # In commands that `kubectl dwcp` shares, --data has the name `source`.
+    # In commands that are shared with `kubectl dwcp`, the parameter for --data is named `source`.
     source = context.get_parameter_source("data_dir") or context.get_parameter_source("source")
     content = None if anchor is None else anchor.read_bytes()
     with exit_on(EXIT_NO_CLUSTER, BadCluster):
@@ -117,7 +119,7 @@ def check_records(chain: RecordChain, known: TrustedHistory, anchor: Path | None
 
 
 def conclude(finding: Finding) -> None:
-    """Print the verdict. If it is not `proven`, print it on stderr and exit with its code."""
+    """Print the verdict. Any verdict except `proven` goes to stderr and ends the program."""
     if not finding.is_proven:
         click.echo(f"{finding}.", err=True)
         raise SystemExit(EXIT_CODES[finding.verdict])

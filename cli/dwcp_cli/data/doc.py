@@ -1,10 +1,10 @@
 """`dwcp doc`: reads and edits shared documents.
 
 A document is a JSON-like tree that several clients can edit at once, even offline. Their edits
-merge automatically (the document is a CRDT). If two clients set the same field concurrently, that
-is a conflict, which a configured strategy or a user resolves.
+merge automatically (the document is a CRDT). If two clients set the same field concurrently, the
+field has a conflict. A conflict is resolved by a user, or by a configured rule called a strategy.
 
-An edit is first "local": it is applied to this client's copy. It becomes "safe" when enough members
+A new edit is "local": it exists only in this client's copy. It becomes "safe" when enough members
 have stored it. A document's `heads` are its newest edits, so a document without heads has never
 been written.
 """
@@ -51,7 +51,7 @@ Edit = Callable[[Transaction], None]
 
 
 options: Final = stacked(
-    data_option(help="Directory with the genesis and the client key."),
+    data_option(help="Directory with genesis.msgpack and client.key."),
     click.option(
         "--via", multiple=True, metavar="MEMBER", help="Talk only to this member. Can be repeated."
     ),
@@ -63,12 +63,13 @@ LOCAL_COPY: Final = click.option(
     metavar="DIR",
     expose_value=False,
     callback=lambda context, _, folder: context.meta.update(documents_dir=folder),
-    help="Keep a copy in this folder, for offline work, and send its unconfirmed edits.",
+    help="Keep a local copy in this folder for offline work. Unconfirmed edits in the copy are "
+    "sent to the members.",
 )
 
 
 class _InOrder(click.Command):
-    """Notes the order of the options, which click loses when it groups their values by name."""
+    """A command that remembers the order of its options. Normally, click loses that order."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         _, _, order = self.make_parser(ctx).parse_args(list(args))
@@ -88,7 +89,7 @@ def doc() -> None:
 def list_(
     prefix: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...], output: str
 ) -> None:
-    """Print the names of the documents that you may read, or of those that start with PREFIX."""
+    """List the documents that you may read. With PREFIX, list only the names that start with it."""
 
     async def run(client: Client) -> None:
         names: list[str] = []
@@ -113,7 +114,7 @@ def delete(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...])
     """Delete document NAME, and free its name and its space. Offline edits of it are lost."""
 
     async def run(client: Client) -> None:
-        client.doc(name)  # so that the offline copy is deleted too
+        client.doc(name)  # open the document, so that its offline copy is deleted too
         with exit_on(EXIT_LOCAL, errors.Indeterminate, errors.BrokenAnswer):
             has_existed = await client.delete_document(name, timeout_ms=int(timeout_s * 1000))
         if not has_existed:
@@ -191,7 +192,7 @@ def edit(
             with suppress(errors.TimedOut, errors.NotEnoughReplies):
                 await document.synced(int(min(timeout_s, SYNC_S_MAX) * 1000))
         keys = list(document.document.state.root.children) if clear else []
-        # Clearing and editing share one operation, so that an invalid step also undoes --clear.
+        # Clear and edit in one operation, so that nothing is cleared if an edit is invalid.
         if steps and len(keys) > CLEARED_AT_ONCE:
             fail(EXIT_REFUSED, f"{name!r} has too many keys for one edit: run --clear alone first")
         for start in range(0, max(len(keys), 1), CLEARED_AT_ONCE):
@@ -262,9 +263,10 @@ def conflicts(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ..
 @options
 @JSON_RESULT
 def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Print one member's conflict history of document NAME.
+    """Print the conflict history of document NAME, as seen by one member.
 
-    Shows open conflicts, how and how fast the others were resolved, and each strategy's share.
+    The report lists the open conflicts. It also shows how past conflicts were resolved, how long
+    that took, and what share of them each strategy resolved.
     """
 
     async def run(client: Client) -> None:
@@ -279,7 +281,7 @@ def history(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 @options
 @JSON_RESULT
 def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Print the agreed conflict strategies, one line of JSON each."""
+    """Print the cluster's strategies for resolving conflicts, one line of JSON each."""
 
     async def run(client: Client) -> None:
         settings = await client.document_settings(timeout_ms=int(timeout_s * 1000))
@@ -302,7 +304,7 @@ def strategies(*, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> Non
 def settle(
     name: str, path: str, value: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]
 ) -> None:
-    """Resolve the conflict at PATH of document NAME: replace all its values with JSON."""
+    """Resolve the conflict at PATH in document NAME. The argument JSON is the new value."""
     decided = _json(value)
 
     async def run(client: Client) -> None:
@@ -318,9 +320,9 @@ def settle(
 @options
 @RESULT
 def token(name: str, *, data_dir: Path, timeout_s: float, via: tuple[str, ...]) -> None:
-    """Print an Authorization header that reads document NAME as JSON for an hour.
+    """Print an HTTP Authorization header for reading document NAME as JSON.
 
-    Without NAME, the header is for /dwcp/v1/docs/conflicts.
+    The header is valid for an hour. Without NAME, it gives access to /dwcp/v1/docs/conflicts.
     """
     del timeout_s, via
     with exit_on(EXIT_NO_CLUSTER, errors.BadCluster):
@@ -355,7 +357,7 @@ async def _existing(client: Client, name: str, timeout_s: float) -> Doc:
         return document
     names: set[str] = set()
     with suppress(errors.DWCPError):
-        # If the names fill several pages, look among those that begin like this one.
+        # If the names do not fit on one page, narrow the search with a longer prefix.
         for prefix in ("", name[: len(name) // 2], name):
             page = await client.list_documents(prefix, timeout_ms=int(SYNC_S_MAX * 1000))
             names.update(page.names)
@@ -367,7 +369,7 @@ async def _existing(client: Client, name: str, timeout_s: float) -> Doc:
 
 
 async def _until_safe(document: Doc, timeout_s: float) -> None:
-    """Print the edit's outcome. An edit that is only local has its own exit code."""
+    """Wait until the edit is safe, and print its status. On a timeout, exit with EXIT_LOCAL."""
     try:
         if timeout_s:
             await document.safe(int(timeout_s * 1000))

@@ -1,11 +1,11 @@
 """`dwcp put`, `get`, `del` and `compact`: read and write keys, as etcdctl does.
 
-The module also has the helpers that other data commands share. `with_client` connects to the
-cluster, runs one operation, and turns errors into exit codes. `write` can also save a receipt: a
-file with the members' signatures that proves the write to others.
+The module also has helpers for the other data commands. `with_client` connects to the cluster, runs
+one operation, and turns errors into exit codes. `write` can also save a receipt, which is a file
+signed by the members. With a receipt, the user can prove the write to a third party.
 
-The exit codes tell a script whether it is safe to repeat a request. After 4, nothing was sent.
-After 5, the request may have been executed.
+The exit codes tell a script whether it is safe to repeat a request. Code 4 means that nothing was
+sent. Code 5 means that the request may have been executed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from dwcp_runtime.files import replacing
 EXIT_INDETERMINATE: Final = 5
 EXIT_HELP: Final = (
     "Exit codes: 0 done; 1 refused; 2 wrong usage; 3 no cluster in DIR; 4 no answer, nothing was "
-    "sent; 5 unknown whether it was executed."
+    "sent; 5 unknown whether the request was executed."
 )
 MAY_BE_EXECUTED: Final = "The request may have been executed: read the key before you repeat it."
 RECEIPT_RESERVE_BYTES: Final = 64 * 1024
@@ -52,7 +52,7 @@ class Remote(Protocol):
     """A cluster that is not on this machine."""
 
     def client_files(self) -> ClientFiles:
-        """Read a client's key and the cluster's signed configuration. Raises BadCluster."""
+        """Read a client's signing key and the cluster's signed configuration. Raises BadCluster."""
 
     def run(self, work: Coroutine[Any, Any, _T]) -> _T:
         """Like asyncio.run, on a loop that can reach the members."""
@@ -105,7 +105,7 @@ RECEIPT: Final = click.option(
 @click.command(cls=WithNegativeNumbers, epilog=EXIT_HELP)
 @click.argument("key")
 @click.argument("value")
-@click.option("--lease", type=LEASE_ID, default="0", help="Attach it to this lease (hexadecimal).")
+@click.option("--lease", type=LEASE_ID, default="0", help="Attach the key to this lease (hex ID).")
 @click.option("--prev-kv", is_flag=True, help="Print the previous key and value.")
 @RECEIPT
 @options
@@ -113,7 +113,8 @@ RECEIPT: Final = click.option(
 def put(key: str, value: str, *, lease: int, prev_kv: bool, **common: Any) -> None:
     """Write VALUE under KEY. If VALUE is "-", it is read from standard input.
 
-    KEY and VALUE can be negative numbers. If other text starts with a dash, put -- before KEY.
+    KEY and VALUE can be negative numbers. For any other argument that starts with a dash, write
+    `--` before KEY.
     """
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
     name = os.fsencode(key)
@@ -151,7 +152,8 @@ def get(
 ) -> None:
     """Print KEY and its value, each on a line. Prints nothing if the key does not exist.
 
-    --prefix reads any number of keys, all at one revision. --timeout then applies to each page.
+    With --prefix, the keys are read in pages, all at the same revision. --timeout then applies to
+    each page.
     """
     output = output_format()
     if print_value_only and (keys_only or output != "table"):
@@ -202,7 +204,7 @@ def delete(key: str | None, *, prefix: bool, all_keys: bool, prev_kv: bool, **co
     has_key = key is not None
     if has_key == all_keys:  # both were given, or neither
         raise click.UsageError("give either a KEY or --all")
-    if key == "" and prefix:  # most likely, a variable of the shell is not set
+    if key == "" and prefix:  # most likely, a shell variable is not set
         raise click.UsageError("an empty prefix would delete every key. To do that, use --all")
     low, high = interval(key or "", prefix=prefix or all_keys)
     result = write(partial(Client.delete, key=low, range_end=high, prev_kv=prev_kv), **common)
@@ -219,7 +221,7 @@ def compact(revision: int, *, source: Source, timeout_s: float) -> None:
     """Discard the history before REVISION. The current keys and values stay.
 
     Earlier revisions can then no longer be read or watched. The header of `get -o json` shows the
-    current revision. The cluster also compacts by itself, as spec.compaction says.
+    current revision. The cluster also compacts automatically (see spec.compaction).
     """
     header = with_client(source, timeout_s, lambda client: client.compact(revision))
     print_result(header, {"compact_revision": revision}, f"compacted revision {revision}")
@@ -239,17 +241,21 @@ def write(
     timeout_s: float,
     receipt: Path | None,
 ) -> _Written:
-    """Run a write and save its receipt. If that file cannot be created, send nothing."""
+    """Send a write request, and save its receipt in the file `receipt`, if given.
+
+    If the file cannot be created, the request is not sent.
+    """
     if receipt is None:
         return with_client(source, timeout_s, call)
     if os.path.lexists(receipt):  # an overwritten receipt cannot be made again
         fail(EXIT_REFUSED, f"{receipt} exists: name a new file for the receipt. Nothing was sent")
-    # These two say how far the request has got, in case the file fails at that point.
+    # `code` and `outcome` track the request's progress. If saving the receipt fails, they tell the
+    # user whether the request was executed.
     code = EXIT_REFUSED
     outcome = "The request was not sent"
     try:
         with replacing(receipt) as file:
-            file.write(bytes(RECEIPT_RESERVE_BYTES))  # notice a full disk before the write
+            file.write(bytes(RECEIPT_RESERVE_BYTES))  # notice a full disk before sending
             file.seek(0)
             code = EXIT_INDETERMINATE
             outcome = MAY_BE_EXECUTED
@@ -265,7 +271,7 @@ def write(
 def with_client(
     source: Source, timeout_s: float, run: Callable[[Client], Coroutine[Any, Any, _T]]
 ) -> _T:
-    """Run one operation, and warn about members that lied. On an error, exit with its code."""
+    """Run one operation, and warn about members that lied. Turn errors into exit codes."""
 
     async def session(files: ClientFiles) -> _T:
         client = client_of(files, deadline_ms=max(1, int(timeout_s * 1000)), short_lived=True)
@@ -315,7 +321,7 @@ async def _details_of(client: Client, error: errors.Refused) -> str:
 
 @contextmanager
 def until_the_reader_leaves() -> Iterator[None]:
-    """End the block quietly if the output is a pipe that was closed, as `head` does."""
+    """End the block quietly if our output is piped to a program that has exited, such as `head`."""
     try:
         yield
     except BrokenPipeError:
@@ -334,7 +340,7 @@ def print_pairs(pairs: Iterable[KeyValue]) -> None:
 def print_result(
     header: Header, fields: dict[str, Any], text: str = "", pairs: Iterable[KeyValue] = ()
 ) -> None:
-    """Print the header and `fields` as JSON or YAML. For people, print `text` and `pairs`."""
+    """Print the header and `fields` as JSON or YAML, or `text` and `pairs` as plain text."""
     head = {"cluster_id": header.cluster_id.hex(), "revision": header.revision}
     try:
         show({"header": head, **fields}, text)
@@ -347,7 +353,7 @@ def print_result(
 
 
 def in_json(kv: KeyValue) -> dict[str, Any]:
-    """A key as etcd's JSON shows it."""
+    """Convert a key-value pair to etcd's JSON format."""
     return {
         "key": base64.b64encode(kv.key).decode(),
         "create_revision": kv.create_revision,

@@ -1,7 +1,8 @@
 """`dwcp lease`: creates, renews, lists and revokes leases.
 
-A lease is a timer to which keys can be attached. If nobody renews it within its time to live (TTL),
-the cluster deletes those keys. The output uses etcdctl's exact words, so scripts work with both.
+A lease is a timer to which keys can be attached. If nobody renews the lease within its time to live
+(TTL), the cluster deletes those keys. The output has the same wording as etcdctl's output, so
+scripts work with both tools.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ def keep_alive(lease_id: int, *, source: Source, timeout_s: float) -> None:
 
 @lease.command(epilog=EXIT_HELP)
 @click.argument("lease_id", metavar="ID", type=LEASE_ID)
-@click.option("--keys", is_flag=True, help="Print its keys too.")
+@click.option("--keys", is_flag=True, help="Also print the keys attached to the lease.")
 @options
 def timetolive(lease_id: int, *, keys: bool, source: Source, timeout_s: float) -> None:
     """Print a lease's remaining time to live."""

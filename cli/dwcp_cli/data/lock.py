@@ -5,7 +5,7 @@ treats the lock as lost shortly before the lease can expire. This module uses th
 end the command and its children, before somebody else can get the lock.
 
 The command also gets a fencing token: a number that grows with each new holder of the lock. Other
-systems can use it to refuse a former holder.
+systems can use the token to refuse a former holder.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ EXIT_CANNOT_RUN: Final = 127
 EXIT_SIGNAL: Final = 128
 """A shell adds this to the number of the signal that ended a program."""
 EXIT_HELP: Final = (
-    "Exit codes: that of COMMAND, or 0 released; 1 refused; 2 wrong usage; 3 no cluster in DIR; "
+    "Exit codes: normally the exit code of COMMAND. Otherwise: 0 released; 1 refused; "
+    "2 wrong usage; 3 no cluster in DIR; "
     "4 or 5 no answer; 6 not acquired within --wait; 7 lost; 127 COMMAND could not start."
 )
 WHY_LOST: Final = (
@@ -62,7 +63,7 @@ SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
     "--wait",
     "wait_s",
     type=Duration(0, 10**9),
-    help="Give up if the lock is not free by then. 0 tries once. By default there is no limit.",
+    help="How long to wait for the lock. Use 0 to try only once. By default there is no limit.",
 )
 @options
 def lock(
@@ -76,14 +77,16 @@ def lock(
 ) -> None:
     """Wait for the lock NAME, and hold it while COMMAND runs.
 
-    Put -- before COMMAND. It runs without a shell: for pipes or variables, use sh -c '...'.
-    Without COMMAND, print the lock's key and hold the lock until Ctrl-C.
+    Write `--` before COMMAND. COMMAND runs without a shell, so use `sh -c '...'` for pipes or
+    variables. If you give no COMMAND, the lock's key is printed, and the lock is held until Ctrl-C.
 
     The client must be allowed to read and write the keys that start with NAME/.
 
-    COMMAND gets the fencing token in DWCP_LOCK_TOKEN and the key in DWCP_LOCK_KEY, and also under
-    etcdctl's names ETCD_LOCK_REV and ETCD_LOCK_KEY. If the lock is lost, COMMAND and its child
-    processes get SIGTERM, and SIGKILL after a tenth of --ttl.
+    COMMAND gets the fencing token in DWCP_LOCK_TOKEN, and the lock's key in DWCP_LOCK_KEY. For
+    compatibility with etcdctl, ETCD_LOCK_REV and ETCD_LOCK_KEY have the same values.
+
+    If the lock is lost, COMMAND and its child processes get SIGTERM. After a tenth of --ttl, they
+    get SIGKILL.
     """
     if not name:
         raise click.BadParameter("must not be empty", param_hint="NAME")
@@ -108,7 +111,7 @@ def _report(code: int, problem: str) -> int:
 
 
 class _Holder:
-    """Waits for the lock and holds it. While the command runs, signals are passed on to it."""
+    """Waits for the lock and holds it. Forwards signals to the running command."""
 
     def __init__(self, wanted: Lock, command: tuple[str, ...], grace_s: float) -> None:
         self._lock = wanted
@@ -120,7 +123,7 @@ class _Holder:
         """The processes that must not outlast the command."""
 
     async def run(self) -> int:
-        """Return the exit code. Raises LockLost."""
+        """Acquire the lock, run the command, and return the exit code. Raises LockLost."""
         work = asyncio.create_task(self._hold())
         for number in SIGNALS:
             if signal.getsignal(number) != signal.SIG_IGN:  # respect nohup, which ignores SIGHUP
@@ -141,8 +144,9 @@ class _Holder:
             return  # the terminal has already sent Ctrl-C to the command
         from dwcp_runtime.process_tree import family_of
 
-        # Note the children now. If the command is a shell, the signal ends it at once, and its
-        # children would keep running without the lock.
+        # Remember the command's children before sending the signal. If the command is a shell, it
+        # exits immediately. We could then no longer find its children, and they would keep running
+        # without the lock.
         if self._process.returncode is None:
             self._to_end |= family_of(self._process.pid)
         with suppress(ProcessLookupError):

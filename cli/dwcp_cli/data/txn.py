@@ -44,8 +44,8 @@ INPUT_BYTES_MAX: Final = 8 * 1024 * 1024
 def txn(file: BinaryIO, **common: Any) -> None:
     """Check conditions and run requests in one atomic step.
 
-    The input has three parts, as for `etcdctl txn`: the conditions, the requests to run if all of
-    them hold, and the requests to run otherwise. An empty line ends each part:
+    The input has three parts, as for `etcdctl txn`. The first part lists the conditions. The second
+    part runs if all conditions hold. The third part runs otherwise. An empty line ends each part:
 
     \b
         value("colour") = "blue"
@@ -56,10 +56,11 @@ def txn(file: BinaryIO, **common: Any) -> None:
     \b
         get colour
 
-    A condition compares value, version, create, mod or lease with =, !=, < or >. A request is put
-    KEY VALUE, get KEY [END] or del KEY [END]. get and del also accept --prefix.
+    A condition tests a key's `value`, `version`, `create`, `mod` or `lease`. The operators are =,
+    !=, < and >. A request has the form `put KEY VALUE`, `get KEY [END]` or `del KEY [END]`. `get`
+    and `del` also accept --prefix.
 
-    It prints SUCCESS or FAILURE, and then each response. The exit code is 0 in both cases.
+    The command prints SUCCESS or FAILURE, and then each response. The exit code is 0 in both cases.
     """
 
     def prompt(section: str) -> None:
@@ -105,7 +106,7 @@ def _lines(file: BinaryIO) -> Iterator[str]:
 
 
 def _in_json(response: TxnResult) -> dict[str, Any]:
-    """A response, with the names of etcd's JSON API."""
+    """Convert a response to etcd's JSON format."""
     match response:
         case PutResponse(prev_kv):
             return {"response_put": {"prev_kv": in_json(prev_kv)} if prev_kv else {}}

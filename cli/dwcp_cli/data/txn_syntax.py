@@ -1,6 +1,6 @@
-"""Parses the input of the `txn` command, which has the same syntax as that of `etcdctl txn`.
+"""Parses the input of `dwcp txn`. The syntax is the same as for `etcdctl txn`.
 
-The input has three sections, and an empty line ends each:
+The input has three sections. Each section ends with an empty line:
 
     value("colour") = "blue"      the conditions
 
@@ -8,7 +8,8 @@ The input has three sections, and an empty line ends each:
 
     get colour                    the requests to run otherwise
 
-A request looks like a command line, so small click commands at the end of this module parse it.
+A request looks like a command line, so we parse it with click. The parsers are at the end of this
+module.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ _FIELDS: Final = {
     "mod": ("MOD", "mod_revision"),
     "lease": ("LEASE", "lease"),
 }
-"""For each name in a condition: the target of the Compare, and the field that gets the operand."""
+"""Maps a condition's name to a pair: `Compare.target`, and the `Compare` field for the operand."""
 _SHORT: Final = {"val": "value", "ver": "version", "c": "create", "m": "mod"}
 _OPERATORS: Final = {"=": "EQUAL", "==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
 _QUOTED: Final = r""""(?:[^"\\]|\\.)*+"|'[^']*+'"""
@@ -55,10 +56,10 @@ class TxnSyntaxError(Exception):
 
 
 def parse(lines: Iterable[str], begin: Callable[[str], None] = lambda _: None) -> TxnRequest:
-    """Read conditions, and then two lists of requests. An empty line ends each of the three.
+    """Parse the three sections into a transaction. Raises TxnSyntaxError.
 
-    `begin` is called with each section's name, so that the caller can prompt for it. `lines` must
-    be decoded with "surrogateescape", so that any bytes survive. Raises TxnSyntaxError.
+    `begin` is called with each section's name, so that the caller can show a prompt. `lines` must
+    be decoded with "surrogateescape", which preserves bytes that are not valid UTF-8.
     """
     conditions: list[Compare] = []
     on_success: list[TxnOperation] = []
@@ -80,7 +81,7 @@ def parse(lines: Iterable[str], begin: Callable[[str], None] = lambda _: None) -
                 branch = on_success if section == 1 else on_failure
                 branch.append(_request(line))
             else:
-                problem = "the third empty line has ended the transaction: remove one"
+                problem = "the third empty line has ended the transaction: remove an empty line"
                 raise TxnSyntaxError(f"line {number}: {problem}")
         except click.UsageError as error:
             raise TxnSyntaxError(f"line {number}: {error.format_message()}") from None
@@ -152,7 +153,7 @@ def _unquoted(word: str) -> str:
 def _unescaped(match: re.Match[str]) -> str:
     escape = match[1]
     if len(escape) > 1 or escape in "abfnrtv\\\"'":
-        # \u and \U name a character. Every other escape names a single byte.
+        # \u and \U stand for a Unicode character. Every other escape stands for a single byte.
         encoding = "utf-8" if escape[0] in "uU" else "latin-1"
         try:
             character = codecs.decode(match[0], "unicode_escape")

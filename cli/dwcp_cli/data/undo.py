@@ -6,7 +6,7 @@ The old values come from the cluster's history or from a backup. The command has
 2. Compare them with the current values, show the differences, and ask the user.
 3. Write the old values. By default, skip the keys that somebody has changed since the mistake.
 
-dwcp_operator/undo does the work. This module parses the options, asks, and prints.
+The implementation is in dwcp_operator/undo. This module handles the options, prompts and output.
 """
 
 from __future__ import annotations
@@ -41,16 +41,17 @@ from dwcp_operator.undo.sources import Backup, Revisions, Target, WithClient, fi
 EXIT_KEYS_LEFT: Final = 6
 EXIT_HELP: Final = (
     "Exit codes: 0 done; 1 refused or not confirmed; 2 wrong usage; 3 no cluster in DIR; 4 or 5 no "
-    "answer, so run it again; 6 done, except for the keys that it reports; 8 unproven backup."
+    "answer, so run the command again; 6 done, but some keys were skipped; 8 the backup is not "
+    "proven genuine."
 )
 KEYS_SHOWN_MAX: Final = 10
 _HEADINGS: Final = {
     State.PUT: "To put back",
     State.DELETE: "To delete",
-    State.OVERWRITE: "Changed since, to overwrite or delete",
+    State.OVERWRITE: "To overwrite or delete despite later changes",
     State.UNDONE: "Undone",
     State.SAME: "Already as before",
-    State.CHANGED: "Changed since, left alone (see --overwrite)",
+    State.CHANGED: "Changed since the mistake, left alone (see --overwrite)",
     State.LEASE_ENDED: "Lease has ended, left alone (see --without-lease)",
     State.REFUSED: "Refused",
 }
@@ -75,7 +76,9 @@ def _revisions(text: str) -> Revisions:
 )
 @KEY_FILE
 @ACCEPT_UNPROVEN
-@click.option("--overwrite", is_flag=True, help="Also undo keys that have changed since.")
+@click.option(
+    "--overwrite", is_flag=True, help="Also undo keys that have changed since the mistake."
+)
 @click.option("--without-lease", is_flag=True, help="Also put back keys whose lease has ended.")
 @click.option("--yes", is_flag=True, help="Do not ask before writing.")
 @SOURCE
@@ -99,10 +102,11 @@ def undo(
 ) -> None:
     """Undo the changes of REVISION, or put back the keys from a backup.
 
-    REVISION can be a range: 7..9, or 7.. for all from 7 on. The command saves the old values on
-    this machine, shows what it would do, and asks. If it is interrupted, run it again.
+    REVISION can be a range, such as `7..9`. The range `7..` means revision 7 and all later
+    revisions. The command saves the old values on this machine, shows what it would do, and asks
+    for confirmation. If the command is interrupted, run it again.
     """
-    if prefix == b"":  # most likely, a variable of the shell is not set
+    if prefix == b"":  # most likely, a shell variable is not set
         raise click.UsageError("--prefix cannot be empty. For all keys, leave it out")
     old_values = _choose_source(revisions, backup, at, key_file, accepts_unproven=accepts_unproven)
     connected: WithClient = partial(with_client, source, timeout_s)
@@ -141,7 +145,7 @@ def _choose_source(
     if backup is None and (at or key_file):
         raise click.UsageError(
             "--at and --key-file need --from. Without a backup, give a revision: the audit shows "
-            "the time of each"
+            "the time of each revision"
         )
     if revisions and backup is None:
         return revisions

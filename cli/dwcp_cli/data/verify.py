@@ -1,8 +1,8 @@
 """`dwcp verify`: checks the receipt of a write, and prints what it proves.
 
-A receipt is a file with a request, its result, and the signatures of the members that executed it.
-With it, a client can prove a write to somebody who has no access to the cluster. common/trust.py
-explains how the user says which cluster to trust.
+A receipt is a file that contains a request, its result, and the members' signatures. With a
+receipt, a client can prove a write to somebody who has no access to the cluster. common/trust.py
+explains the options that select the trusted cluster.
 """
 
 from __future__ import annotations
@@ -35,14 +35,15 @@ from dwcp_cli.data.keys import lease_text
 def verify(file: Path, genesis: bytes | None, anchor: Path | None, data_dir: Path) -> None:
     """Check a receipt from `dwcp put --receipt`, and print what it proves. Works offline.
 
-    Name the cluster with --genesis, --anchor or --data. Get these from a source that you trust, not
-    from the receipt's sender. Only --anchor and --data can show that the signers are still members.
+    Identify the cluster with --genesis, --anchor or --data. Get their values from a source that you
+    trust, not from the receipt's sender. Only --anchor and --data can show that the signers are
+    still members.
     """
     trusted = load_trusted(genesis, anchor, data_dir)
     try:
         receipt, finding, _ = check_receipt(file.read_bytes(), trusted)
     except BadReceipt as error:
-        # A receipt in another version's format may be genuine, so do not call it refuted.
+        # A receipt in another version's format may be genuine, so do not report it as forged.
         if str(error) == OTHER_FORMAT:
             fail(EXIT_REFUSED, error)
         refute(error)
@@ -81,7 +82,7 @@ def _lines(request: operations.Operation, response: Any) -> Iterator[str]:
 
 
 def _quoted(data: bytes) -> str:
-    """Quote and escape, so that no key or value can look like another line, or another write."""
+    """Quote and escape a key or value, so that it cannot fake another write in the output."""
     return repr(data.decode(errors="surrogateescape"))
 
 

@@ -46,7 +46,7 @@ def watch(
     source: Source,
     timeout_s: float,
 ) -> None:
-    """Print every change of KEY: its kind, the key and the value, each on a line.
+    """Print every change of KEY as three lines: PUT or DELETE, the key, and the value.
 
     Stop with Ctrl-C. --timeout applies only to starting the watch.
     """

@@ -1,1 +1,1 @@
-"""Commands that show how a cluster is doing, or predict it."""
+"""Commands that show a cluster's health, and measure or predict its speed."""

@@ -49,9 +49,9 @@ def bench(
 
     The command writes keys that begin with "dwcp-bench/". It exits with 1 if there were errors.
 
-    In the result, `reads` counts the reads that did not need the replicated log (fast,
-    serializable). It counts the other reads by the reason why they needed it. `reads` and
-    `operations_per_envelope` include the warm-up.
+    In the result, the field `reads` shows how the reads were served. The categories `fast` and
+    `serializable` bypassed the replicated log. Every other category is a reason why a read had to
+    go through the log. The fields `reads` and `operations_per_envelope` include the warm-up.
     """
     benchmark = Benchmark(kind, clients, value_bytes, seconds, warmup_s, keys, serializable)
     try:
@@ -68,7 +68,7 @@ def bench(
 
 
 def _plain(value: object) -> object:
-    """Format a list, or a dict of counts, without Python's brackets. An empty one becomes None."""
+    """Format a list or a dict of counts without Python's brackets. Return None if it is empty."""
     if isinstance(value, dict):
         value = [f"{count} {kind}" for kind, count in value.items()]
     if isinstance(value, list):

@@ -1,8 +1,9 @@
 """`dwcp evidence`: shows, exports and verifies proofs that members have lied.
 
-Members sign their messages. If a member signs two messages that contradict each other, for example,
-those messages prove that it is faulty. Anyone can check such a proof with the epoch records: the
-chain of signed configurations that lists each member's key. The first record is the genesis.
+Members sign their messages, so a lie can be proven. For example, two contradictory messages with
+the same signer prove that the signer is faulty. Anyone who knows the members' public keys can check
+such a proof. The keys are listed in the epoch records, which are the cluster's signed
+configurations. The first record is called the genesis.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ def evidence(data_dir: Path, export: Path | None) -> None:
 @data_option()
 @RESULT
 def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None) -> None:
-    """Check every proof in FILE, and the epoch records that it depends on. Works offline."""
+    """Check the proofs in FILE, and the epoch records that they depend on. Works offline."""
     from dwcp_replica.diagnostics.evidence import EvidenceError, load_chain, verify_file
 
     with exit_on(EXIT_NO_CLUSTER, BadCluster), exit_on(EXIT_REFUSED, EvidenceError):
@@ -78,7 +79,7 @@ def verify(data_dir: Path, file: Path, genesis: Path | None, anchor: Path | None
         # A proof shows only that a certain key signed a lie. The record says which member has that
         # key, so the accusation is only as trustworthy as the record.
         record = chain.at(proof["epoch"])
-        assert record is not None, "the proof was verified with it"
+        assert record is not None, "the proof was verified with this record"
         finding = trusted.judge_record(record)
         findings.append(finding)
         proof["verdict"] = finding.verdict.value

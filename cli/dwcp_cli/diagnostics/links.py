@@ -1,8 +1,9 @@
 """`dwcp links`: shows the round trips between members, and how long a write takes as a result.
 
-Each member measures its links to the others. From those measurements, the cluster can choose its
-mode: Datacenter or Hybrid, which run Raft, or Internet, which runs PBFT. This command asks every
-member for its report, so that the user can see why a mode was chosen, and which leader is fastest.
+Each member measures its network links to the other members. From those measurements, the cluster
+can choose its mode. The modes Datacenter and Hybrid run Raft, and the mode Internet runs PBFT. This
+command collects every member's measurements. They show why a mode was chosen, and which leader
+would be fastest.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ PROTOCOLS: Final = {"pbft": "PBFT", "raft": "Raft"}
 def links(data_dir: Path) -> None:
     """Show the measured links, the mode, and the predicted commit time for each leader.
 
-    Each link shows its round trip, and its bandwidth if that is known. "-" means that the link
-    is down or not measured yet, or that the row's member does not answer.
+    A table shows the round-trip time of each link, and the bandwidth if it is known. "-" means that
+    there is no measurement. The link may be down or new, or the member in that row may not have
+    answered.
     """
     from dwcp_operator.admin.directory import load_genesis
     from dwcp_operator.admin.epochs import newest_chain

@@ -25,7 +25,7 @@ SITES_FILE: Final = click.option(
     "--file",
     required=True,
     type=click.Path(path_type=Path, dir_okay=False),
-    help="The file of sites.",
+    help="A YAML file that describes the planned sites.",
 )
 
 
@@ -35,8 +35,8 @@ SITES_FILE: Final = click.option(
 def predict(file: Path) -> None:
     """Predict the latency of a planned cluster, from a file of sites.
 
-    It compares every protocol and every leader. See examples/sites.yaml. Delays are one-way, in
-    milliseconds.
+    The command compares every protocol and every leader. For the file's format, see
+    examples/sites.yaml. The delays in the file are one-way, in milliseconds.
     """
     show_predictions(file)
 
@@ -44,7 +44,10 @@ def predict(file: Path) -> None:
 def show_predictions(
     file: Path, measure_ms: Callable[[PlannedSites, Prediction], float] | None = None
 ) -> None:
-    """Print the predictions for a file of sites. `dwcp sim predict` adds a measurement to each."""
+    """Print the predictions for the sites in `file`.
+
+    `dwcp sim predict` passes `measure_ms`, to show a simulated result next to each prediction.
+    """
     from dwcp_replica.diagnostics.sites import SitesError, load_sites
 
     try:

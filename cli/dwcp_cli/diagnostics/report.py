@@ -1,7 +1,8 @@
 """`dwcp report`: writes one archive that a user can attach to a bug report.
 
-dwcp_operator/diagnostics/report.py collects the files and removes secrets from them. The status and
-the links come from child processes, so that their failure does not prevent the report.
+dwcp_operator/diagnostics/report.py collects the files and removes secrets from them. The archive
+also has the output of `dwcp status` and `dwcp links`. These commands run in child processes, so
+that the report is written even if they fail.
 """
 
 from __future__ import annotations
@@ -49,7 +50,8 @@ def report(data_dir: Path, target: Path | None) -> None:
     from dwcp_operator.diagnostics.report import client_files, local_files, output_of
 
     is_local = (data_dir / "cluster.json").exists()
-    # Refuse only another version's format. A damaged cluster must still get its report.
+    # Stop if the directory was written by an incompatible version. Ignore other problems, because a
+    # report is most useful when a cluster is damaged.
     with suppress(OSError):
         if has_other_format((data_dir / "genesis.msgpack").read_bytes()):
             fail(EXIT_NO_CLUSTER, f"{data_dir}: {OTHER_FORMAT}")

@@ -63,8 +63,8 @@ PROBLEMS: Final = (
 def top(data_dir: Path) -> None:
     """Watch members, speed and events of a cluster.
 
-    With a client's directory, it asks the members, and offers no actions. On Kubernetes, you can
-    also use `kubectl dwcp top`.
+    If DIR is a client's directory, the status comes directly from the members, and actions such as
+    a restart are not available. On Kubernetes, you can also use `kubectl dwcp top`.
     """
     source_type = ClientSource if is_clients_directory(data_dir) else LocalSource
     with exit_on_admin_errors(), status_reader(data_dir) as read_status:
@@ -81,13 +81,13 @@ def require_terminal(instead: str) -> None:
 
 
 class TopSource(Protocol):
-    """Where the view gets its figures. Methods that are not async may block."""
+    """Supplies the data for the view. The synchronous methods may block."""
 
     program: str
 
     @property
     def actions(self) -> Sequence[tuple[str, str, str]]:
-        """The key, the command's words and the label of each action."""
+        """The available actions, as tuples of (keyboard shortcut, command, label)."""
 
     def status(self) -> dict[str, Any]:
         """The current status."""
@@ -123,7 +123,10 @@ class LocalSource:
         self._status: dict[str, Any] = {}
 
     def status(self) -> dict[str, Any]:
-        """Read the status. The first call may raise AdminError. Later ones show it as summary."""
+        """Read the status.
+
+        The first call may raise AdminError. Later calls return the error as the status's summary.
+        """
         try:
             self._status = self._read_status()
         except AdminError as error:
@@ -144,7 +147,7 @@ class LocalSource:
         return endpoint
 
     def new_events(self) -> list[str]:
-        """The new lines of the supervisor's log."""
+        """Read the new log lines of the supervisor, the process that manages the members."""
         with (self._data / "supervisor.log").open("rb") as file:
             file.seek(self._read_bytes)
             new = file.read()
@@ -153,7 +156,7 @@ class LocalSource:
         return whole.decode(errors="replace").splitlines()
 
     async def act(self, words: str) -> tuple[bool, str]:
-        """Run `dwcp WORDS`, and return its last line."""
+        """Run `dwcp WORDS`, and return whether it succeeded and its last line of output."""
         command = [*DWCP, *words.split(), "--data", str(self._data)]
         process = await asyncio.create_subprocess_exec(
             *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
@@ -259,7 +262,8 @@ class Top(App[None]):
         problems = list(dict.fromkeys(problems))  # one cause often sets several conditions
         if pending := status.get("policy", {}).get("pending"):
             problems.append(pending)
-        # `Text` is not parsed as markup. Otherwise a member could crash us with invalid markup.
+        # Use `Text`, because a plain string would be parsed as markup. A malicious member could
+        # then crash this program by reporting invalid markup.
         summary = Text.assemble(
             (f"{status['namespace']}/{status['cluster']}", "bold"),
             f"  {cell_text(status.get('summary') or '')}\n"
@@ -293,7 +297,7 @@ class Top(App[None]):
         self._last = speed
 
     async def action_command(self, words: str) -> None:
-        """Run a command when its key is pressed for the second time in a row."""
+        """Run a command when its shortcut is pressed for the second time in a row."""
         if self._unconfirmed != words:
             self._unconfirmed = words
             self.notify(f"Press the key again to run: {self._source.program} {words}")

@@ -1,7 +1,8 @@
 """`kubectl dwcp audit` and `archive`: list who changed which key, and manage archives of that list.
 
-These are the commands of `dwcp`, adapted to Kubernetes. They take the cluster's NAME in place of
---data, and get a client's key from a Secret. An auditor is a client with the right `audit`.
+This module adapts the `dwcp` commands of the same names to Kubernetes. They take the cluster's NAME
+in place of --data, and get a client's signing key from a Secret. An auditor is a client with the
+`audit` permission.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from dwcp_cli.plugin.data import on_kubernetes
 def _as_auditor(local: click.Command) -> click.Command:
     """Adapt a command so that it acts as the first auditor whose Secret the user may read.
 
-    Unlike `on_kubernetes`, this adds no --client, because `audit` uses that option as a filter.
+    Unlike `on_kubernetes`, this function does not add the option --client. The `audit` command
+    already has an option of that name, which filters the rows.
     """
 
     @click.command(local.name, help=local.help, epilog=local.epilog)
@@ -39,8 +41,8 @@ def _as_auditor(local: click.Command) -> click.Command:
 def archive() -> None:
     """Check and manage the archives of the audit trail.
 
-    A DWCPBackup with spec.auditClient creates an archive. A LOCATION is its folder: on this
-    machine, or a bucket's URL.
+    To create an archive, set spec.auditClient in a DWCPBackup. LOCATION is the archive's folder,
+    given as a local path or as a bucket's URL.
     """
 
 

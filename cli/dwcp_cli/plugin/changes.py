@@ -49,9 +49,9 @@ _WAITING: Final = stacked(
 @on_cluster
 @_WAITING
 def restart(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
-    """Restart the members one at a time, and only while the others have a quorum.
+    """Restart the members one at a time, and only while the other members have a quorum.
 
-    The leader is last, and hands over before it stops.
+    The leader restarts last, after handing over its leadership.
     """
     _make(cluster, Restart(), None if no_wait else timeout_s)
 
@@ -71,7 +71,7 @@ def replace(
 @on_cluster
 @_WAITING
 def hand_over(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
-    """Make the leader hand over to another member, and restart it."""
+    """Make another member the leader, and restart the old leader."""
     _make(cluster, MoveLeader(), None if no_wait else timeout_s)
 
 
@@ -80,7 +80,10 @@ def hand_over(cluster: KubeCluster, *, no_wait: bool, timeout_s: float) -> None:
 @MODE
 @_WAITING
 def mode(cluster: KubeCluster, mode: str, *, no_wait: bool, timeout_s: float) -> None:
-    """Set spec.mode: Datacenter or Hybrid (Raft), Internet (PBFT), or Auto."""
+    """Set spec.mode, which selects the consensus protocol.
+
+    Datacenter and Hybrid run Raft. Internet runs PBFT. Auto lets the members choose.
+    """
     _make(cluster, SetMode(mode), None if no_wait else timeout_s)
 
 
@@ -95,16 +98,18 @@ def hibernate(cluster: KubeCluster, state: str, *, no_wait: bool, timeout_s: flo
 
 @click.command()
 @on_cluster
-@click.option("--claim", metavar="NAME", help="Write it to this PersistentVolumeClaim.")
-@click.option("--like", metavar="NAME", help="Use the storage and the key of this DWCPBackup.")
+@click.option("--claim", metavar="NAME", help="Write the backup to this PersistentVolumeClaim.")
+@click.option(
+    "--like", metavar="NAME", help="Use the storage and encryption key of this DWCPBackup."
+)
 @_WAITING
 def backup(
     cluster: KubeCluster, claim: str | None, like: str | None, *, no_wait: bool, timeout_s: float
 ) -> None:
     """Create a DWCPBackup that takes one full backup now.
 
-    By default, it uses the same storage and encryption key as the cluster's other backups. It
-    deletes none of their files.
+    By default, the backup uses the same storage and encryption key as the cluster's other backups.
+    No existing backup is deleted.
     """
     if claim and like:
         raise click.UsageError("give either --claim or --like")
@@ -129,7 +134,10 @@ def backup(
 
 
 def _store(cluster: KubeCluster, like: str | None) -> Object:
-    """Copy the storage and key of the DWCPBackup `like`. Without it, all backups must agree."""
+    """Return the storage and encryption settings of the DWCPBackup named by `like`.
+
+    If `like` is None, use the settings of the cluster's existing DWCPBackups. Fail if they differ.
+    """
     if like is not None:
         return backup_store(cluster.get(f"dwcpbackups/{like}"))
     try:
@@ -143,7 +151,8 @@ def save(cluster: KubeCluster, change: ClusterChange) -> Resource:
 
     def current() -> Resource:
         if not isinstance(change, Hibernate):
-            cluster.require_awake()  # its error suggests a command with the user's flags
+            # Check here, because this error's advice includes the user's kubectl flags.
+            cluster.require_awake()
         return Resource(cluster.raw)
 
     def write(patch: Object) -> None:
@@ -162,7 +171,7 @@ def save(cluster: KubeCluster, change: ClusterChange) -> Resource:
 
 
 def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) -> None:
-    """Save a change, and wait for it. Without a timeout, only say that it is requested."""
+    """Save a change, and wait until it is done. If `timeout_s` is None, do not wait."""
     before = save(cluster, change)
     is_done = partial(change.is_done, before)
     see = "see " + cluster.command_line(f"dwcp status {cluster.name}")
@@ -176,7 +185,7 @@ def _make(cluster: KubeCluster, change: ClusterChange, timeout_s: float | None) 
 
 
 def _warn_if_stale(cluster: KubeCluster) -> None:
-    """Warn if the status is out of date, because then no operator may be running."""
+    """Warn if the status is out of date, which suggests that the operator is not running."""
     if problem := why_stale(cluster.raw, cluster.kubectl.answered_at_s):
         warn(problem)
 
@@ -184,7 +193,10 @@ def _warn_if_stale(cluster: KubeCluster) -> None:
 def _follow(
     cluster: KubeCluster, path: str, is_done: IsDone, timeout_s: float, see: str, condition: str
 ) -> Resource:
-    """Poll a resource until `is_done`. `see` tells the user where to look after a failure."""
+    """Poll a resource until `is_done` returns True.
+
+    The argument `see` is a hint for error messages, which tells the user where to find details.
+    """
 
     def report(text: str) -> None:
         say(cell_text(text))

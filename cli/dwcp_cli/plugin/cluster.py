@@ -1,7 +1,7 @@
 """Gives the commands of `kubectl dwcp` access to the DWCPCluster that the user has named.
 
-The decorator `on_cluster` looks up the resource, and passes a `KubeCluster` to the command. Through
-it, the command reads and patches the resource, gets a client's key from a Secret, and reaches the
+The decorator `on_cluster` looks up the resource, and passes a `KubeCluster` to the command. That
+object can read and patch the resource, get a client's signing key from a Secret, and reach the
 members' Pods through forwarded ports.
 
 The resource stays a plain dict. The operator's pydantic models are slow to load, and would refuse
@@ -44,7 +44,12 @@ def _option(*names: str, metavar: str, text: str) -> Callable[[Any], Any]:
 
 
 KUBECTL_OPTIONS: Final = stacked(
-    _option("-n", "--namespace", metavar="NAME", text="The namespace, if not the context's."),
+    _option(
+        "-n",
+        "--namespace",
+        metavar="NAME",
+        text="The namespace. By default, it comes from the kubeconfig context.",
+    ),
     _option("--context", metavar="NAME", text="The kubeconfig context to use."),
     _option("--kubeconfig", metavar="FILE", text="The kubeconfig file to use."),
     _option("--as", metavar="USER", text="The user to impersonate."),
@@ -83,9 +88,10 @@ def on_cluster(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def check_format(raw: Object) -> None:
-    """Raise KubeError for a resource of an earlier format, whose clients are only names.
+    """Raise KubeError if the resource belongs to an older, incompatible version of DWCP.
 
-    The cluster's signed configuration names its format, but the user may not be allowed to read it.
+    In such a resource, `spec.clients` is a list of plain names. We rely on that sign because the
+    user may lack permission to read the cluster's signed configuration, which states the format.
     """
     if any(isinstance(entry, str) for entry in raw["spec"].get("clients", ())):
         from dwcp.wire.records import OTHER_FORMAT
@@ -106,7 +112,7 @@ class KubeCluster:
         self.namespace: str = raw["metadata"]["namespace"]
         self._client = client
         self.needs_auditor = False
-        """Use only the Secrets of clients with the right audit."""
+        """If True, consider only clients that have the `audit` permission."""
         self.needs_members = True
         """False if the command only reads the client's files, and does not connect."""
         self._forwards: dict[tuple[str, int], PortForward] = {}
@@ -129,7 +135,7 @@ class KubeCluster:
         """Read the status as `dwcp status` prints it. If it is out of date, the result says so."""
         from dwcp_operator.diagnostics.status import resource_status
 
-        raw = self.read()  # unlike `kubectl get`, this also tells the API server's time
+        raw = self.read()  # unlike `kubectl get`, this request also gives us the API server's time
         return resource_status(raw, self.kubectl.answered_at_s)
 
     def patch(self, patch: Object) -> None:
@@ -155,7 +161,10 @@ class KubeCluster:
     # --- the members ---------------------------------------------------------------------------
 
     def client_files(self) -> ClientFiles:
-        """Read a client's key and the cluster's records from a Secret. Also raises BadCluster."""
+        """Read a client's key and the cluster's signed configuration from a Secret.
+
+        Raises KubeError or BadCluster.
+        """
         from msgspec.structs import replace
 
         from dwcp.directory import KeySource
@@ -181,7 +190,7 @@ class KubeCluster:
             raise OSError(error.message) from None
 
     def client_secret(self) -> Object:
-        """Read the Secret of --client. By default, take the first one that the user may read."""
+        """Read the Secret of --client. By default, take the first Secret that the user may read."""
         entries = self.raw["spec"].get("clients", [{"name": "default", "audit": True}])
         clients = [entry["name"] for entry in entries]
         first, *others = clients
@@ -209,7 +218,10 @@ class KubeCluster:
         raise refusals[0]
 
     def check_port_forward(self) -> None:
-        """Fail if the user may not forward ports. A client would only report a timeout."""
+        """Fail if the user lacks permission to forward ports.
+
+        Without this check, the user would see only an unexplained timeout.
+        """
         members = self.raw.get("status", {}).get("members") or [{"name": f"{self.name}-0"}]
         try:
             self.get(f"pods/{members[0]['name']}/portforward")

@@ -1,7 +1,7 @@
 """`kubectl dwcp put`, `get`, `del`, `compact`, `txn` and `watch`.
 
-Each wraps the `dwcp` command of the same name, so both have the same options and output. The only
-difference is how they find the cluster: the plugin takes a DWCPCluster's NAME in place of --data.
+Each command wraps the `dwcp` command of the same name, and has the same options and output. The
+only difference is that the plugin takes a DWCPCluster's NAME in place of --data.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dwcp_cli.plugin.cluster import CLIENT_OPTION, KubeCluster, on_cluster
 
 
 def on_kubernetes(local: click.Command, exit_help: str = keys.EXIT_HELP) -> click.Command:
-    """Wrap a `dwcp` command, and pass it the cluster on Kubernetes as its `source`."""
+    """Wrap a `dwcp` command, so that its argument `source` is a cluster on Kubernetes."""
 
     @click.command(
         local.name, cls=type(local), help=local.help, epilog=exit_help.replace(" in DIR", "")

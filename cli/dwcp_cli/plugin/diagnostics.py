@@ -1,7 +1,7 @@
 """`kubectl dwcp status` and `report`: show a cluster's health, and collect files for a bug report.
 
-Both get their data from the Kubernetes API, so they work even if no member answers. They print it
-with the code of the `dwcp` commands that have the same names.
+Both commands get their data from the Kubernetes API, so they work even if no member answers. They
+share their output code with `dwcp status` and `dwcp report`.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from dwcp_cli.plugin.cluster import KubeCluster, on_cluster
 @OUTPUT
 @WATCH
 def status(cluster: KubeCluster, output: str, *, watch: bool) -> None:
-    """Show the cluster and every member, as the operator saw them last.
+    """Show the cluster and every member, as the operator last saw them.
 
-    The exit code is 1 unless the cluster is available, which means that a write would succeed.
+    The exit code is 0 if the cluster can accept writes, and 1 if it cannot.
     """
     show_status(cluster.read_status, output, watch=watch)
 
@@ -36,7 +36,8 @@ def status(cluster: KubeCluster, output: str, *, watch: bool) -> None:
 def report(cluster: KubeCluster, target: Path | None) -> None:
     """Collect the resource, events, logs and versions in one archive for a bug report.
 
-    It reads no Secret. If you may not read a part, the archive contains the refusal instead.
+    The command does not read Secrets. If you lack permission to read an item, the archive contains
+    the error message in its place.
     """
     from dwcp_operator.diagnostics.report import kubernetes_files
 

@@ -78,7 +78,7 @@ EXAMPLES: Final = {
 }
 
 
-@cache  # adds the examples only once
+@cache  # without the cache, a second call would add the examples again
 def _command(name: str) -> click.Command:
     command = load(f"dwcp_cli.plugin.{COMMANDS[name].path}")
     add_examples(name, command, EXAMPLES, "kubectl dwcp")

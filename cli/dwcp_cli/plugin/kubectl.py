@@ -1,7 +1,7 @@
 """Sends the requests of `kubectl dwcp` to the Kubernetes API, through `kubectl proxy`.
 
 kubectl handles the credentials, so the plugin supports every login method that kubectl supports.
-We do not use Python's Kubernetes library. It writes the user's private key to a temporary file,
+We avoid Python's Kubernetes library, because it writes the user's private key to a temporary file,
 supports only some credential plugins, and takes a second to import.
 """
 
@@ -28,7 +28,7 @@ from dwcp_operator.cluster.freshness import server_time_s
 Object = dict[str, Any]
 ANSWER_S_MAX: Final = 30.0
 _LOG_LINE: Final = re.compile(r"^[IWE]\d{4} [\d:.]+ .*\n", re.MULTILINE)
-"""Matches kubectl's own log lines. We hide them, because it logs every connection that ends."""
+"""Matches kubectl's own log lines. We hide them, because kubectl logs every closed connection."""
 _GUARD: Final = """
 trap '' HUP INT QUIT TERM
 folder=$1 input=$2
@@ -42,7 +42,8 @@ rm -r "$folder"
 """
 """A shell script that runs the proxy, and kills it when the script's standard input is closed.
 
-That input is a pipe from this process. So even if we are killed, no proxy stays behind.
+That input is a pipe from this process. The pipe closes even if this process is killed, so the proxy
+never outlives us.
 """
 
 
@@ -135,7 +136,7 @@ class Kubectl:
         assert self._proxy.stdout is not None, "it is a pipe"
         relay = _relay(self._proxy.stderr, None)
         with self._proxy.stdout as out:
-            if not out.readline():  # it prints a line once it listens
+            if not out.readline():  # the proxy prints a line when it is ready
                 relay.join()
                 raise KubeError(EXIT_NO_CLUSTER, "`kubectl proxy` did not start")
         return path
@@ -178,7 +179,7 @@ class Kubectl:
 
 
 def _relay(errors: IO[bytes] | None, printed: list[str] | None) -> threading.Thread:
-    """Copy kubectl's stderr to ours at once, because it may contain a prompt for a login."""
+    """Forward kubectl's stderr without buffering, because it may contain a login prompt."""
     assert errors is not None, "it is a pipe"
     descriptor = os.dup(errors.fileno())
     errors.close()

@@ -1,8 +1,8 @@
 """`kubectl dwcp logs`: merges the logs of all members into one stream.
 
-`kubectl logs --selector` is not enough: it neither sorts the lines nor follows a Pod that is
-created again. This command first prints the existing lines, sorted by time. With --follow, it then
-runs a thread for each Pod, and prints new lines as they arrive.
+`kubectl logs --selector` is not enough. It does not sort the lines, and it loses track of a Pod
+that is recreated. Our command first prints the existing lines, sorted by time. With --follow, it
+then runs a thread for each Pod, and prints new lines as they arrive.
 """
 
 from __future__ import annotations
@@ -36,14 +36,16 @@ class _Line(NamedTuple):
 
 @click.command()
 @on_cluster
-@click.option("-f", "--follow", is_flag=True, help="Print new lines, also those of new members.")
+@click.option(
+    "-f", "--follow", is_flag=True, help="Keep printing new lines, even from new members."
+)
 @click.option(
     "--tail", type=click.IntRange(min=1), metavar="N", help="Only each member's last N lines."
 )
 def logs(cluster: KubeCluster, *, follow: bool, tail: int | None) -> None:
-    """Print the logs of all members in the order of time, each line after its member's name.
+    """Print the logs of all members, sorted by time.
 
-    A line is cut after 64 KiB.
+    Each line starts with the member's name. Lines longer than 64 KiB are truncated.
     """
     limit = {} if tail is None else {"tailLines": str(tail)}
     last_stamps: dict[str, str] = {}
@@ -71,12 +73,12 @@ def _lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> Iterator[_L
     path = cluster.path(f"pods/{pod}/log?{asked}")
     with cluster.kubectl.stream("GET", path, None, timeout_s) as log:
         while line := log.readline(LINE_BYTES_MAX):
-            # Discard the rest of a long line. A compromised member could send an endless one.
+            # Discard the rest of a long line. A compromised member could send an endless line.
             rest = line
             while rest and not rest.endswith(b"\n"):
                 rest = log.readline(LINE_BYTES_MAX)
             stamp, _, text = line.decode(errors="replace").rstrip("\n").partition(" ")
-            # A line without a time is the node's own remark that the container is gone.
+            # Skip lines without a timestamp. The node sends such a line when the container is gone.
             if stamp[:1].isdigit():
                 yield _Line(stamp, pod, text)
 
@@ -91,7 +93,10 @@ def _existing_lines(cluster: KubeCluster, pod: str, query: dict[str, str]) -> It
 
 
 def _follow(cluster: KubeCluster, last_stamps: dict[str, str]) -> None:
-    """Keep a thread reading each member's log, from the line after the last one printed."""
+    """Print new lines forever, with one reader thread for each Pod.
+
+    Each reader resumes after its Pod's timestamp in `last_stamps`.
+    """
     waiting: queue.Queue[_Line] = queue.Queue(LINES_WAITING_MAX)
     readers: dict[str, threading.Thread] = {}
 

@@ -1,8 +1,9 @@
 """Forwards local ports to the members' Pods, so that `kubectl dwcp` can reach them from outside.
 
-Each connection gets its own WebSocket to the API server, which finds the Pod by name. So a forward
-has no state that a restart of the Pod could break. With `kubectl port-forward`, all connections
-share one tunnel, which ends when the Pod does, or when any one of them is reset.
+Each connection gets its own WebSocket to the API server, which finds the Pod by name. So the local
+port keeps working after the Pod restarts. We do not use `kubectl port-forward`, because all its
+connections share one tunnel. That tunnel breaks when the Pod stops, or when a single connection is
+reset.
 
 The bytes pass through unchanged: TLS runs between the client and the member.
 """
@@ -25,12 +26,15 @@ from dwcp_cli.plugin.kubectl import refusal
 LOOPBACK: Final = "127.0.0.1"
 CONNECTIONS_MAX: Final = 64
 _PROTOCOL: Final = Subprotocol("v4.channel.k8s.io")
-"""Each message starts with the number of its channel. A channel's first message is the port."""
+"""In this protocol, each message starts with a channel number.
+
+The first message on each channel contains only the port number, and we skip it.
+"""
 _DATA: Final = b"\0"
 
 
 class PortForward(socketserver.ThreadingTCPServer):
-    """Listens on a free loopback port, in threads that end with the process.
+    """Forwards a free loopback port to one Pod, using daemon threads.
 
     `socket_path` is the Unix socket of `kubectl proxy`, and `path` is the API path of the Pod's
     portforward resource. `problem` says why the last connection failed.
@@ -80,7 +84,7 @@ class PortForward(socketserver.ThreadingTCPServer):
         except InvalidStatus as error:
             answer = refusal(error.response.status_code, bytes(error.response.body))
             # A Pod that is down usually comes back, but a missing permission does not fix itself.
-            # Warn about that, or a long-running command would wait without saying why.
+            # Without a warning, a long-running command would hang with no explanation.
             if answer.status in (401, 403) and answer.message != self.problem:
                 warn(cell_text(answer.message))
             self.problem = answer.message
@@ -89,7 +93,7 @@ class PortForward(socketserver.ThreadingTCPServer):
         finally:
             self._free.release()
             with suppress(OSError):
-                request.shutdown(socket.SHUT_RDWR)  # wakes the thread that reads it
+                request.shutdown(socket.SHUT_RDWR)  # wakes the thread that reads from this socket
 
     def _receive(self, tunnel: ClientConnection, local: socket.socket) -> None:
         """Copy the Pod's data to the local socket. The other channel carries error messages."""

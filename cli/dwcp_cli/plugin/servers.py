@@ -1,8 +1,8 @@
 """`kubectl dwcp console` and `gateway`: servers on this machine, for a cluster on Kubernetes.
 
-The gateway lets etcd's tools, such as etcdctl, use the cluster. The console is its web interface.
-Both listen on localhost and reach the members through forwarded ports, so the user does not have to
-deploy or expose anything.
+The gateway makes the cluster available to etcd's tools, such as etcdctl. The console is the
+cluster's web interface. Both servers listen on localhost and reach the members through forwarded
+ports, so the user does not have to deploy or expose anything.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _port: Final = partial(
     "--port",
     type=click.IntRange(0, 65535),
     show_default=True,
-    help="The port on 127.0.0.1. 0 chooses a free one.",
+    help="The port on localhost. Use 0 to choose any free port.",
 )
 
 
@@ -33,8 +33,9 @@ _port: Final = partial(
 def gateway(cluster: KubeCluster, port: int) -> None:
     """Serve etcd's v3 API on this machine, until you press Ctrl-C.
 
-    Every answer is checked: enough members have signed it. All users of this machine can connect,
-    and have the client's permissions, unless you have run `etcdctl auth enable`.
+    The gateway verifies that enough members have signed each answer. By default, every user of this
+    machine can connect and gets the permissions of --client. To require a login, run
+    `etcdctl auth enable`.
     """
     from dwcp.errors import BadCluster
     from dwcp_gateway.process import Options, serve
@@ -53,8 +54,8 @@ def gateway(cluster: KubeCluster, port: int) -> None:
 def console(cluster: KubeCluster, port: int) -> None:
     """Serve the web console on this machine, until you press Ctrl-C.
 
-    Open the address that it prints. The address contains a key: whoever on this machine has it can
-    use the console with your rights.
+    Open the printed address in your browser. The address contains a secret. Any user of this
+    machine who knows the secret can use the console with your rights.
     """
     cluster.check_port_forward()
     from dwcp_operator.kube.console.personal import serve_personal

@@ -1,8 +1,8 @@
 """`kubectl dwcp top`: a live view of a cluster on Kubernetes, in the terminal.
 
-diagnostics/top.py draws the view, and this module supplies its data. The status and the events come
-from the Kubernetes API. The speed comes from the members, through forwarded ports. Their answers
-are verified with the help of the genesis, the cluster's first signed configuration.
+diagnostics/top.py draws the view, and this module supplies the data. The status and the events come
+from the Kubernetes API. For the write rate and latency, we ask the members through forwarded ports.
+To verify their answers, we need the cluster's first signed configuration, called the genesis.
 """
 
 from __future__ import annotations

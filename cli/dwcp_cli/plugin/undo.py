@@ -1,7 +1,7 @@
 """`kubectl dwcp undo`: puts back keys that were deleted or changed by mistake.
 
-It wraps the local command in the same way as the commands in data.py. It has a module of its own,
-because its imports would slow down the start of `get` and `put`.
+This command wraps `dwcp undo`. Similar wrappers are in data.py. This one is separate, because its
+imports would slow down the start of `get` and `put`.
 """
 
 from dwcp_cli.data import undo as local

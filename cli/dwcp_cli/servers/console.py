@@ -26,7 +26,7 @@ from dwcp_cli.servers.gateway import tls_files
     "--api-authority",
     type=EXISTING_FILE,
     required=True,
-    help="The API server's CA certificate, PEM.",
+    help="The API server's CA certificate (PEM).",
 )
 @click.option(
     "--port",
@@ -45,8 +45,9 @@ def console(
 ) -> None:
     """Serve the web console for all clusters on Kubernetes.
 
-    The operator's chart runs this command if console.enabled is set. For a local cluster, open the
-    address that `dwcp up` prints. To run it on your own machine, use `kubectl dwcp console`.
+    The operator's Helm chart runs this command if console.enabled is set. To run the console on
+    your own machine instead, use `kubectl dwcp console`. A local cluster already has a console, at
+    the address that `dwcp up` prints.
     """
     from dwcp_console.standalone import serve
     from dwcp_operator.kube.console.site import open_site

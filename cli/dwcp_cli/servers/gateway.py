@@ -1,8 +1,9 @@
 """`dwcp gateway`: serves etcd's API, and manages the logins of its users.
 
 A DWCP client signs its requests and verifies the members' replies. Programs that were written for
-etcd can do neither. The gateway does both for them, with the key of a DWCP client, so they must
-trust it. The server is in dwcp_gateway. This module only parses its options.
+etcd can do neither. The gateway does both for them, using the signing key of a DWCP client. The
+programs must therefore trust the gateway. The server is in dwcp_gateway, and this module only
+parses the options.
 """
 
 from __future__ import annotations
@@ -54,22 +55,22 @@ class HostPort(click.ParamType[tuple[str, int]]):
     type=HostPort(),
     default="127.0.0.1:2379",
     show_default=True,
-    help="Where to listen; :PORT for all IPv4 and IPv6 addresses. Anyone who can reach it has the "
-    "client's permissions, unless you use `etcdctl auth enable`, --users or "
-    "--tls-client-authority.",
+    help="Where to listen. Use :PORT for all IPv4 and IPv6 addresses. By default, anyone who can "
+    "connect gets the permissions of the gateway's client. To restrict access, use "
+    "`etcdctl auth enable`, --users or --tls-client-authority.",
 )
 @click.option(
     "--advertise",
     metavar="URL",
     default="",
-    help="Where clients reach the gateway, if that isn't the address it listens on. Clients that "
-    "ask for the members get this URL.",
+    help="The URL at which clients reach the gateway, if it differs from --listen. The gateway "
+    "reports this URL in etcd's member list.",
 )
 @click.option(
     "--advertise-dialed",
     is_flag=True,
-    help="Advertise to each client the address that the client itself has dialed, if its request "
-    "names that address. Use this if clients reach the gateway at different addresses.",
+    help="If a request says which address the client has dialed, advertise that address. "
+    "Use this option if clients reach the gateway at different addresses.",
 )
 @timeout_option(7.0, "How long a request may take.", min_s=0.001, max_s=600)
 @TLS_OPTIONS
@@ -82,15 +83,15 @@ class HostPort(click.ParamType[tuple[str, int]]):
 @click.option(
     "--users",
     type=EXISTING_FILE,
-    help="The user file, with lines from `dwcp gateway user`. Only its users can use this "
-    "gateway. They are copied to the cluster's users.",
+    help="The user file, with lines from `dwcp gateway user`. Only the users in this file can "
+    "use the gateway. They are also added to the cluster's list of users.",
 )
 @click.option(
     "--workers",
     type=click.IntRange(1, 64),
     default=1,
     show_default=True,
-    help="Processes that share the port. Add one if the gateway uses a whole core.",
+    help="Number of processes that share the port. Increase it if the gateway uses a whole core.",
 )
 @click.option(
     "--watch-progress-notify-interval",
@@ -98,8 +99,8 @@ class HostPort(click.ParamType[tuple[str, int]]):
     type=Duration(),
     default="10m",
     show_default=True,
-    help="How often to send a progress notification to an idle watch that asked for them. As in "
-    "etcd, less than 100ms counts as 100ms.",
+    help="How often to send progress notifications to idle watches that request them. As in "
+    "etcd, values below 100ms are raised to 100ms.",
 )
 @click.option(
     "--actions",
@@ -121,11 +122,11 @@ def gateway(
     notify_s: float,
     actions: bool,
 ) -> None:
-    """Serve etcd's v3 API, gRPC and JSON on one port.
+    """Serve etcd's v3 API, with gRPC and JSON on the same port.
 
-    Every answer is checked: enough members have signed it.
+    The gateway verifies that enough members have signed each answer.
     """
-    if workers > 1 and not system.IS_LINUX:  # macOS would give all connections to one of them
+    if workers > 1 and not system.IS_LINUX:  # macOS would give all connections to one worker
         raise click.UsageError("--workers needs Linux: leave it out, or start several gateways")
     files = tls_files(tls_certificate, tls_key, tls_client_authority)
     from dwcp.directory import CLIENT_KEY_FILE
@@ -135,7 +136,7 @@ def gateway(
     from dwcp_operator.local.gateway_process import run
 
     with exit_on(EXIT_NO_CLUSTER, LocalError):
-        # With a user file, each caller acts as the client that the file names.
+        # If there is a user file, it assigns a DWCP client to each user.
         key_file = gateway_key_file(data_dir) if users is None else CLIENT_KEY_FILE
     timeout_ms = int(timeout_s * 1000)
     options = Options(
@@ -175,7 +176,9 @@ def tls_files(
 @gateway.command("user")
 @click.argument("name")
 @click.option("--client", required=True, help="The client whose permissions the user gets.")
-@click.option("--certificate", is_flag=True, help="No password: the user has a certificate.")
+@click.option(
+    "--certificate", is_flag=True, help="The user logs in with a certificate instead of a password."
+)
 @RESULT
 def gateway_user(name: str, client: str, certificate: bool) -> None:
     """Print a line for the gateway's user file. Prompts for the password, or reads stdin."""
@@ -195,17 +198,18 @@ def gateway_user(name: str, client: str, certificate: bool) -> None:
 @timeout_option(15.0, "How long to wait for enough replies.", min_s=0.001)
 @RESULT
 def disable_auth(data_dir: Path, timeout_s: float) -> None:
-    """Disable the gateways' authentication without root's password. Users and roles are kept.
+    """Disable authentication on the gateways. You do not need root's password.
 
-    Until you run `etcdctl auth enable`, anyone who reaches a gateway has its client's permissions.
-    Gateways with --users are not affected.
+    Users and roles are kept. Until you run `etcdctl auth enable`, anyone who can reach a gateway
+    has the permissions of that gateway's client. Gateways with --users are not affected.
     """
     from dwcp_cli.data.keys import with_client
     from dwcp_gateway.auth.account_store import disable_authentication
     from dwcp_gateway.limits import GatewayLimits
 
     with_client(data_dir, timeout_s, disable_authentication)
-    # Gateways poll for this change. Until they see it, they would refuse the user's next command.
+    # Wait until the gateways have polled for this change. Otherwise they could still refuse the
+    # user's next command.
     time.sleep(2 * GatewayLimits().accounts_read_s)
     show(
         {"enabled": False},

@@ -1,8 +1,9 @@
 """`dwcp migrate`: copies etcd's keys to DWCP, and moves clients over without stopping them.
 
-The two stores are called sides. Without a subcommand, the command copies the keys once. For a live
-migration, the user runs `proxy` in front of both sides. One side leads: it executes the writes, and
-the proxy copies them to the other side. The other subcommands are HTTP requests to that proxy:
+The two stores are called sides. Without a subcommand, the command makes a one-time copy of the
+keys. For a live migration, the user runs `proxy` in front of both sides. One side "leads": it
+executes the writes. The other side "follows": the proxy copies the writes to it. The remaining
+subcommands control the proxy over HTTP:
 
     etcd leads  -- cut-over -->  DWCP leads  -- finish -->  etcd is no longer written
                 <- roll-back --
@@ -63,15 +64,15 @@ def _endpoint_options(prefix: str, which: str) -> Callable[[Command], Command]:
     """TLS and login options for one side."""
     file = partial(click.option, type=EXISTING_FILE)
     return stacked(
-        file(f"--{prefix}cacert", help=f"Certificate authority of {which}, PEM."),
-        file(f"--{prefix}cert", help=f"Client certificate for {which}, PEM."),
-        file(f"--{prefix}key", help="Key of that certificate, PEM."),
+        file(f"--{prefix}cacert", help=f"Certificate authority of {which} (PEM)."),
+        file(f"--{prefix}cert", help=f"Client certificate for {which} (PEM)."),
+        file(f"--{prefix}key", help="Private key of that certificate (PEM)."),
         click.option(f"--{prefix}user", metavar="NAME[:PASSWORD]", help=f"User of {which}."),
     )
 
 
 def _side_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Replace the options for both sides by one argument, `sides`."""
+    """Add the options for both sides. The command gets their values in one argument, `sides`."""
 
     def run(source: str | None, target: str | None, data_dir: Path, **rest: Any) -> Any:
         def endpoint(urls: str | None, prefix: str) -> Endpoint:
@@ -106,8 +107,9 @@ def _side_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def migrate(sides: Sides) -> None:
     """Move from etcd to DWCP.
 
-    Without a subcommand: copy all keys and leases, follow changes until both sides are equal, and
-    compare them by hash. etcd isn't changed. Run it again to copy only what has changed since.
+    Without a subcommand, this command copies all keys and leases. It keeps copying new changes
+    until both stores are equal, and then compares the stores by hash. etcd isn't changed. A second
+    run copies only the differences.
 
     To move without stopping the programs that use etcd, run `dwcp migrate proxy`.
     """
@@ -120,8 +122,8 @@ def migrate(sides: Sides) -> None:
 @TLS_OPTIONS
 @TLS_CLIENT_AUTHORITY
 @_control(
-    help="Where the other subcommands reach the proxy. Anyone who can reach it controls the "
-    "migration.",
+    help="Where the other subcommands reach the proxy. Anyone who can reach this address "
+    "controls the migration.",
 )
 @_side_options
 def proxy(
@@ -162,7 +164,7 @@ _control_options = stacked(_control(help="The proxy's --control address."), RESU
 @migrate.command()
 @_control_options
 def status(control: tuple[str, int]) -> None:
-    """Show which store leads, and whether the other one follows."""
+    """Show which store executes the writes, and whether the other store is up to date."""
     _show(_ask(control, "GET", "/status"))
 
 
@@ -193,7 +195,7 @@ def compare(control: tuple[str, int]) -> None:
 @migrate.command()
 @_control_options
 def cut_over(control: tuple[str, int]) -> None:
-    """Let DWCP lead. Writes pause for less than a second.
+    """Make DWCP the leading store. Writes pause for less than a second.
 
     If etcd has authentication, DWCP must have it too, with the same users.
     """
@@ -203,7 +205,7 @@ def cut_over(control: tuple[str, int]) -> None:
 @migrate.command()
 @_control_options
 def roll_back(control: tuple[str, int]) -> None:
-    """Let etcd lead and answer everything, as at the start. No write is lost."""
+    """Send all reads and writes to etcd again. No write is lost."""
     _show(_ask(control, "POST", "/roll-back"))
 
 
