@@ -1,4 +1,7 @@
-"""Takes one full backup of a local cluster: `python -m dwcp_operator.backups DATA_DIR TO_DIR`."""
+"""Takes one full backup of a local cluster: `python -m dwcp_operator.backups DATA_DIR TO_DIR`.
+
+The web console runs this module in a child process when a user asks for a backup.
+"""
 
 from __future__ import annotations
 

@@ -1,18 +1,22 @@
-"""Takes one backup: downloads it, verifies it, stores it, and only then deletes old ones.
+"""Takes one backup: downloads it, verifies it, stores it, and only then deletes old backups.
 
-A *chain* is a full backup and the incremental backups that continue it. To *test* a backup means to
-restore it into a temporary file. An attempt takes the first of these ways that works:
+A *chain* is a full backup plus the incremental backups that build on it. To *test* a backup means
+to restore it into a temporary file. An *epoch* is a period with fixed members and settings, which
+are listed in the epoch's signed *record*. We try three methods, starting with the cheapest:
 
-1. An untested incremental backup checks only the new data (increment.py). It starts from the
-   chain's *tip*, a small file that says where the chain ends (chain_tip.py).
-2. A tested incremental backup is restored together with its stored chain. This applies to the
-   first and the last one of a chain, at regular intervals, and in each new *epoch* (a period with
-   fixed members and settings).
-3. A full backup, which is always tested, starts a new chain. This is also necessary if the members
-   that signed the old chain have left.
+1. Add an incremental backup without testing it (increment.py). Only the new data is checked. A
+   small file called the *tip* says where the chain ends (chain_tip.py).
+2. Add an incremental backup, and test the whole chain. This is required for a chain's first and
+   last incremental backups. It is also required at regular intervals, and in each new epoch.
+3. Start a new chain with a full backup, and test it. This is required, for example, if the old
+   chain's signers are no longer members.
 
-Members may lie, so a download that fails its checks is repeated from another member. Only an
-attempt that has tested its backup deletes old ones.
+Members may lie. If a download fails its checks, we download again from another member. Old backups
+are deleted only after a successful test.
+
+The key-value state comes from a single member. Shared *documents* come from all members, because
+document edits bypass the replicated log. Several organizations (*sites*) can share a cluster. A
+site downloads the data only from its own members.
 """
 
 from __future__ import annotations
@@ -65,7 +69,10 @@ OVERHEAD_BYTES_MAX: Final = 2 * PART_BYTES_MAX
 """Room for the epoch records and the certificates."""
 RETRY_S: Final = 1.0
 CHAIN_S_MAX: Final = 300.0
-"""Testing a chain may take this long, plus 1 s per MiB of quota. Then we take a full backup."""
+"""The time limit for testing a chain. Each MiB of the store's quota adds 1 s.
+
+If the test takes longer, we take a full backup instead.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +118,7 @@ class Attempt:
 
     @property
     def _permit(self) -> bytes:
-        """A fresh permit to download. An earlier one may have expired during a long download."""
+        """A fresh permit, which authorizes downloads. It is not cached, because it expires."""
         if self._permit_file is not None:
             return self._permit_file.read_bytes()  # the operator keeps renewing this file
         key = load_admin_key(self._data_dir, self._record)
@@ -125,7 +132,7 @@ class Attempt:
         volumes: Volumes | None = None,
         on_removed: Callable[[str], None] = lambda _url: None,
     ) -> dict[str, object]:
-        """Take the backup from `volumes` or from the running members, and describe it.
+        """Take the backup from `volumes` or from the running members. Return a summary.
 
         `on_removed` gets the URL of each old backup that is deleted. Raises NotTakenError,
         BadCluster, BackupError, OSError, and AdminError if the admin key is missing.
@@ -150,9 +157,12 @@ class Attempt:
         return row
 
     def _note_for_console(self, row: dict[str, object]) -> None:
-        """Note the backup for a local cluster's console. Kubernetes has the DWCPBackup's status."""
+        """Write a file that tells a local cluster's web console about this backup.
+
+        On Kubernetes, the console reads the DWCPBackup's status instead.
+        """
         note = {"time": time_text(time.time()), "revision": row.get("revision")}
-        with suppress(OSError):  # the backup is good without it
+        with suppress(OSError):  # the backup is valid even if this file cannot be written
             if (self._data_dir / "status.json").exists():
                 text = json.dumps(note | {"sizeBytes": row["bytes"]})
                 replace_file(self._data_dir / LAST_BACKUP_FILE, text.encode())
@@ -162,14 +172,15 @@ class Attempt:
         if not incremental or (tip := self._tip_file.load()) is None:
             return None
         if tip.number < incremental and not tip.is_test_due(time.time()):
-            # The caller then takes a tested backup, which reports any lasting error.
+            # After an error, the caller falls back to a tested backup. If the error persists, it is
+            # reported there.
             with suppress(BackupError, NotTakenError, OSError):
                 if tip.matches(self._catalog):
                     return self._store_untested(self._fetch_increment(tip))
         return None
 
     def _fetch_increment(self, tip: ChainTip) -> ChainTip:
-        """Save what follows `tip` in `file`, and return the new tip."""
+        """Download the changes since `tip` into `self.file`, and return the new tip."""
         record, files, members, index_min = asyncio.run(self._members(tip.versions))
         if record.hash() != tip.record_hash:
             raise BackupError("a new epoch has begun, so the chain's signers may have left")
@@ -200,9 +211,10 @@ class Attempt:
         raise NotTakenError("no member sent the newest entries")
 
     def _confirmed(self, marks: ResultMarks, others: list[Member], after: int) -> ResultMarks:
-        """Keep only the unsigned marks of results that enough other members confirm.
+        """Return only the marks that are confirmed by enough other members.
 
-        A site downloads from its own member, and trusts it.
+        Marks describe the results of the user's state machine. They are not signed, so one member
+        could forge them. A site needs no confirmation, because it trusts its own member.
         """
         record = self._record
         needed = 0 if record.has_sites else liars(len(record.members), record.trust)
@@ -237,12 +249,15 @@ class Attempt:
 
     def _take_tested(self, incremental: int, timeout_s: float) -> dict[str, object]:
         chains = self._catalog.chains(self._name)
-        self._tip_file.discard()  # no later attempt may continue a chain that fails its test
+        # Discard the tip first. If the test fails, later attempts must not extend this chain
+        # without testing it.
+        self._tip_file.discard()
         has_increments = bool(chains) and max(chains[-1].files) > 0
         if not chains or not (incremental or has_increments):
             return self._full(timeout_s)
         if max(chains[-1].files) < incremental:
-            with suppress(BackupError, NotTakenError, OSError):  # tried again and reported below
+            # After an error, the code below tries again, and reports a second failure.
+            with suppress(BackupError, NotTakenError, OSError):
                 verified = self._fetch(chains[-1])
                 if verified.finding.is_proven:
                     row = self._extend(chains[-1], verified)
@@ -257,14 +272,20 @@ class Attempt:
         return row
 
     def _note_test(self, chain: Chain, verified: Verified, incremental: int) -> None:
-        """Let the next backup skip the test, unless that would hide a warning."""
+        """Save a tip, so that the next backup can skip the test.
+
+        If this test gave a warning, no tip is saved. An untested backup would omit that warning.
+        """
         number = max(chain.files) + 1
         if number < incremental and not verified.warning:
             digest = digest_of(pieces_of(self.file))
             self._save_tip(ChainTip.after_test(chain.stem, number, digest, verified, time.time()))
 
     def download(self, timeout_s: float) -> Verified:
-        """Save a verified full backup in `file`, without storing it. Raises the errors of `run`."""
+        """Download and verify a full backup, and leave it in `self.file`.
+
+        The backup is not added to the storage. Raises the same errors as `run`.
+        """
         ends_s = time.monotonic() + timeout_s
         while True:
             try:
@@ -288,21 +309,22 @@ class Attempt:
     def _add(self, name: str, index: int) -> None:
         self._catalog.add(name, self.file)
         self._stored_index = index
-        if not self._has_quorum:  # no error: a cluster that is failing needs its backup most
+        if not self._has_quorum:  # only warn, because a failing cluster needs its backup most
             self._warnings.append(f"{name} may lack recent writes: too few members answered")
 
     def _fetch(self, chain: Chain | None) -> Verified:
-        """Download a full backup, or the next one of a chain."""
+        """Download the next incremental backup for `chain`, or a full backup if `chain` is None."""
         verified = self._fetch_once(chain)
-        # Members may have compacted a document at different times during the downloads.
+        # If a document was compacted during the downloads, the members' copies may not fit
+        # together. In that case, try once more.
         lacks_documents = any(loss.reason == LOST_DOCUMENTS for loss in verified.losses)
         return self._fetch_once(chain) if lacks_documents else verified
 
     def _fetch_once(self, chain: Chain | None) -> Verified:
-        """Get the documents from all members. Then ask them in turn until one sends a valid state.
+        """Download all members' documents, then ask one member after another for a valid state.
 
-        The state comes last, because it must be new enough to prove every compaction and edit in
-        the documents.
+        The documents' edits and compactions are verified against the state. So the state must be
+        newer than the documents, and is downloaded last.
         """
         if chain is not None:  # the stored files are checked against the newest records too
             asyncio.run(self._follow())
@@ -350,16 +372,16 @@ class Attempt:
         if self._is_padded(replay.importer.used_bytes - used_bytes):
             raise BackupError(f"{sender.name}: it is much larger than its content")
         verified = self._add_documents(replay, files)
-        # Judge only the members' signatures. Otherwise one member could prevent all backups by
-        # passing on an edit of a former client.
+        # Require current signing keys only from members, not from clients. Otherwise one member
+        # could block all backups by including an edit that was signed by a former client.
         finding = replay.importer.signers.judge_members(self._trusted)
-        # A site gets the state only from its own member, which is as safe as this process.
+        # A site skips this check, because the state comes from its own trusted member.
         if is_full and not self._record.has_sites and not finding.is_proven:
             raise BackupError(f"{sender.name}: {finding}")
         return verified
 
     def _is_padded(self, used_bytes: int) -> bool:
-        """True if a member has filled its valid download with bytes that a restore ignores."""
+        """True if the sender has inflated a valid download with useless bytes."""
         return self.file.stat().st_size > 2 * used_bytes + OVERHEAD_BYTES_MAX
 
     def _add_documents(self, replay: Replay, files: dict[bytes, Path]) -> Verified:
@@ -375,7 +397,7 @@ class Attempt:
         return Replay(self._trusted, ends_s=ends_s).read(self._catalog, chain)
 
     async def _follow(self) -> RecordChain:
-        """Fetch the newest records, and trust them as a client does."""
+        """Fetch and verify the newest epoch records. Later checks rely on these records."""
         async with http_session() as http:
             try:
                 records = await fetch_chain(
@@ -390,23 +412,28 @@ class Attempt:
     async def _members(
         self, versions: dict[bytes, Versions] | None = None
     ) -> tuple[EpochRecord, dict[bytes, Path], list[Member], int]:
-        """Download the members' documents, except for the `versions` that the chain has.
+        """Download the members' documents, skipping the `versions` that are already backed up.
 
-        Returns the newest record, the downloaded files by member key, the members to ask for the
-        state, and the log index that the backup must reach.
+        Returns:
+        - the newest epoch record
+        - the downloaded files, by the sender's public key
+        - the members that can send the state
+        - the log index that the backup must reach
         """
         records = await self._follow()
         record = records.current
         async with http_session() as http:
             folder = self.file.parent
             sources = self._sources(record)
-            # Ask the other sites first, so that our own members have their edits by then.
+            # First ask the other sites which document versions they have. That gives those versions
+            # time to reach our own members, from which we download next.
             others = [member for member in record.members if member not in sources]
             down = down_max(len(record.members), record.trust)
             self._other_sites = await self._downloader(http).witnesses(others, folder, down)
-            # With other sites, get the statuses before the documents. A site could otherwise answer
-            # late, and have a document compacted between our downloads of documents and state. Our
-            # own members are too few to vouch for the document's older form.
+            # If there are other sites, fetch the members' statuses now, before the documents. If we
+            # did it afterwards, a malicious site could delay its answer and get a document
+            # compacted in the meantime. The state would then no longer match our copy of the
+            # document, and our own members are too few to vouch for that copy.
             early = await download.members_of(http, records, self._trust) if others else None
             asked = replace(record, members=tuple(sources.values()))
             try:
@@ -415,13 +442,16 @@ class Attempt:
                 raise NotTakenError(f"{error}. {_USE_VOLUMES}") from None
             survey = early or await download.members_of(http, records, self._trust)
             self._has_quorum = survey.has_quorum
-            # Lowering the quota deletes no data.
+            # The store can be larger than its quota, if the quota was lowered.
             self._quota_bytes = max(record.settings.quota_bytes, survey.size_bytes)
             senders = [sources[member] for member in survey.members if member in sources]
             return record, files, senders, survey.index_min
 
     def _sources(self, record: EpochRecord) -> dict[Member, Member]:
-        """Map each member that accepts our permit to a copy with the URL that we should use."""
+        """Find the members that accept our permit.
+
+        In the result, each value is a copy of the member, with a URL that works from this machine.
+        """
         if not record.has_sites:
             return {member: member for member in record.members}
         permit = msgspec.msgpack.decode(self._permit, type=Permit)
@@ -430,7 +460,9 @@ class Attempt:
         own = [member for member, key in keys.items() if Ed25519Verifier.check(key, *signed)]
         if not own:
             raise BadCluster(f"this site has no member in the cluster. {_USE_VOLUMES}")
-        if self._permit_file is not None:  # we have no site key, so this is not the site's host
+        # A permit file is used in place of the site's signing key. In that case, we are not on the
+        # site's host, and must use the members' normal URLs.
+        if self._permit_file is not None:
             return {member: member for member in own}
         return {member: replace(member, client=inside_url(member.client)) for member in own}
 
@@ -447,7 +479,8 @@ class Attempt:
                 self._name, policy.keep or 1, policy.keep_days, time.time(), policy.incremental
             )
             for chain in self._catalog.chains(self._name):
-                # An empty cluster with a lost cluster's name must not delete that one's backups.
+                # After a disaster, a new, empty cluster may have the same name as the lost cluster.
+                # It must not delete the lost cluster's backups.
                 if chain.name(0) in expired and self._catalog.genesis(chain) != self._genesis:
                     expired = [name for name in expired if not name.startswith(chain.stem)]
                     self._warnings.append(

@@ -1,10 +1,12 @@
 """Checks a bucket's credentials before they are used, and explains why a request has failed.
 
-obstore, the library for buckets, takes the first credentials that it finds: static keys, then a
-ServiceAccount's token, then the identity of the machine. That suits the command line, but is unsafe
-in a Pod. Whoever writes a DWCPBackup could use the node's identity, or a token could go to the
-wrong endpoint. So the operator names one source of credentials in the Pod's environment, and the
-Pod makes no request unless that source is complete.
+We access buckets with the library obstore. It uses the first credentials that it finds: static
+keys, then a ServiceAccount's token, then the identity of the machine. That suits the command line,
+but is unsafe in a Pod. Any user who can create a DWCPBackup could act with the node's cloud
+identity. A token could also be sent to the wrong endpoint.
+
+So the operator sets an environment variable that tells the Pod which source of credentials to use.
+The Pod checks that this source is fully configured before it sends any request.
 """
 
 from __future__ import annotations
@@ -51,9 +53,10 @@ def check_credentials(cloud: Cloud) -> None:
     if cloud is AZURE and not os.environ.get("AZURE_STORAGE_ACCOUNT_NAME"):
         raise ValueError("the storage account is not known: set AZURE_STORAGE_ACCOUNT_NAME")
     if cloud is GOOGLE:
-        return  # its key is a JSON document
+        return  # Google's key is a JSON document, which may contain line breaks
     for name in (*cloud.keys, *cloud.optional_keys):
-        # `echo KEY | base64` adds a line break, and the store would only say that the key is wrong.
+        # A common mistake is `echo KEY | base64`, which adds a line break. The cloud's own error
+        # would only say that the key is wrong.
         if not os.environ.get(name, "").isprintable():
             raise ValueError(f"{name} has a line break or another control character: remove it")
 
@@ -70,7 +73,8 @@ def _check_identity(cloud: Cloud) -> None:
         has_identity = _are_set(_AZURE_IDENTITY)
         advice = "enable Workload Identity, and annotate it with azure.workload.identity/client-id"
     else:
-        # GKE's metadata server has the same address as the node's, which has the node's token.
+        # Without Workload Identity, the node's metadata server answers at the same address, and
+        # would give us the node's token. So check which server answers.
         has_identity = _metadata_server_name() == "GKE Metadata Server"
         advice = "enable Workload Identity on the node pool"
     if not has_identity:
@@ -98,10 +102,11 @@ def _metadata_server_name() -> str | None:
 
 
 def reason_of(error: BaseException) -> str:
-    """An error's text without anything that may contain credentials, for use in a status."""
+    """Return an error's text with credentials removed, so that it is safe to show in a status."""
     message, _, _ = str(error).partition("Debug source:")
     text = " ".join(message.split())
-    # Amazon's XML repeats the request with its session token, and a query can have a signature.
+    # Amazon's XML error quotes the request, including the session token. A URL's query string can
+    # contain a signature.
     request, _, document = text.partition("<")
     request = re.sub(r"\?\S+", "", request)
     request = re.sub(r" in [0-9.]+.?s\b.*? - ", ": ", request)  # the durations and retries
@@ -110,8 +115,8 @@ def reason_of(error: BaseException) -> str:
 
 
 def advice_for(cloud: Cloud, error: BaseException) -> str:
-    """What an error of obstore means, and what to do."""
-    text = str(error)  # nearly all errors have the same class
+    """Explain an error from obstore, and say how to fix it."""
+    text = str(error)  # match on the text, because nearly all errors have the same class
     is_pod = SOURCE_VARIABLE in os.environ
     endpoint = "bucket.endpoint" if is_pod else cloud.endpoint_variable
     if NO_BUCKET.search(text):

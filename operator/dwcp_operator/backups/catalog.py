@@ -5,8 +5,8 @@ A chain is a full backup and the incremental backups that continue it:
     demo-20260101T020000Z.dwcpbackup
     demo-20260101T020000Z.0001.dwcpbackup
 
-A restore needs no index that could be lost or out of date. Names only say what to read: replay.py
-verifies that the files belong together.
+The file names are the only index, so there is no index file that could be lost or out of date. The
+names are not trusted: replay.py verifies that the files really belong together.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Chain:
         return f"{self.stem}.{number:04d}{SUFFIX}" if number else self.stem + SUFFIX
 
     def began_s(self, cluster: str) -> float:
-        """The Unix time in the chain's name. 0 unless the name has the form CLUSTER-TIME."""
+        """The Unix time in the chain's name, or 0 if the name is not of the form CLUSTER-TIME."""
         try:
             return datetime.strptime(self.stem, f"{cluster}-{_TIME}%z").timestamp()
         except ValueError:
@@ -69,16 +69,17 @@ class Chain:
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """A location and the key of its backups. Methods raise BackupError and OSError."""
+    """A storage location and its encryption key. Methods raise BackupError and OSError."""
 
     storage: Storage
     key: bytes | None
 
     @classmethod
     def find(cls, source: str, key: bytes | None) -> tuple[Catalog, list[Chain], bool]:
-        """Open a location with all its chains, or one backup with the chain that leads to it.
+        """Open `source`, which is either a location or a single backup file.
 
-        The last value of the result is True if `source` names one backup.
+        Returns `(catalog, chains, is_single_file)`. For a single file, `chains` has just one chain,
+        which ends with that file.
         """
         path = Path(source)
         if path.is_file() and _is_etcd_snapshot(path):
@@ -99,14 +100,15 @@ class Catalog:
             catalog = cls(open_storage(source), key)
             chains = catalog.chains()
         if not chains:
-            # Only the name can tell here: the source is a directory, or it is in a bucket.
+            # The user may have meant an etcd snapshot in a directory or a bucket. We have not read
+            # any content there, so guess from the file extension.
             may_be_etcds = path.suffix == ".db" or any(path.glob("*.db"))
             advice = f". {ETCD_SNAPSHOT_ADVICE}" if may_be_etcds else ""
             raise BackupError(f"there is no backup at {source}{advice}")
         return catalog, chains, match is not None
 
     def chains(self, cluster: str | None = None) -> list[Chain]:
-        """All chains, or those that were created for one cluster; oldest first."""
+        """List the chains, oldest first. If `cluster` is given, list only that cluster's chains."""
         by_stem: dict[str, dict[int, StoredFile]] = {}
         for file in self.storage.files():
             if match := _NAME.fullmatch(file.name):
@@ -117,7 +119,7 @@ class Catalog:
         return [chain for chain in chains if cluster is None or chain.began_s(cluster)]
 
     def next_name(self, cluster: str, now_s: float) -> str:
-        """The name for a full backup. It sorts last, even if the clock was set back."""
+        """Choose a name for a new full backup. It sorts last, even if the clock was set back."""
         at_s = max([now_s, *(chain.began_s(cluster) + 1 for chain in self.chains(cluster))])
         return f"{cluster}-{datetime.fromtimestamp(at_s, UTC):{_TIME}}Z{SUFFIX}"
 
@@ -134,7 +136,7 @@ class Catalog:
         return None
 
     def add(self, name: str, path: Path) -> None:
-        """Encrypt and store a file, then read it back."""
+        """Encrypt and store a file, then read it back to check it."""
         self.storage.write(name, encrypt(pieces_of(path), self.key))
         try:
             intact = digest_of(self.read(name)) == digest_of(pieces_of(path))
@@ -142,26 +144,31 @@ class Catalog:
             intact = False
         except OSError:
             with suppress(OSError):
-                self.storage.delete(name)  # if it stayed, each retry would displace an old backup
+                # Delete the unchecked file. Otherwise it would count towards the number of backups
+                # to keep, and each retry would push out a good backup.
+                self.storage.delete(name)
             raise
         if not intact:
-            self.storage.delete(name)  # it must not count as a backup to keep
+            self.storage.delete(name)  # a damaged file must not push out a good backup either
             raise OSError(f"{self.storage.url(name)} differs from what was written")
 
     def expired(
         self, cluster: str, keep: int, days: int, now_s: float, incremental: int = 0
     ) -> list[str]:
-        """The files to delete, in an order that leaves usable chains if it is interrupted.
+        """List the files that should be deleted.
 
-        `incremental` is the planned number of incremental backups in a chain.
+        Within each chain, the newest file comes first. So if the deletion is interrupted, the rest
+        of the chain is still usable. `incremental` is the planned number of incremental backups in
+        a chain.
         """
         chains = self.chains(cluster)
-        # A chain without its full backup cannot be restored, so it does not count as one to keep.
+        # A chain without its full backup cannot be restored, so it does not count towards `keep`.
         whole = [chain for chain in chains if 0 in chain.files]
         starts = [chain.began_s(cluster) for chain in whole]
         oldest_s = min(starts[-keep:], default=0)
-        if days:  # also keep the last chain from before the period, which covers its start
-            # The time in a name can be too late, if the clock was ahead at an earlier backup.
+        # To restore the state of `days` days ago, we need the last chain that began before then.
+        if days:
+            # If the clock was ever ahead, the times in the names can be too late (see `next_name`).
             times = [min(chain.began_s(cluster), chain.files[0].written_s) for chain in whole]
             ages = _ages_s(times, now_s)
             before = [
@@ -169,7 +176,8 @@ class Catalog:
             ]
             oldest_s = min(oldest_s, max(before, default=0))
         old = [chain for chain in chains if chain.began_s(cluster) < oldest_s]
-        # A fault can cause a full backup every minute. Those must not push out the earlier days.
+        # If incremental backups keep failing, a new chain may start every minute. These short
+        # chains would soon push out all older backups. So also keep one chain per day.
         if any(max(chain.files) < incremental for chain in whole[-keep:-1]):
             spared = _longest_of_each_day(whole, cluster)[-keep:]
             old = [chain for chain in old if chain not in spared]
@@ -188,10 +196,11 @@ def _is_etcd_snapshot(path: Path) -> bool:
 
 
 def _ages_s(times: list[float], now_s: float) -> list[float]:
-    """A lower bound for the age of each chain, so that a wrong clock cannot expire them all.
+    """Estimate each chain's minimum age, so that a wrong clock cannot make all chains expire.
 
-    The age is at most the sum of the intervals between the backups since. A jump of the clock looks
-    like a long interval. So we skip the newest interval, and replace very long ones by the median.
+    We add up the intervals between consecutive backups, starting at the chain. If the clock has
+    jumped forward, one of these intervals is too long. So we ignore the newest interval, and
+    replace any unusually long interval by the median.
     """
     gaps = [max(0.0, later - earlier) for earlier, later in pairwise(times)]
     usual_s = median_low(gaps or [0.0])

@@ -1,10 +1,11 @@
 """The *tip*: a small file that says where the newest chain of backups ends.
 
-A *chain* is a full backup and the incremental backups that continue it. With the tip, attempt.py
-can add a backup without reading the chain. Now and then it still *tests* the chain by restoring it.
+A *chain* is a full backup plus the incremental backups that build on it. With the tip, attempt.py
+can add a backup without reading the chain. At regular intervals, attempt.py still *tests* the whole
+chain with a trial restore.
 
-The tip is only a shortcut. No restore reads it. If it is missing, damaged or out of date, the next
-backup lists the storage, tests the whole chain, and writes a new tip.
+The tip is only an optimization, and is not needed for a restore. If the tip is missing, damaged or
+out of date, the next backup tests the whole chain and writes a new tip.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _DIGEST_BYTES: Final = 32
 
 
 class LogEnd(Struct, frozen=True, array_like=True):
-    """The index and hash of a chain's last entry, and the proof that it is final."""
+    """The index and hash of a chain's last log entry, with proof that the members agreed on it."""
 
     index: int
     hash: bytes
@@ -45,7 +46,7 @@ class ChainTip(Struct, frozen=True, array_like=True):
     record_hash: bytes
     log: LogEnd
     versions: dict[bytes, Versions]
-    """For each member's key, the versions of its documents that the chain already contains."""
+    """The document versions that are already backed up, by the sending member's public key."""
     tested_number: int
     tested_s: float
 
@@ -64,12 +65,18 @@ class ChainTip(Struct, frozen=True, array_like=True):
         return Chain(self.stem, {}).name(number)
 
     def is_test_due(self, now_s: float) -> bool:
-        """True if the next backup must test the whole chain, or if the clock has gone back."""
+        """True if the next backup must test the whole chain.
+
+        A test is also due if the clock has gone back to before the last test.
+        """
         is_recent = 0 <= now_s - self.tested_s < TEST_EVERY_S
         return not is_recent or self.number + 1 - self.tested_number >= TEST_EVERY_BACKUPS
 
     def matches(self, catalog: Catalog) -> bool:
-        """True if the tip names the last file, and that is intact. Raises BackupError, OSError."""
+        """True if the tip's file is intact and still ends the chain.
+
+        Raises BackupError, OSError.
+        """
         try:
             next(catalog.storage.read(self.name(self.number + 1)), None)
         except FileNotFoundError:
@@ -94,7 +101,7 @@ def _stored_versions(verified: Verified) -> dict[bytes, Versions]:
 
 
 class TipFile:
-    """Stores the tip of the backups whose names begin with `series`, encrypted with their key."""
+    """Stores the tip for one series of backups. It is encrypted with the backups' key."""
 
     def __init__(self, catalog: Catalog, series: str) -> None:
         self._catalog = catalog
@@ -112,7 +119,8 @@ class TipFile:
             body = data[_DIGEST_BYTES:]
             if data.startswith(digest_of([body])):
                 tip = msgspec.msgpack.decode(body, type=ChainTip)
-                # Check the name, or a forged tip could choose the path of our next backup.
+                # Validate the name, because it determines where the next backup is written. A
+                # forged tip could contain any path.
                 return tip if Chain(tip.stem, {}).began_s(self._series) else None
         return None
 
@@ -123,6 +131,6 @@ class TipFile:
         self._catalog.storage.write(self._name, pieces)
 
     def discard(self) -> None:
-        """Delete the tip. If that fails, it still expires when its next test is due."""
+        """Delete the tip. Errors are ignored, because the tip expires when its next test is due."""
         with suppress(OSError):
             self._catalog.storage.delete(self._name)

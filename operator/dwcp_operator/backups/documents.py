@@ -1,15 +1,19 @@
 """Joins the documents of several members into the documents of one backup.
 
-Edits of shared documents bypass the log, so each member may have different ones. The terms are:
+Edits of shared documents bypass the replicated log, so each member may have different edits. This
+module uses these terms:
 
-- A *holding* is one member's copy of a document: an *image* (a snapshot from the last compaction)
-  and the signed *operations* (edits) since.
-- A *frontier* is a compaction that was agreed in the log. It names the hash of the image.
-- A *witness* is a member's signature over the versions of all its documents.
-- An image is *attested* if so many members have it that one of them is honest.
+- An *operation* is an edit, signed by a client.
+- An *image* is a snapshot of a document. A compaction replaces old operations with an image.
+- A *holding* is one member's copy of a document: an image and all later operations.
+- A *frontier* describes a compaction that was agreed in the log. It contains the image's hash.
+- A *witness* is a member's signed statement of the document versions that it has.
+- An image is *attested* if more than f members have it, where f is the number that may lie.
+- A *part* is one section of a backup file.
 
-No member is trusted. The result is the union of all valid operations, so a liar can neither remove
-an edit that another member has, nor add anything that a client has not signed.
+No member is trusted. The result is the union of all valid operations. So a lying member cannot hide
+an edit if another member has that edit too. It cannot invent edits either, because clients sign
+them.
 """
 
 from __future__ import annotations
@@ -54,24 +58,25 @@ from dwcp_runtime.wire.backup import (
 )
 
 Source = Callable[[], Iterable[Holding]]
-"""Reads one member's documents, any number of times."""
+"""A function that reads one member's documents. It can be called repeatedly."""
 Files = Collection[tuple[bytes, Path]]
-"""Members' keys, each with a file of documents as a member sends them. Keys may be repeated."""
+"""Pairs of a member's public key and a file with its documents. A member may appear repeatedly."""
 FORGED: Final = frozenset({"signature", "author", "document", "malformed", "budget"})
 """If an operation is refused for one of these reasons, the member that sent it has lied."""
 
 
 def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> DocumentStore:
-    """Merge everything valid. Each source comes with its member's key.
+    """Merge the valid data of all sources. Each source is paired with its member's public key.
 
-    A source is read up to its first error or forgery.
+    We stop reading a source at the first error or forgery.
     """
     store = DocumentStore(replay.importer.documents.rules)
     follow_log(store, replay.importer.frontiers)
     images = _Images(store, replay)
-    # A liar's image can take any time and memory, so one without a proof is the last resort.
+    # Try verified images first. Loading an unverified image is the last resort, because a malicious
+    # image could consume unlimited time and memory.
     steps = images.take_agreed, images.compute_from_proven, images.take_attested, images.compute
-    # Merge twice. One member's operations may depend on those of a member that is read later.
+    # Merge twice, because an operation may depend on operations from a later source.
     merge = partial(_merge, store)
     for take in (*steps, merge, merge):
         for key, source in sources:
@@ -83,7 +88,7 @@ def union(sources: Collection[tuple[bytes, Source]], replay: Replay) -> Document
 
 
 class _Images:
-    """The ways in which a document of `store` gets its image from a member's holding."""
+    """Finds an image for each document in `store`. Each public method tries a different way."""
 
     def __init__(self, store: DocumentStore, replay: Replay) -> None:
         self._store = store
@@ -118,7 +123,10 @@ class _Images:
             self.compute(key, holding)
 
     def take_attested(self, _key: bytes, holding: Holding) -> None:
-        """Take a newer, attested image. After a compaction during the backup, it has all edits."""
+        """Adopt the holding's image if it is attested and newer than our image.
+
+        If a compaction ran during the backup, some edits may exist only in the newer image.
+        """
         known = self._store.find(holding.name)
         image = holding.image
         if image is not None and image != known.image and self._is_attested(holding):
@@ -136,14 +144,15 @@ def _receive(document: Document, holding: Holding) -> None:
     for operation in holding.operations:
         if document.receive(operation).reason in FORGED:
             if not any(holding.versions):
-                # `split` wrote this holding. Its document may have been deleted and created again,
-                # so a refused edit does not prove a lie.
+                # This holding comes from a backup (see `split`), not directly from a member. The
+                # document may have been deleted and recreated, so a refused edit does not prove a
+                # lie.
                 return
             raise BackupFaultError("an edit is forged")
 
 
 def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | None:
-    """The image that the member is about to compute. None if that is not the agreed one."""
+    """Compact the holding up to `frontier`. Return the image if it has the agreed hash, or None."""
     document = Document(holding.name, rules, frontier.incarnation)
     try:
         document.adopt(holding.image)
@@ -155,10 +164,10 @@ def _next_image(holding: Holding, frontier: Frontier, rules: Rules) -> bytes | N
 
 
 def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[BackupPart]:
-    """The parts that add the members' downloads to a replay's documents.
+    """Build the backup parts that add the documents in `files` to `replay`.
 
-    `other_sites` count only as witnesses. Their edits could exceed any quota, and so prevent a
-    restore.
+    `other_sites` has the files from other organizations that share the cluster. We use only the
+    witnesses in those files. Their edits could exceed the quota, which would make a restore fail.
     """
     documents = replay.importer.documents
     store = union([(key, partial(read_holdings, file)) for key, file in files], replay)
@@ -176,7 +185,8 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
             is_signed = witness.key == key and documents.is_witness(witness)
             if is_signed and inventory_of(versions.items()) == witness.inventory:
                 witnessed[witness] = versions
-    # A witness's signature also covers the documents that were deleted after it had answered.
+    # List every witnessed document, even if it has been deleted in the meantime. The witness's
+    # signature can only be verified against the complete list.
     holdings = {name: Holding(name, (), None, ()) for names in witnessed.values() for name in names}
     holdings |= {holding.name: holding for holding in holdings_of(store)}
     follow_log(documents.store, replay.importer.frontiers)
@@ -189,7 +199,10 @@ def joined_parts(files: Files, replay: Replay, other_sites: Files = ()) -> list[
 
 
 def split(documents: DocumentImporter, folder: Path) -> Iterator[tuple[bytes, Path]]:
-    """Write a backup's documents as if each of its witnesses had sent them. Raises OSError."""
+    """Split a backup's documents into one file per witness. Raises OSError.
+
+    Each file looks like a download from that member, so it can be passed to `joined_parts`.
+    """
     holdings = {holding.name: holding for holding in holdings_of(documents.store)}
     for key, (witness, versions) in documents.witnessed.items():
         names = sorted({*holdings, *versions})
@@ -201,7 +214,7 @@ def split(documents: DocumentImporter, folder: Path) -> Iterator[tuple[bytes, Pa
 
 
 def read_witness(file: Path) -> Witness:
-    """The witness in one member's file, not verified."""
+    """Read the witness from one member's file, without verifying it."""
     match next(parts_of(pieces_of(file))):
         case BackupWitnesses((witness,)):
             return witness
@@ -210,14 +223,14 @@ def read_witness(file: Path) -> Witness:
 
 
 def read_holdings(file: Path) -> Iterator[Holding]:
-    """The documents in one member's file, not verified."""
+    """Read the documents from one member's file, without verifying them."""
     after_witness = islice(parts_of(pieces_of(file)), 1, None)
     # A liar could list millions of names, and each takes memory.
     return islice(holdings_in(after_witness, 1), DOCUMENTS_MAX)
 
 
 def _without(holding: Holding, known: Document, witnessed: Iterable[Versions]) -> Holding:
-    """Leave out what the earlier backups of the chain contain."""
+    """Remove the data that is already stored in earlier backups (`known`)."""
     return replace(
         holding,
         versions=tuple(versions.get(holding.name) for versions in witnessed),
@@ -227,7 +240,7 @@ def _without(holding: Holding, known: Document, witnessed: Iterable[Versions]) -
 
 
 def insert(parts: Iterable[BackupPart], file: Path) -> None:
-    """Write parts in front of the last part of a valid backup. Raises OSError."""
+    """Insert `parts` into a valid backup file, just before its end marker. Raises OSError."""
     with file.open("r+b") as out:
         last = 0
         while length := out.read(4):

@@ -1,7 +1,9 @@
 """Downloads the data for a backup from the members, for attempt.py.
 
-Each request carries a *permit*, a short-lived signature by the admin's or the site's key. Members
-are not trusted, so downloads have limits of size and time. replay.py verifies their content.
+Each request carries a *permit*, which is a short-lived authorization signed by the admin. If
+several organizations (*sites*) share the cluster, each site signs its own permits. Members are not
+trusted, so every download has a size limit and a time limit. replay.py verifies the downloaded
+data.
 """
 
 from __future__ import annotations
@@ -35,11 +37,11 @@ PERMIT_HEADER: Final = "DWCP-Permit"
 PERMIT_MS: Final = 900_000
 SUFFIX: Final = ".dwcpbackup"
 DOCUMENTS_BYTES_MAX: Final = 512 * 1024**2
-"""More than a member holds, even with the largest quota."""
+"""An honest member's documents are smaller than this, even with the largest quota."""
 WITNESS_BYTES_MAX: Final = 16 * 1024**2
 PATIENCE_S: Final = 2.0
 PAUSE_S_MAX: Final = 30.0
-"""How long a member may send nothing, while it prepares a backup."""
+"""How long a member may stay silent while it prepares a backup."""
 
 
 class NotTakenError(Exception):
@@ -61,7 +63,7 @@ class Downloader:
     trust: Trust
     stragglers_s: float = 5.0
     extra_bytes_max: int = 320 * 1024**2
-    """Allowed in addition to the state, for the recent log, epoch records and certificates."""
+    """Extra room in a download for the recent log, the configuration history and certificates."""
     all_s_max: float = 3600.0
     """The time limit for asking all members, in case many of them keep sending slowly."""
 
@@ -72,22 +74,27 @@ class Downloader:
         after: int | None = None,
         quota_bytes: int = QUOTA_BYTES_MAX,
     ) -> None:
-        """Save a member's backup, or only its log above `after`, unchecked."""
+        """Save a member's backup, without verifying it.
+
+        If `after` is given, save only the log entries after that index.
+        """
         query = ""
         size_bytes = quota_bytes
         if after is not None:
             query = f"?after={after}"
-            # The log may exceed the quota. If it exceeds this too, a full backup follows.
+            # The log may be larger than the store's quota, so use a higher limit. If the log
+            # exceeds even this limit, the caller takes a full backup instead.
             size_bytes = QUOTA_BYTES_MAX
         await self._save(member, query, path, 2 * size_bytes + self.extra_bytes_max)
 
     async def documents(
         self, record: EpochRecord, folder: Path, known: Mapping[bytes, Versions] | None = None
     ) -> dict[bytes, Path]:
-        """Save the documents of every member that answers, by its key.
+        """Download the shared documents from all members. Return the files by member key.
 
-        Asking only a quorum is not enough, because an edit may be held only by liars and slow
-        members. Each member leaves out the content of the versions in `known`.
+        The first quorum of answers is not enough. An edit may be stored only on a slow member and
+        on a liar that hides it. `known` lists the document versions that we already have, so that
+        the members do not send them again.
         """
         down = down_max(len(record.members), record.trust)
         files, problems = await self._save_all(
@@ -100,12 +107,14 @@ class Downloader:
     async def witnesses(
         self, members: list[Member], folder: Path, down: int = 0
     ) -> dict[bytes, Path]:
-        """Save the lists of document versions that other sites' members have, by member key.
+        """Ask other sites' members which document versions they have.
 
-        Up to `down` of these members may be down. The backup warns if too few answer.
+        Returns the files by member key. `down` is the number of members that may be unavailable. If
+        too few members answer, the finished backup carries a warning.
         """
         whole = msgspec.msgpack.decode(self.permit, type=Permit)
-        # Blank the main signature, or other sites could use it to download from our members.
+        # The permit has two signatures. Blank `sig`, which grants full access, because other sites
+        # could use it to download our members' data. The second signature is enough here.
         shown = msgspec.msgpack.encode(msgspec.structs.replace(whole, sig=bytes(64)))
         files, _ = await replace(self, permit=shown)._save_all(members, down, "witness", folder, {})
         return files
@@ -118,9 +127,10 @@ class Downloader:
         folder: Path,
         known: Mapping[bytes, Versions],
     ) -> tuple[dict[bytes, Path], list[str]]:
-        """Download from all members at once. Returns the files by member key, and the problems.
+        """Download from all members in parallel. Return the files and the error messages.
 
-        Once all but `down` are done, the rest get `stragglers_s` plus three times the time so far.
+        A deadline starts when only `down` members are still missing. They get three times the
+        elapsed time, plus `stragglers_s`.
         """
         began_s = time.monotonic()
         bytes_max = WITNESS_BYTES_MAX if what == "witness" else DOCUMENTS_BYTES_MAX
@@ -174,10 +184,14 @@ class Downloader:
 
 
 class Survey(NamedTuple):
-    """What the members' statuses say about the backup to take."""
+    """A summary of the members' statuses, used to plan a download."""
 
     members: list[Member]
-    """Whom to ask, silent ones last. The order is random, so a liar cannot stall every attempt."""
+    """The members in the order in which to try them.
+
+    Unresponsive members come last. Otherwise the order is random, so that the same liar cannot
+    stall every attempt.
+    """
     index_min: int
     """The log index that the backup must reach. At least one honest member has executed it."""
     size_bytes: int

@@ -1,11 +1,12 @@
-"""Encrypts backups with libsodium's secretstream (XChaCha20-Poly1305).
+"""Encrypts backups, so that access to their storage does not reveal the cluster's data.
 
-An encrypted file has this layout, with sizes in bytes:
+We use libsodium's secretstream (XChaCha20-Poly1305). An encrypted file has this layout, with sizes
+in bytes:
 
     magic 8 | key id 8 | stream header 24 | chunks of 64 KiB + 17 ... | a shorter, final chunk
 
-The stream detects chunks that are changed, reordered or missing. The key id only serves to tell a
-wrong key from a damaged file.
+Each chunk has 17 bytes of overhead for authentication. Decryption fails if chunks are changed,
+reordered or missing. The key id lets us distinguish a wrong key from a damaged file.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ _FINAL: Final = sodium.crypto_secretstream_xchacha20poly1305_TAG_FINAL
 
 
 def write_key(path: Path) -> None:
-    """Write a new key that only its owner can read. Raises OSError, also if the file exists."""
-    Ed25519Signer(secrets.token_bytes(KEY_BYTES)).save(path)  # all key files have one format
+    """Write a new key to a private file. Raises OSError, for example if the file exists."""
+    Ed25519Signer(secrets.token_bytes(KEY_BYTES)).save(path)  # reuse the signing keys' file format
 
 
 def read_key(path: Path | None) -> bytes | None:
@@ -80,7 +81,9 @@ def decrypt(pieces: Iterable[bytes], key: bytes | None) -> Iterator[bytes]:
         raise BackupError("it was encrypted with another key")
     state = sodium.crypto_secretstream_xchacha20poly1305_state()
     sodium.crypto_secretstream_xchacha20poly1305_init_pull(state, head[16:], key)
-    for chunk in chunks:  # only the final chunk is short, so a stream that was cut fails here
+    # A truncated file fails here. `_chunks` always ends with a short chunk, and only the genuine
+    # final chunk can be decrypted at that size.
+    for chunk in chunks:
         try:
             plain, _tag = sodium.crypto_secretstream_xchacha20poly1305_pull(state, chunk)
             yield plain
@@ -93,7 +96,7 @@ def _key_id(key: bytes) -> bytes:
 
 
 def _chunks(pieces: Iterable[bytes], first_bytes: int, later_bytes: int) -> Iterator[bytes]:
-    """Regroup a stream. The last chunk is always shorter than asked for, and may be empty."""
+    """Split a stream into chunks of the given sizes. The last chunk is always short or empty."""
     buffer = bytearray()
     size = first_bytes
     for piece in pieces:

@@ -1,4 +1,7 @@
-"""The errors of backups. Storage that cannot be reached raises OSError instead."""
+"""The exceptions for unusable backups.
+
+Separate classes let commands choose an exit code. Unreachable storage raises OSError instead.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ ETCD_SNAPSHOT_ADVICE: Final = (
 
 
 class BackupError(Exception):
-    """A backup is missing or not valid, or the key is wrong. Trying again will not help."""
+    """A backup is missing or invalid, or the encryption key is wrong. Retrying will not help."""
 
 
 class RefutedBackupError(BackupError):
@@ -23,7 +26,10 @@ class RefutedBackupError(BackupError):
 
 
 class UnprovenBackupError(BackupError):
-    """A backup relies on keys of former members, which may have leaked. It needs user consent."""
+    """A backup was signed by former members, whose signing keys may have leaked.
+
+    Such a backup can be restored only with the user's consent.
+    """
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"Unproven: {reason}")

@@ -1,17 +1,20 @@
-"""Builds an incremental backup from members' downloads, without reading its chain.
+"""Builds an incremental backup from members' downloads, without reading the earlier backups.
 
-A *chain* is a full backup and the incremental backups after it. This shortcut does not try a
-restore, so its checks must keep the f members that may lie from breaking a later restore:
+A *chain* is a full backup plus the incremental backups that build on it. The safest check for a new
+backup is a trial restore of its whole chain, but that is slow. This module checks only the new
+data. Up to f members may lie, and these rules prevent them from corrupting the backup:
 
-- Log entries must continue the chain's last hash, and end with a certificate of a quorum.
-- *Marks*, which record results of the user's state machine, have no signature. The caller keeps
-  only those that f+1 members send.
-- A document's new *image* (its compacted form) needs f+1 *witnesses*: members that sign for it.
-- Edits need a current client's signature. Only a restore can tell whether an edit fits its
-  document, and it ignores those that don't (BackupWitnesses.is_unmerged).
+- The new log entries must link by hash to the last stored entry. A quorum certificate must prove
+  that they are *final*, which means that they can never be undone.
+- *Marks* describe the results of the user's state machine, and are not signed. The caller keeps a
+  mark only if f+1 members have sent it.
+- An *image* is the compacted form of a shared document. A new image needs the signatures of f+1
+  members, which are called *witnesses*.
+- Each edit of a document must be signed by a current client. We cannot check here whether the edit
+  can be applied. A restore skips invalid edits (see `BackupWitnesses.is_unmerged`).
 
-All functions raise BackupError if they cannot decide. attempt.py then tests the whole chain. So a
-liar can make a backup more expensive, but cannot prevent or spoil it.
+When in doubt, the functions raise BackupError, and attempt.py falls back to a trial restore. So a
+liar can make a backup slower, but cannot prevent or corrupt it.
 """
 
 from __future__ import annotations
@@ -67,7 +70,7 @@ def _as_backup_error() -> Iterator[None]:
 
 @_as_backup_error()
 def check_log(file: Path, after: LogEnd, genesis: EpochRecord, record: EpochRecord) -> LogEnd:
-    """Check that a download continues the log after `after`, with final entries. Return its end."""
+    """Check that the downloaded entries are final and link to `after`. Return the log's new end."""
     index = after.index
     top = after.hash
     end = BackupEnd(None)
@@ -92,7 +95,7 @@ def check_log(file: Path, after: LogEnd, genesis: EpochRecord, record: EpochReco
 
 @_as_backup_error()
 def marks_in(file: Path) -> ResultMarks:
-    """The marks of results in a download."""
+    """Read the marks from a downloaded file."""
     first = next(parts_of(pieces_of(file)))
     return first.results if isinstance(first, BackupEpochs) else ()
 
@@ -124,7 +127,11 @@ def _lamport_of(operation: Operation) -> int:
 
 
 class NewDocuments:
-    """The members' new edits of documents. The files in `other_sites` only serve as witnesses."""
+    """Collects and checks the new document edits that the members have sent.
+
+    `other_sites` has the files from other organizations that share the cluster. Their members count
+    as witnesses, but their edits are not used.
+    """
 
     def __init__(
         self,
@@ -143,7 +150,7 @@ class NewDocuments:
 
     @property
     def versions(self) -> dict[bytes, Versions]:
-        """For each member's key, the document versions that the chain has after this backup."""
+        """The document versions that are now backed up, by the sending member's public key."""
         return {source.witness.key: source.versions for source in self._sources}
 
     def parts(self) -> list[BackupPart]:
@@ -184,7 +191,8 @@ class NewDocuments:
         image = next(iter(images), None)
         if image is not None:
             digest = image_digest(image)
-            # A restore counts only the witnesses that describe the image correctly.
+            # The witnesses must also agree on the image's metadata. During a restore, a witness
+            # with wrong metadata would be ignored.
             claims = Counter(
                 (held.incarnation, held.compactions)
                 for held in versions
@@ -193,8 +201,8 @@ class NewDocuments:
             holders = max(claims.values(), default=0)
             if len(images) > 1 or holders <= liars(len(self._record.members), self._record.trust):
                 raise BackupError(f"the members have different images of {name!r}")
-        # Sort the edits. A liar could send them out of order, and a restore drops edits if too many
-        # wait for earlier ones.
+        # Sort the edits, because a liar could send them out of order. A restore can buffer only a
+        # limited number of out-of-order edits, and would drop the rest.
         return Holding(name, versions, image, sorted(operations, key=_lamport_of))
 
     def _check_author(self, operation: Operation, incarnation: int) -> None:

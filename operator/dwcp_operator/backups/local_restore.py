@@ -1,7 +1,8 @@
 """Prepares the directory of a new local cluster that starts from a backup (`dwcp backup restore`).
 
-`claim` locks the directory and provides a draft file, into which the backup is verified. `commit`
-then renames the draft, and writes a manifest that starts from it. recovery.py uses both too.
+First, `claim` locks the directory and provides the path of a draft file. The backup is verified and
+written to that file. Then `commit` renames the draft, and writes a manifest that tells the new
+cluster to load the backup. recovery.py also uses `claim` and `commit`.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ _SCRATCH: Final = f"{BACKUP_FILE}.partial"
 def prepare_restore(
     sources: Sources, name: str, new_dir: Path, wanted: DWCPCluster | None
 ) -> Verified:
-    """Verify a backup, and write it and `manifest.yaml` to `new_dir`. A refusal changes nothing.
+    """Verify a backup, and write a copy and `manifest.yaml` to `new_dir`.
 
-    `wanted` is the user's manifest. Without it, the settings come from the backup.
-    Raises AdminError, BackupError, OSError.
+    `wanted` is the user's manifest. If it is None, the settings come from the backup. If the
+    restore is refused, nothing is changed. Raises AdminError, BackupError, OSError.
     """
     if wanted is not None and wanted.spec.policy is not None:
         raise BackupError(
@@ -63,10 +64,12 @@ def prepare_restore(
         spec = spec_of(record)
         spec = spec.model_copy(update={"append_only": verified.origin.append_only or None})
         if sources.at is not None and (machine := verified.origin.machine):
-            # Use the state machine's version at that time. The record may name a newer version,
-            # which would repeat the migration that the user wants to undo.
+            # Use the version of the user's state machine that ran at the requested time. The
+            # backup's newest configuration may have a later version. That version would migrate the
+            # data again, although the user may be restoring to undo that migration.
             spec = spec.model_copy(update={"machine": MachineSpec(**asdict(machine))})
-        if wanted is not None:  # skip its annotations, which were requests to another cluster
+        # Do not copy the manifest's annotations. They are requests to the old cluster.
+        if wanted is not None:
             cluster = wanted.metadata.name
             namespace = wanted.metadata.namespace
             spec = wanted.spec
@@ -85,14 +88,14 @@ def prepare_restore(
 
 
 def _check_manifest(wanted: DWCPCluster, warn: Callable[[str], None]) -> None:
-    """Refuse early what `dwcp up` would refuse later, and warn of the fields that are ignored."""
+    """Fail now if `dwcp up` would refuse the manifest later. Warn about ignored fields."""
     spec = wanted.spec.model_copy(update={"bootstrap": None})
     if refused := applicability.refusals(spec, Environment.LOCAL):
         raise BackupError("\n".join(refused))
     if wanted.spec.bootstrap is not None:
         warn("spec.bootstrap is ignored: the cluster starts from the backup that you have named")
     if wanted.metadata.annotations or wanted.metadata.model_extra:
-        warn("a restore ignores all of metadata except for the name and the namespace")
+        warn("a restore ignores all metadata except for the name and the namespace")
 
 
 def commit(
@@ -103,7 +106,7 @@ def commit(
     manifest: Path,
     loss: str = "",
 ) -> None:
-    """Keep the draft from `claim`, and write `tree` as a manifest that starts from it."""
+    """Give the draft its final name, and write the manifest `tree` with a reference to it."""
     machine = _machine_of(verified, trusted)
     ignore_data_directory(draft.parent.parent)
     file = draft.replace(draft.parent.with_name(BACKUP_FILE)).absolute()
@@ -116,8 +119,9 @@ def commit(
 
 
 def _machine_of(verified: Verified, trusted: TrustedHistory) -> str | None:
-    """The name of the backup's state machine. Raises BackupError unless the user trusts it."""
-    # Members import the code that their manifest names, so a backup must not choose it freely.
+    """Return the name of the backup's custom state machine. Raises BackupError if not trusted."""
+    # The members will import this name as Python code. Without the check, a forged backup could
+    # make them import any module.
     settings = (verified.origin.machine, verified.record.settings.machine)
     names = [machine.name for machine in settings if machine is not None]
     for name in names:
@@ -130,7 +134,8 @@ def _machine_of(verified: Verified, trusted: TrustedHistory) -> str | None:
 def claim(new_dir: Path) -> Iterator[Path]:
     """Lock an empty or new directory, and yield the path for a draft of the backup.
 
-    A restore that is killed leaves unencrypted data there. The next one deletes it.
+    If a restore is killed, its unencrypted draft stays in the directory. The next restore deletes
+    that draft.
     """
 
     def remove_if_empty() -> None:
@@ -143,7 +148,8 @@ def claim(new_dir: Path) -> Iterator[Path]:
     with ExitStack() as stack:
         descriptor = os.open(new_dir, os.O_RDONLY)
         stack.callback(os.close, descriptor)
-        try:  # a second restore would replace the files of the first one's running cluster
+        # Without the lock, a concurrent restore could overwrite the files of our new cluster.
+        try:
             system.lock(descriptor)
         except BlockingIOError:
             raise BackupError(f"another restore writes to {new_dir}: wait for it") from None

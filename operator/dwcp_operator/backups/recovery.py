@@ -1,12 +1,15 @@
-"""Prepares a new local cluster from the volumes of one that has permanently lost its quorum.
+"""Recovers a local cluster that has permanently lost its quorum, using its members' volumes.
 
-Members that lack a quorum cannot replace the missing ones, because those may have decided otherwise
-(epochs.md). So the old cluster ends. A new cluster starts from the newest log entry that a volume
-can prove, or from an earlier entry that the user names. The first signed record of the new cluster
-(its *genesis*) names the old cluster's last record, the last entry, and what may be lost.
+Without a quorum, the surviving members cannot safely replace the missing members. The missing
+members may have made decisions that the survivors never saw (epochs.md). So we abandon the old
+cluster, and prepare a new cluster. Its data ends at the newest log entry that we can verify on any
+volume. The user can also choose an earlier entry.
 
-If several *sites* share the cluster, all must start from the same backup. Each site first compares
-that backup with its own volumes.
+A cluster's configurations form a chain of signed *records*. The first record is the *genesis*. The
+new cluster's genesis says where the data came from, and what may have been lost.
+
+If several organizations (*sites*) share the cluster, all must start from the same backup. Each site
+first compares that backup with its own volumes.
 """
 
 from __future__ import annotations
@@ -55,11 +58,12 @@ def prepare_recovery(
     machines: Iterable[str] = (),
     accepts_unproven: bool = False,
 ) -> tuple[Verified, Path]:
-    """Write a backup and the old keys to `new_dir`. Returns the backup and the new manifest.
+    """Write a backup and the old signing keys to `new_dir`. Return the backup and the manifest.
 
-    `shared` is the backup that the sites have chosen. With `volumes.until`, the user accepts the
-    loss of all later entries.
-    `client_keys` are the key files to keep, relative to `data_dir`.
+    `shared` is the backup that the sites have chosen. By setting `volumes.until`, the user accepts
+    the loss of all entries after that index. `client_keys` are the key files to keep, relative to
+    `data_dir`.
+
     Raises AdminError, BackupError, OSError, QuorumAliveError.
     """
     chain = load_chain(data_dir, volumes.warn)
@@ -71,9 +75,10 @@ def prepare_recovery(
         )
     if shared is not None and not has_sites:
         raise BackupError("--backup is only for sites: leave it out, or use `dwcp backup restore`")
-    load_admin_key(data_dir, chain.current)  # the new cluster needs it
+    load_admin_key(data_dir, chain.current)  # fail early if this key is missing
     asyncio.run(_check_no_quorum(chain))
-    # At a site, the user must still add the policy. So the file goes beside the directory.
+    # At a site, the user must still edit the manifest to add spec.policy, the agreement between the
+    # sites. So write the manifest next to the new directory instead of inside it.
     manifest = (
         Path(f"{new_dir.absolute()}.recovered.yaml") if has_sites else new_dir / "manifest.yaml"
     )
@@ -109,7 +114,10 @@ def prepare_recovery(
 def _compare(
     shared: Verified, volumes: Volumes, chain: RecordChain, trusted: TrustedHistory, file: Path
 ) -> str:
-    """What this site would lose with the shared backup, or why that is not known."""
+    """Describe the data that this site would lose with the shared backup. Empty if there is none.
+
+    If the comparison fails, return the error message.
+    """
     try:
         shared.check_contains(volumes.take(chain.genesis, trusted, file), chain)
     except BackupError as error:
@@ -120,7 +128,7 @@ def _compare(
 def _copy_client_keys(
     data_dir: Path, new_dir: Path, key_files: Iterable[Path], chain: RecordChain
 ) -> None:
-    """Copy the keys that are not revoked. The new cluster knows nothing of old revocations."""
+    """Copy the clients' keys. Skip revoked keys, which the new cluster would accept again."""
     for key_file in key_files:
         try:
             key = Ed25519Signer.load(data_dir / key_file).public_key
@@ -134,23 +142,24 @@ def _copy_client_keys(
 def _copy_owner_key(data_dir: Path, new_dir: Path, owner_key: str) -> None:
     if (source := data_dir / owner_key).exists():
         shutil.copy2(source, new_dir / owner_key)
-    # An unfinished rotation means that the old admin key may have leaked.
+    # If a key rotation was unfinished, use the new admin key. The old key may have leaked.
     if (successor := data_dir / "admin.next.key").exists() and owner_key == "admin.key":
         shutil.copy2(successor, new_dir / owner_key)
 
 
 def _manifest(data_dir: Path, *, has_sites: bool) -> dict[str, Any]:
     tree: dict[str, Any] = yaml.safe_load((data_dir / "manifest.yaml").read_text())
-    # Our annotations are requests to the old cluster, such as to replace a member, so drop them.
-    # Keep the last applied manifest, or `dwcp up -f` would revoke the clients that commands added.
+    # Drop DWCP's annotations. They are requests to the old cluster, for example to replace a
+    # member. The exception is APPLIED_ANNOTATION, which stores the last applied manifest. Without
+    # it, `dwcp up -f` would revoke all clients that were added from the command line.
     annotations = tree["metadata"].get("annotations", {}).items()
     tree["metadata"]["annotations"] = {
         k: v for k, v in annotations if "dwcp.dev/" not in k or k == APPLIED_ANNOTATION
     }
     tree["spec"].pop("policy", None)
-    if has_sites:  # this file replaces the one that the user has applied
+    if has_sites:  # the user will apply this manifest instead of the previous manifest
         tree["metadata"]["annotations"].pop(APPLIED_ANNOTATION, None)
-    else:  # a cluster that was about to add sites starts again with one operator
+    else:  # cancel any unfinished conversion to several sites
         tree["spec"].pop("site", None)
     return tree
 
@@ -164,7 +173,8 @@ async def _check_no_quorum(chain: RecordChain) -> None:
     n = len(chain.current.members)
     if any(status.divergence is not None for status in statuses.values()):
         raise QuorumAliveError("the members still run: stop the cluster with `dwcp down` first")
-    # A quorum would go on accepting writes beside the new cluster, and the two would diverge.
+    # With a quorum, the old cluster could keep accepting writes, and the two clusters would
+    # diverge.
     if alive >= quorum(n, chain.current.trust):
         raise QuorumAliveError(
             f"{alive} of {n} members answer, which is a quorum: nothing has to be lost. Replace "

@@ -1,14 +1,19 @@
-"""Verifies a chain of backups by restoring it into a temporary file, and joins it into one backup.
+"""Verifies backups with a trial restore, and can combine a chain of backups into one file.
 
-A *chain* is a full backup and the incremental backups after it. Each file is a sequence of *parts*,
-such as state, log entries and documents. Taking, verifying and restoring backups all use `Replay`.
+A *chain* is a full backup plus the incremental backups that build on it. Each file is a sequence of
+*parts*, such as state, log entries and shared documents. `Replay` is used whenever a backup is
+taken, verified or restored. It checks signatures against the *records*, which are the cluster's
+signed configurations. The first record is the *genesis*.
 
-To restore a point in time, entries are executed until one has a later time. Such an entry must
-exist, because otherwise earlier writes could be missing. From there to the end of the file, only
-the entries' headers are kept. Their hashes link the executed entries to the members' certificate.
+To restore a point in time, we execute log entries until we find an entry with a later time. If
+there is no such entry, we fail, because the chain may end too early. For the remaining entries in
+the file, we keep only the headers. The members' certificate signs the last entry, and the hashes in
+the headers link that entry to the executed entries.
 
-Edits of documents have no time. So a restored point in time has the documents from the last backup
-before that point, plus the edits that came through the log since.
+Most document edits bypass the log and have no timestamp. So the documents come from the last backup
+before the requested time. A later edit is restored only if it went through the log.
+
+If several organizations share a cluster, each organization's part is called a *site*.
 """
 
 from __future__ import annotations
@@ -58,12 +63,12 @@ LINKS_PER_PART: Final = 4096
 
 @dataclass(frozen=True, slots=True)
 class Verified:
-    """What a verified backup restores.
+    """Describes a backup that has passed its trial restore.
 
     - `wall_ms`: the leader's clock in the last entry.
     - `documents_ms`: when the members read the documents.
     - `losses`: what may be missing.
-    - `finding`: whether the records that the user trusts prove the backup.
+    - `finding`: whether the backup is proven genuine, based on the user's trusted records.
     """
 
     origin: Origin
@@ -84,18 +89,18 @@ class Verified:
 
     @property
     def loss(self) -> str:
-        """What a recovery from this backup may lose."""
+        """A message that says which data may be lost in a recovery from this backup."""
         log = f"entries up to {self.origin.index} are recovered; any later writes are lost"
         return "; ".join(filter(None, (log, self.warning)))
 
     @property
     def accepted_loss(self) -> str:
-        """The loss in a fixed notation. All sites must put the same bytes into the new genesis."""
+        """The loss in a fixed notation for the new genesis, which must be equal at all sites."""
         others = (f"{loss.reason}={loss.value}" for loss in self.losses)
         return " ".join((f"writes-after={self.origin.index}", *others))
 
     def check_consent(self, warn: Callable[[str], None], *, accepts_unproven: bool) -> None:
-        """Check that the backup is proven or accepted by the user. Raises UnprovenBackupError."""
+        """Raise UnprovenBackupError if the backup needs consent that the user has not given."""
         if self.finding.needs_consent and not accepts_unproven:
             raise UnprovenBackupError(
                 f"{self.finding.reason}. If you are sure that nobody has replaced the backup, add "
@@ -107,9 +112,9 @@ class Verified:
     def lacking(
         self, other: Origin, chain: RecordChain, checkpoint: Certificate | None
     ) -> str | None:
-        """Why this backup does not contain the log of the `other` backup, or None if it does.
+        """Check that this backup contains the whole log of `other`. Return the problem, or None.
 
-        `chain` and `checkpoint` belong to the other backup.
+        `chain` and `checkpoint` are the other backup's records and checkpoint certificate.
         """
         ours = self.origin
         theirs = TrustedHistory.of(chain)
@@ -149,9 +154,10 @@ class Verified:
         return not theirs.judge("the log", keys).needs_consent
 
     def check_contains(self, own: Verified, known: RecordChain | None = None) -> None:
-        """Raise BackupError unless this backup has all writes and edits of the site's `own` backup.
+        """Raise BackupError if this backup lacks any write or edit that is in `own`.
 
-        `known` are the site's records, which may be newer than those of its members.
+        `own` is a backup of this site's volumes. `known` has the site's records, which may be newer
+        than the records on the volumes.
         """
         held = own.importer.documents
         chain = known if known and known.current.epoch > own.origin.epoch else held.chain
@@ -165,7 +171,7 @@ class Verified:
             )
 
     def row(self, file: str, size_bytes: int) -> dict[str, object]:
-        """The fields that commands print about this backup."""
+        """Summarize this backup for a command's output."""
         return {
             "file": file,
             "genesis": self.origin.genesis.hex(),
@@ -182,13 +188,13 @@ class Verified:
 
 
 class Replay:
-    """Restores files, up to the time `at_ms`, and writes what it uses to `out`.
+    """Restores backup files up to the time `at_ms`, and copies the restored parts to `out`.
 
-    The files are checked against `trusted`. With `starts_cluster`, the restored store gets a first
-    revision that no cluster has used. That is `revision`, if it is given and high enough.
+    The files are checked against `trusted`. If `starts_cluster` is True, the restored store jumps
+    to a revision that no cluster has used. The caller can propose that number in `revision`.
 
-    Methods raise BackupError for invalid data, and once the monotonic clock passes `ends_s`. After
-    an error, the object cannot be used again.
+    Methods raise BackupError if the data is invalid, or if the monotonic clock has passed `ends_s`.
+    After an error, the object cannot be used again.
     """
 
     def __init__(
@@ -210,7 +216,7 @@ class Replay:
         self.importer = Importer(records, SHARED_VERIFIER, trusted, jump)
         self._skips_documents = False
         self.document_lists = 0
-        """How often the files so far have listed the documents."""
+        """The number of document lists read so far. Every stored file must have such a list."""
         self._trusted = trusted
         self._at_ms = at_ms
         self._cut = None if at_ms is None else TimeCut(at_ms)
@@ -219,7 +225,10 @@ class Replay:
         self.end = BackupEnd(None)
         self._reached = False
         self.is_cut = False
-        """True if commands, or entries at the end, were left out, so that no backup can follow."""
+        """True if the last entries or some state machine commands were skipped.
+
+        No incremental backup can be added in that case.
+        """
 
     @property
     def index(self) -> int:
@@ -227,7 +236,7 @@ class Replay:
         return self.importer.index
 
     def read(self, catalog: Catalog, chain: Chain) -> Self:
-        """Restore the files of a chain, up to the one that covers `at_ms`."""
+        """Restore the files of a chain, up to the file that covers `at_ms`."""
         for number in range(max(chain.files) + 1):
             if (file := chain.files.get(number)) is None:
                 url = catalog.storage.url(chain.name(number))
@@ -301,7 +310,8 @@ class Replay:
                 self.end = part
             case BackupWitnesses():
                 self.document_lists += 1
-                # Later documents build on the skipped ones, even if a clock has gone back.
+                # After skipping one file's documents, skip all later documents too, regardless of
+                # their timestamps. They build on the skipped documents.
                 self._skips_documents = self._skips_documents or self._is_too_late(part)
                 if not self._skips_documents:
                     yield part
@@ -320,7 +330,7 @@ class Replay:
         has_documents = any(witness.inventory != ZERO_HASH for witness in part.witnesses)
         if has_documents or self.importer.frontiers:
             raise BackupError("it begins after that time")
-        return False  # no document existed at that time either
+        return False  # the list is empty, so it is also correct for `at_ms`
 
     def _begin_after(self, batch: Batch) -> None:
         self._check_start(batch.wall_ms)
@@ -334,10 +344,13 @@ class Replay:
     def _split(self, entries: tuple[Entry, ...], cut: TimeCut) -> Iterator[BackupPart]:
         after = list(entries)
         if not self._reached:
-            if self.is_cut:  # headers have no time: they could hide writes before `at_ms`
+            # If earlier entries were reduced to headers, we do not know their times. They could
+            # contain writes from before `at_ms`.
+            if self.is_cut:
                 raise BackupError("entries are missing")
             before, after = cut.split([(entry, batch_of(entry)) for entry in entries])
-            # Entries of earlier parts go one by one, so that no part grows beyond its limit.
+            # `cut` may have held back entries from earlier parts. Give each of those entries its
+            # own part, so that no part exceeds the size limit.
             held = max(0, len(before) - len(entries))
             yield from (BackupEntries((entry,)) for entry in before[:held])
             yield BackupEntries(tuple(before[held:]))
@@ -361,10 +374,10 @@ class Replay:
 def keep_newest(
     backups: Iterable[tuple[str, Verified]], draft: Path, file: Path
 ) -> Verified | None:
-    """Move the backup with the longest log to `file`.
+    """Find the backup that has the longest log, and save it as `file`.
 
-    `backups` writes each backup to `draft` before it yields it. Raises BackupError if the longest
-    log does not continue all others, and OSError.
+    The iterator `backups` must write each backup to `draft` before yielding it. Raises BackupError
+    if the longest log does not contain all the other logs. Can also raise OSError.
     """
     best = None
     best_name = ""

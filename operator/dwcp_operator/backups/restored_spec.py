@@ -16,7 +16,7 @@ from dwcp_operator.resource.cluster import ClusterSpec
 from dwcp_runtime.wire.volume import MIB, VOLUME_PER_QUOTA
 
 NOT_IN_A_BACKUP: Final = ("gateway", "replaceAfter", "storage", "tls", "tracing")
-"""The fields of the spec that a record lacks. Fields that only Kubernetes uses are not listed."""
+"""These spec fields are not stored in an epoch record. Kubernetes-only fields are not listed."""
 _OWNED_BY_SITES: Final = ("clients", "logRetention")
 _DEFAULT_VOLUME_MIB: Final = 1024
 
@@ -28,10 +28,11 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
     log_mib = math.ceil(settings.log_retention_bytes / MIB)
     volume_mib = max(_DEFAULT_VOLUME_MIB, VOLUME_PER_QUOTA * quota_mib) + log_mib
     fields: dict[str, Any] = {
-        # A cluster of several sites can have fewer members than a spec allows.
+        # If several organizations (sites) shared the cluster, it may have had fewer members than
+        # the minimum for `replicas`.
         "replicas": max(len(record.members), SIZES[record.trust][0]),
         "trust": record.trust,
-        # The order counts: commands and the gateway use the key of the first client.
+        # Keep the order, because commands and the gateway act as the first client by default.
         "clients": [{"name": client.name, **asdict(client.rights)} for client in record.clients],
         "machine": asdict(settings.machine) if settings.machine else None,
         "quota": _size(quota_mib),
@@ -43,7 +44,7 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
         "mode": settings.modes.fixed or "Auto",
         "modes": _thresholds(settings.modes),
     }
-    if record.has_sites:  # the clients belong to the sites
+    if record.has_sites:  # each site defines its own clients
         del fields["clients"]
     if record.trust == "Crash" and fields["mode"] == "Datacenter":  # the same as the default
         del fields["mode"]
@@ -51,7 +52,7 @@ def spec_of(record: EpochRecord) -> ClusterSpec:
 
 
 def missing_settings(record: EpochRecord) -> str:
-    """A warning that names what `spec_of` cannot bring back."""
+    """Return a warning that lists the settings that cannot be restored."""
     fields = (*NOT_IN_A_BACKUP, *_OWNED_BY_SITES) if record.has_sites else NOT_IN_A_BACKUP
     names = ", ".join(f"spec.{field}" for field in fields)
     return (
@@ -85,7 +86,7 @@ def _duration(duration_ms: int) -> str:
 
 
 def _size(size_mib: int) -> str:
-    """Format a size for the spec. That allows six digits, so a huge size is rounded up to Gi."""
+    """Format a size. The spec allows only six digits, so a huge size is rounded up to Gi."""
     if size_mib % 1024 == 0 or size_mib >= 10**6:
         return f"{math.ceil(size_mib / 1024)}Gi"
     return f"{size_mib}Mi"

@@ -1,7 +1,7 @@
-"""Repeats the runs of `dwcp backup create` and `dwcp archive create`, and records their results.
+"""Runs `dwcp backup create` and `dwcp archive create` repeatedly, and saves their results.
 
 With --every, these commands keep running. On Kubernetes, the operator starts a Pod for each run
-instead, and learns the outcome from the file that it names with --result.
+instead. It passes a file name with --result, and learns the outcome from that file.
 """
 
 from __future__ import annotations

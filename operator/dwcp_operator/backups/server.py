@@ -1,4 +1,8 @@
-"""Serves one verified backup over TLS, to the members of a cluster that is restored from it."""
+"""Serves a verified backup over TLS during a restore.
+
+On Kubernetes, this server runs in its own Pod. The members of the new cluster download their
+initial data from it.
+"""
 
 from __future__ import annotations
 
@@ -22,10 +26,11 @@ def prepare_backup(
 ) -> Origin:
     """Verify and join the named sources into `file`, which must be in a temporary directory.
 
-    Fails if a source in `compare` has more data. Raises BackupError, AdminError, OSError.
+    The sources in `compare` are only a cross-check: fail if they have data that is missing from
+    `file`. Raises BackupError, AdminError, OSError.
     """
     verified = sources.assemble(names, file)
-    # The compared sources may be unproven, because their data is never served.
+    # The sources in `compare` need not be proven genuine, because their data is never served.
     compared = dataclasses.replace(sources, accepts_unproven=True)
     for name in compare:
         verified.check_contains(compared.assemble([name], file.with_name("own")))
@@ -37,8 +42,9 @@ async def serve_backup(
 ) -> None:
     """Serve until SIGTERM arrives. Raises OSError.
 
-    `port` serves `/backup`, only to callers with a certificate from `tls.authority`. `origin_port`
-    serves `/origin`, the backup's hashes and sizes, to anybody.
+    `/backup` is served on `port`, and requires a client certificate from `tls.authority`. `/origin`
+    is served on `origin_port`, and is open to anybody. It returns only metadata, such as the
+    backup's hashes and sizes.
     """
     assert tls.authority is not None, "the backup is decrypted, so not everybody may read it"
 

@@ -1,9 +1,15 @@
 """Combines one or more sources of data into the single backup from which a new cluster starts.
 
-A source is a stored backup, a location with a point in time, or the volume of a stopped member. It
-can also be the URL of a server that offers one of these. Each source yields an ordinary backup,
-which replay.py verifies. The combined backup has the longest log, and the document edits of all
-sources. So a source can add valid data, but cannot take away what another source has.
+A source can be:
+
+- a backup file
+- a directory or bucket of backups, together with the time to restore
+- the volume of a stopped member
+- the URL of a backup server (server.py)
+
+Each source is converted to an ordinary backup, and verified by replay.py. The combined backup
+takes its log from the source with the longest log. Edits of shared documents bypass the log, and
+are merged from all sources. So a malicious source cannot remove another source's data.
 """
 
 from __future__ import annotations
@@ -36,9 +42,11 @@ from dwcp_runtime.wire.backup import framed
 class Sources:
     """Reads sources of one cluster, and checks them against `trusted`.
 
-    `key` and `at` apply to stored backups, and the certificates in `tls` to URLs. `revision` is the
-    first revision, if sites have agreed on one. `accepts_unproven` is the user's consent to data
-    that only former members have signed.
+    - `key`: the encryption key of stored backups
+    - `at`: the point in time to restore
+    - `revision`: the new cluster's first revision, if several organizations have agreed on it
+    - `tls`: a directory with the certificates for connecting to a backup server
+    - `accepts_unproven`: whether the user accepts data that was signed only by former members
     """
 
     trusted: TrustedHistory
@@ -60,7 +68,8 @@ class Sources:
         return verified
 
     def _join(self, names: Sequence[str], path: Path) -> Verified:
-        files: list[tuple[bytes, Path]] = []  # all sources' documents would not fit into memory
+        # Keep the sources' documents in files, because together they may not fit in memory.
+        files: list[tuple[bytes, Path]] = []
 
         def read_all(draft: Path) -> Iterator[tuple[str, Verified]]:
             for name in names:
@@ -76,7 +85,8 @@ class Sources:
             parts = (*documents.joined_parts(files, replay), replay.end)
             replay.take("the joined documents", map(framed, parts))
             joined = replay.finish()
-            # An edit is lost if it follows a compaction that the longest log does not prove.
+            # Report any edits that could not be merged. This happens if a source has compacted a
+            # document, but the longest log does not contain that compaction.
             held = (holding for _, file in files for holding in documents.read_holdings(file))
             if problem := replay.importer.documents.lacking(held):
                 loss = Loss("unmerged-backup", 1, f"the result {problem}")
@@ -85,7 +95,8 @@ class Sources:
 
     def read_keys(self, name: str, prefixes: Sequence[bytes]) -> Iterator[KeyValue]:
         """Verify a backup, and yield its keys under these prefixes. Raises BackupError, OSError."""
-        replay, verified = self._read_stored(name, None)  # the state lasts as long as `replay` does
+        # Keep a reference to `replay`. Its temporary database closes when it is garbage-collected.
+        replay, verified = self._read_stored(name, None)
         verified.check_consent(self.warn, accepts_unproven=self.accepts_unproven)
         keys = replay.importer.flush().key_store.keys
         for prefix in prefixes:
@@ -135,7 +146,8 @@ class Sources:
             except BackupError as error:
                 if at is None:
                     raise
-                # A cause such as a wrong key affects every chain. Only the file's name differs.
+                # Group messages that differ only in the file name. A wrong encryption key, for
+                # example, causes the same error for every backup.
                 cause = str(error).replace(chain.stem, "")
                 messages_by_cause.setdefault(cause, []).append(str(error))
         assert at is not None, "without a time, the first chain has returned or raised"

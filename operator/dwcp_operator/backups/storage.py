@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from obstore.store import ClientConfig, ObjectStore
 
 SILENCE_MAX: Final = timedelta(seconds=120)
-"""A request fails if the store is silent for this long. It must suffice to upload one part."""
+"""The timeout for a silent bucket. It must be long enough to upload one part of a file."""
 DAY_S: Final = 86_400
 
 
@@ -58,13 +58,13 @@ class DirectoryStorage:
         return pieces_of(self._path / name)
 
     def make_folder_for(self, name: str) -> None:
-        """Durably create the missing folders above a file."""
+        """Durably create a file's missing parent folders."""
         for folder in reversed((self._path / name).parents):
             if not folder.is_dir():
                 make_directory(folder)
 
     def write(self, name: str, pieces: Iterator[bytes]) -> None:
-        """Write a file durably, and remove old drafts of writers that were killed."""
+        """Write a file durably. Also remove old temporary files from interrupted writes."""
         path = self._path / name
         for old in path.parent.glob(f"*{path.suffix}.*.tmp"):
             if old.stat().st_mtime < time.time() - DAY_S:
@@ -89,7 +89,11 @@ class Bucket:
 
     @cached_property
     def _store(self) -> ObjectStore:
-        """The bucket's client. It opens on first use, so bad credentials fail like any request."""
+        """The bucket's client.
+
+        It is created during the first request, so that bad credentials get the same error handling
+        as a failed request.
+        """
         from obstore.store import from_url
 
         bucket_access.check_credentials(self._cloud)
@@ -145,8 +149,8 @@ class Bucket:
             raise OSError(f"cannot use {self._url}: {bucket_access.reason_of(error)}") from None
         except (BaseError, OSError) as error:
             reason = bucket_access.reason_of(error)
-            # A missing bucket must not look like a missing file. Callers would start a new archive,
-            # or report damage.
+            # A missing bucket must not raise FileNotFoundError. Callers would conclude that only
+            # one file is missing, and would start a new archive or report a damaged archive.
             if isinstance(error, FileNotFoundError) and not bucket_access.NO_BUCKET.search(reason):
                 raise FileNotFoundError(f"cannot use {self._url}: {reason}") from None
             advice = bucket_access.advice_for(self._cloud, error)
@@ -164,7 +168,7 @@ Storage = DirectoryStorage | Bucket
 
 
 def is_bucket(location: str) -> bool:
-    """True for any URL, so that a mistyped scheme does not become a directory."""
+    """True for any URL, so that a mistyped scheme is not mistaken for a directory."""
     return "://" in location
 
 

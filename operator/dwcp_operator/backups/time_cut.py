@@ -1,14 +1,15 @@
-"""Finds the entry at which a restore to a point in time ends.
+"""Decides which log entries belong in a point-in-time restore.
 
 Each log entry has two times. `wall_ms` is the leader's wall clock, which may have been wrong.
 `stamp_ms` is the *agreed time*, a clock that advances only while the cluster runs.
 
-Normally, replay.py stops before the first entry whose wall clock is later than the point. But the
-wall clock may have jumped past the point while the agreed time has hardly moved. Then either the
-cluster was down, or the leader's clock was wrong. Such entries stay *undecided* for a while:
+We call the requested time the *target*. Normally, the restore stops at the first entry whose wall
+clock is later than the target. But the wall clock may have jumped past the target while the agreed
+time has hardly moved. Then either the cluster was down, or the leader's clock was wrong. Such
+entries stay *undecided* until one of two things happens:
 
-- If the wall clock returns to before the point, it was wrong, and the entries are restored.
-- If the agreed time passes the point first, the entries are left out.
+- The wall clock falls back below the target. The jump was an error, so the entries are restored.
+- The agreed time passes the target too. The entries really are too late, so they are left out.
 """
 
 from __future__ import annotations
@@ -29,16 +30,19 @@ class TimeCut:
     def __init__(self, at_ms: int) -> None:
         self._at_ms = at_ms
         self._until_ms = -1
-        """The point in time as an agreed time, estimated from the last entry before the point."""
+        """The target converted to agreed time, estimated from the last restored entry."""
         self._undecided: list[Entry] = []
         self._bytes = 0
 
     def follow(self, batch: Batch) -> None:
-        """Continue after an entry that is before the point."""
+        """Update `_until_ms` from an entry that was written before the target."""
         self._until_ms = batch.stamp_ms + self._at_ms - batch.wall_ms
 
     def split(self, entries: Sequence[tuple[Entry, Batch]]) -> tuple[list[Entry], list[Entry]]:
-        """Return the entries before the point, and those after it. The rest is undecided."""
+        """Split the entries into two lists: before the target, and after the target.
+
+        Undecided entries are in neither list. They are held back for a later call.
+        """
         before: list[Entry] = []
         for place, (entry, batch) in enumerate(entries):
             self._undecided.append(entry)

@@ -1,7 +1,11 @@
 """Verifies all backups in a directory or bucket, for `dwcp backup verify`.
 
-Each *chain* (a full backup and its incremental backups) is restored into a temporary file. The
-result also says when each chain was last written, so that a monitor can check for a recent backup.
+A *chain* is a full backup plus its incremental backups. Each chain is restored into a temporary
+file. The result also says when each chain was last written, so that a monitor can check for a
+recent backup.
+
+A genuine chain gets the verdict `proven`, and a damaged or forged chain gets `refuted`. A chain is
+`unproven` if its signers are no longer members, because their signing keys may have leaked.
 """
 
 from __future__ import annotations
@@ -30,13 +34,14 @@ class RestorableChain:
 
     def is_recent(self, max_age_s: float) -> bool:
         """True if the last file is at most this old."""
-        # Refuse a time in the future too, or such a chain would count as recent for too long.
+        # Also reject a timestamp in the future, which would make the chain look recent for too
+        # long.
         return -CLOCK_SKEW_S_MAX <= time.time() - self.written_s <= max_age_s
 
 
 @dataclass(slots=True)
 class Verification:
-    """The chains that can be restored, and the errors of the others."""
+    """The restorable chains, and an error for each chain that failed."""
 
     restorable: list[RestorableChain] = field(default_factory=list)
     errors: list[BackupError] = field(default_factory=list)
@@ -79,10 +84,10 @@ def judge_recent(chains: list[RestorableChain], trusted: TrustedHistory) -> Find
 
 
 def is_excused(finding: Finding, newest: RestorableChain, data_dir: Path) -> bool:
-    """True if a recent backup is unproven, but the cluster's records have changed since.
+    """True if a backup is unproven, but the cluster's configuration changed after it was taken.
 
-    Replacing members can make a good backup unproven before the next one is due. That should not
-    fail a regular check. The excuse ends when the backup is no longer recent.
+    Replacing members can make a good backup unproven before the next backup is due. That should not
+    make a scheduled check fail. The caller applies this exception only to recent backups.
     """
     if finding.is_proven or not finding.needs_consent:
         return False

@@ -1,8 +1,11 @@
-"""Takes a backup from the volumes of stopped members, up to an entry that the user names.
+"""Takes a backup from the volumes (data directories) of stopped members.
 
-This rescues the data when the members cannot run, as when a log entry hangs each one that executes
-it. Volumes are not trusted: each is verified like a backup that a running member sends. The result
-has the longest valid log of any volume, and the documents of all volumes.
+This rescues the data when the members cannot run. For example, a bad log entry may make every
+member hang. The user can then end the backup just before that entry.
+
+Volumes are not trusted. Each volume is verified in the same way as a download from a running
+member. The backup gets the longest valid log. Edits of shared documents bypass the log, so they are
+merged from all volumes.
 """
 
 from __future__ import annotations
@@ -35,7 +38,7 @@ ENTRY_S_MAX: Final = 60.0
 
 
 class _TimeLimitExceeded(BaseException):
-    """An entry took too long. This is no Exception, because the store would catch that."""
+    """An entry took too long. This is a BaseException, so that the store does not catch it."""
 
 
 class _StuckError(Exception):
@@ -51,12 +54,12 @@ class _StuckError(Exception):
 class Volumes:
     """The volumes in the directory `path`.
 
-    - `until`: the last entry to include, or None for all that are final
-    - `entry_s_max`: how long one entry may take
+    - `until`: the last log entry to include. None includes all entries that the members agreed on
+    - `entry_s_max`: the time limit for executing one entry
     - `option`: the command's option that sets `until`, for error messages
     - `warn`: called for each volume that cannot be used
-    - `skip_commands_from`: the first entry whose commands to the user's machine are left out
-    - `is_for_resource`: errors name the fields of a DWCPBackup instead of options
+    - `skip_commands_from`: from this entry on, skip all commands for the user's state machine
+    - `is_for_resource`: if True, error messages mention DWCPBackup fields instead of options
     """
 
     path: Path
@@ -77,7 +80,8 @@ class Volumes:
         best = keep_newest(self._read_all(genesis, trusted, draft), draft, file)
         draft.unlink(missing_ok=True)
         stuck = self._stuck
-        # The stuck volume holds entries that the best one lacks. Don't drop them silently.
+        # If a volume got stuck beyond the end of `best`, that volume has newer entries. Don't drop
+        # them silently.
         if stuck is not None and stuck.index > (0 if best is None else best.origin.index):
             raise BackupError(f"{stuck}. {self._way_around(stuck)}")
         if best is None:
@@ -87,10 +91,12 @@ class Volumes:
             )
         if self.until not in (None, best.origin.index):
             raise BackupError(
-                f"the volumes prove entries only up to {best.origin.index}: add other members' "
+                f"the volumes can be verified only up to {best.origin.index}: "
+                "add other members' "
                 f"volumes, or {self._how_to_end} {best.origin.index}"
             )
-        if stuck is not None:  # only a warning, or a liar's volume could block the others
+        # Only warn here. If we failed, one malicious volume could prevent the backup.
+        if stuck is not None:
             self.warn(f"a volume is not used, because its {stuck}")
             checkpoint = best.importer.checkpoint
             if stuck.has_machine and (checkpoint is None or checkpoint.header.index < stuck.index):
@@ -131,13 +137,13 @@ class Volumes:
             try:
                 with replacing(draft) as out:
                     verified = self._read(volume, genesis, trusted, out)
-                # With skipped commands, the result depends on what each volume has noted about a
-                # full store. So equal logs can end at different revisions.
+                # Equal logs can end at different revisions if commands are skipped. In that case,
+                # the replay relies on each volume's own notes about when the store was full.
                 revision = revisions.setdefault(verified.origin.index, verified.revision)
                 if revision != verified.revision:
                     self.warn(
                         f"{volume} ends at revision {verified.revision}, and the same log on "
-                        f"another volume at {revision}: leave out the one that you distrust"
+                        f"another volume ends at {revision}: leave out the one that you distrust"
                     )
                 yield str(volume), verified
             except _StuckError as error:
@@ -172,7 +178,7 @@ class Volumes:
         return replay.finish()
 
     def _documents(self, replay: Replay, trusted: TrustedHistory) -> Iterator[BackupPart]:
-        """Join the documents of all volumes, also of those whose state cannot be used."""
+        """Merge the documents of all volumes, even if a volume's key-value state is unusable."""
         documents = replay.importer.documents
         if self._held is None:
             self._held = list(self._read_documents(documents.rules))
@@ -181,7 +187,8 @@ class Volumes:
         voters = replay.importer.signers.state
         if voters and not self._states and not trusted.judge("the state", voters).is_proven:
             self._read_states(documents.chain.genesis)  # this is costly: it copies each volume
-        # The members do not run, so we sign the verified documents with the keys on their volumes.
+        # Normally, each member signs the list of its documents. These members are stopped, so we
+        # sign for them with the signing keys on their volumes.
         genesis = documents.rules.genesis
         now_ms = int(time.time() * 1000)
         signed = (
@@ -195,7 +202,10 @@ class Volumes:
         return document_parts(witnesses, for_all)
 
     def _read_states(self, genesis: EpochRecord) -> None:
-        """Note each volume's checkpoint, so that its key signs only for the state that it holds."""
+        """Read the state digest from each volume's checkpoint.
+
+        When we sign for a member, we must vouch only for the state on that member's own volume.
+        """
         for key, volume in self._volumes.items():
             # `_read_all` reports a volume that cannot be read.
             with suppress(Exception), closing(backup_of(volume, genesis, None)) as parts:
@@ -220,7 +230,9 @@ class Volumes:
         index = entry.header.index
         if self.until is not None and index > self.until:
             replay.take_part(BackupLinks((entry.header,)))
-        elif index == replay.index + 1:  # reading `index` verifies the state, outside the limit
+        # Reading `replay.index` verifies the loaded state, which can be slow. It happens here,
+        # before the entry's time limit starts.
+        elif index == replay.index + 1:
             machine = replay.importer.record(entry.header.epoch).settings.machine
             is_skipped = self.skip_commands_from is not None and index >= self.skip_commands_from
             stuck = partial(_StuckError, index, has_machine=machine is not None and not is_skipped)
