@@ -1,6 +1,6 @@
-"""The interface through which the connections between members count their problems.
+"""The interface for counting problems on the connections between members.
 
-api/metrics.py implements it with Prometheus counters, so this package need not import them.
+api/metrics.py implements the interface. That way, this package does not depend on Prometheus.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ from typing import Protocol
 
 
 class PeerCounters(Protocol):
-    """Counts refusals and losses of the transport. Reasons come from a fixed list."""
+    """Counters for network problems. Each `reason` is a code from a fixed list."""
 
     def frame_refused(self, reason: str) -> None:
-        """An incoming connection or frame was refused and changed nothing."""
+        """An incoming connection or frame was refused."""
         ...
 
     def read_paused(self) -> None:

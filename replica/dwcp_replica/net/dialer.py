@@ -1,11 +1,12 @@
 """Sends messages to other replicas: keeps a WebSocket to each, and reconnects after failures.
 
-A replica sends only on the connections that it has dialed. It receives on those that its peers have
-dialed (server.py). Only *receipts* travel the other way, to confirm the parts of large messages.
+A replica sends only on the connections that it has dialed. It receives on the connections that its
+peers have dialed (server.py). Large messages are sent in parts, and the receiver confirms the parts
+with *receipts*. After the handshake, receipts are the only data that travels back to the dialer.
 
-`PeerDialer` has one `PeerLink` for each peer that the roster (roster.py) wants dialed. Delivery is
-not guaranteed: if a peer's queue is full, old messages are dropped. The consensus engine copes with
-lost messages.
+The roster (roster.py) numbers the peers and says which of them to dial. `PeerDialer` has one
+`PeerLink` for each such peer. Delivery is not guaranteed: if a peer's queue is full, old messages
+are dropped. The consensus engine copes with lost messages.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ from dwcp_runtime.wire.peer import PeerMessage, encode_message, is_proposal
 REDIAL: Final = Backoff(50, 2000)
 STALL_CHECK_S: Final = 0.5
 FRESH_S: Final = 5.0
-"""A connection older than this may use a member's outdated address."""
+"""When a peer connects to us, we redial it if our own connection is older than this."""
 
 _log = logging.getLogger(__name__)
 
@@ -48,7 +49,10 @@ def _now_ms() -> float:
 
 
 class LowPriorityFrames(Protocol):
-    """Low-priority frames, sent only when the engine has none. They never delay a vote."""
+    """A source of frames that must not delay votes.
+
+    These frames are sent only while the consensus engine has nothing to send.
+    """
 
     def connected(self, number: int) -> None:
         """A connection to this peer was established."""
@@ -59,7 +63,10 @@ class LowPriorityFrames(Protocol):
         ...
 
     def next_frame(self, number: int) -> bytes | None:
-        """The next frame for this peer; None until `PeerDialer.wake`."""
+        """Return the next frame for this peer, or None if no frame is ready.
+
+        After returning None, the source must call `PeerDialer.wake` when it has a new frame.
+        """
         ...
 
 
@@ -108,7 +115,7 @@ class PeerLink:
         return not self.connected and self._last_reason == "dns"
 
     def renumber(self, number: int) -> None:
-        """Follow a change of the peer's key, which gives it a new number."""
+        """Update the peer's number. A peer gets a new number when it rotates its signing key."""
         if number != self._number:
             if self.connected:
                 self._low_priority.lost(self._number)
@@ -122,9 +129,10 @@ class PeerLink:
         return sample(self._socket.transport.get_extra_info("socket"))
 
     def peer_is_up(self) -> None:
-        """The member has connected to us, perhaps from a new address. Redial immediately.
+        """Redial now, because the peer has connected to us and may have a new address.
 
-        A recent connection is kept. Otherwise two members would make each other redial forever.
+        If our own connection is recent, keep it. Without this exception, each redial would make the
+        other side redial too, and the two members would never stop.
         """
         if not self.connected or time.monotonic() - self._connected_s > FRESH_S:
             self.redial()
@@ -134,7 +142,7 @@ class PeerLink:
         self._redial.set()
 
     async def run(self) -> None:
-        """Keep the connection up, until cancelled. Waits 50 ms to 2 s, jittered, between tries."""
+        """Keep the connection up until cancelled. Retries back off from 50 ms to 2 s."""
         failures = 0
         while True:
             began_s = time.monotonic()
@@ -154,7 +162,7 @@ class PeerLink:
             failures += 1
 
     async def _unless_redialed(self, work: Coroutine[Any, Any, str]) -> str | None:
-        """Return the result of `work`. If `redial` is called first, cancel it and return None."""
+        """Return the result of `work`, or None if a call to `redial` interrupts the work."""
         task = asyncio.create_task(work)
         redial = asyncio.create_task(self._redial.wait())
         try:
@@ -175,8 +183,8 @@ class PeerLink:
 
     async def _connect_once(self) -> str:
         """Dial and serve one connection; return why it ended, as a reason code."""
-        # The certificate from the epoch record is the only proof that we reach this member, and not
-        # someone who has taken its address.
+        # Pin the certificate that the cluster has on record for this member. Nothing else proves
+        # that we have reached the member rather than an impostor at its address.
         url = f"wss://{self._peer.peer}{PEER_PATH}"
         trust = self._peer.certificate
         try:
@@ -196,8 +204,9 @@ class PeerLink:
 
     def _answer(self, challenge: bytes) -> bytes:
         try:
-            # A hostile site can give its member the address and certificate of an honest member.
-            # We would then connect to that member twice, and replace our real connection to it.
+            # If independent parties run the cluster, a hostile party can register its member with
+            # the address and certificate of an honest member. We would then dial the honest member
+            # twice, and the second connection would displace the first.
             if not is_from(self._roster.members[self._number].identity, challenge):
                 raise FrameError("another-member")
             return answer(self._roster.local, self._peer.certificate, challenge)
@@ -231,10 +240,10 @@ class PeerLink:
 
 
 async def _drop_when_stalled(socket: FrameSocket) -> None:
-    """Give up a connection that TCP would be slow to resume.
+    """Abort the connection when it stalls, because redialing is faster than waiting for TCP.
 
-    TCP doubles its wait after each lost retransmission. After an outage of 6 s, it can stay silent
-    for another 6 s. A new connection is tried every second or two.
+    TCP doubles its timeout after each lost retransmission. After an outage of 6 s, it can stay
+    silent for another 6 s. In contrast, we redial every second or two.
     """
     while socket.is_open:
         if is_stalled(socket.transport.get_extra_info("socket")):
@@ -245,8 +254,8 @@ async def _drop_when_stalled(socket: FrameSocket) -> None:
 class PeerDialer:
     """The outgoing links to the peers in the roster.
 
-    A link is identified by the peer's name, address and certificate. So it survives when the peer
-    rotates its key, although the peer then gets a new number.
+    A link is identified by the peer's name, address and certificate. The link therefore survives
+    when the peer rotates its signing key, although the peer then gets a new number.
     """
 
     def __init__(
@@ -262,7 +271,7 @@ class PeerDialer:
         self.follow(())
 
     def follow(self, inbound: Iterable[int]) -> None:
-        """Dial exactly the peers that the roster lists. `inbound` are those connected to us."""
+        """Add and remove links to match the roster. `inbound` lists the peers connected to us."""
         members = self._roster.members
         endpoints = {}
         for number in self._roster.dialed(frozenset(inbound)):
@@ -290,7 +299,7 @@ class PeerDialer:
                 self._tasks[endpoint] = self._group.create_task(link.run())
 
     def redial(self) -> None:
-        """Reconnect to all peers, because our key has changed."""
+        """Reconnect to all peers, because our signing key has changed."""
         for link in self._links.values():
             link.redial()
 
@@ -306,7 +315,7 @@ class PeerDialer:
                 link.channel.put(frame, _now_ms(), is_ordered=is_proposal(message))
 
     def _links_to(self, to: int | None, frame: bytes) -> Collection[PeerLink]:
-        """The links for a frame. A frame that cannot be sent gets none, and is counted."""
+        """Return the links on which to send a frame. Count an undeliverable frame as dropped."""
         if len(frame) > MAX_FRAME_BYTES:
             _log.error("frame-too-large", extra={"bytes": len(frame)})
         elif to is None:
@@ -317,7 +326,7 @@ class PeerDialer:
         return ()
 
     def send_frame(self, to: int, frame: bytes) -> None:
-        """Send a small frame or a measurement at once. It is lost if there is no connection."""
+        """Send a frame now, bypassing the queue. The frame is lost if there is no connection."""
         if (link := self._numbers.get(to)) is not None:
             link.write(frame)
 

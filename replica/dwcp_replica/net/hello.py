@@ -1,13 +1,15 @@
 """The handshake of a connection between two replicas.
 
-TLS proves who the server is, because the *dialer*, which opens the connection, knows the server's
-certificate. This handshake proves who the dialer is:
+The replica that opens the connection is the *dialer*, and the other replica is the server. The
+dialer knows the server's certificate, so TLS proves who the server is. This handshake proves who
+the dialer is:
 
     server --> dialer    Challenge: a random nonce
     dialer --> server    Hello: its public key, and its signature over the nonce
 
-The dialer names its key, not its member number. Numbers change with the membership, and a replica
-that has missed such a change must still be able to connect and catch up.
+The dialer identifies itself by its public key, not by its member number. Members are renumbered
+when the membership changes, and a replica that has missed such a change must still be able to
+connect and catch up.
 """
 
 from __future__ import annotations
@@ -30,14 +32,18 @@ HEARTBEAT_S: Final = 2.5
 
 
 class Challenge(Struct, frozen=True, omit_defaults=True):
-    """The server's first frame. It names the server's key only if the cluster has several sites."""
+    """The server's first frame.
+
+    `identity` is the server's public key. It is set only if several independent parties (*sites*)
+    run the cluster.
+    """
 
     nonce: Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
     identity: PublicKey | None = None
 
 
 class Hello(Struct, frozen=True):
-    """A member's answer to a Challenge: its key, epoch and signature."""
+    """The dialer's answer to a Challenge. `epoch` numbers the configuration that it is using."""
 
     identity: PublicKey
     epoch: Count
@@ -48,8 +54,8 @@ class Hello(Struct, frozen=True):
 class LocalMember:
     """This replica as its peers know it.
 
-    `cluster` is the hash of the genesis record, `certificate` the SHA-256 of the certificate (DER)
-    that it shows on its peer port.
+    `cluster` is the hash of the cluster's first configuration (the genesis record). `certificate`
+    is the SHA-256 hash of the DER-encoded certificate on this replica's peer port.
     """
 
     cluster: bytes
@@ -72,19 +78,20 @@ def _signing_bytes(
     cluster: bytes, nonce: bytes, certificate: bytes, identity: bytes, epoch: int
 ) -> bytes:
     """The bytes that a dialer signs."""
-    # The nonce prevents a replay. The server's certificate prevents a relay: a lying member could
-    # otherwise pass on another member's challenge, and connect there in the dialer's name.
+    # Signing the nonce prevents a replay. Signing the server's certificate prevents a relay attack:
+    # a lying server could hand the dialer a challenge from a third member, and then use the
+    # dialer's answer to impersonate the dialer there.
     payload = nonce + certificate + identity + epoch.to_bytes(8, "big")
     return Scope(cluster, cluster).signing_bytes("peer-hello", payload)
 
 
 def is_from(identity: bytes, challenge: bytes) -> bool:
-    """True unless the challenge names a key other than `identity`. Raises msgspec.DecodeError."""
+    """True if the challenge contains this public key, or no key. Raises msgspec.DecodeError."""
     return _decode_challenge(challenge).identity in (None, identity)
 
 
 def answer(local: LocalMember, certificate: bytes, challenge: bytes) -> bytes:
-    """The answer to the challenge of the server with this `certificate`.
+    """Build the signed Hello that answers a challenge. `certificate` is the server's.
 
     Raises msgspec.DecodeError.
     """
@@ -109,8 +116,8 @@ def check(
     except msgspec.DecodeError:
         raise FrameError("hello-malformed") from None
     number = number_of(hello.identity)
-    # All later messages on this connection are attributed to this peer. So only known keys may
-    # connect: those of members, and of replicas that the admin has ordered to join.
+    # All later messages on this connection are attributed to this peer, so its public key must be
+    # known. We know the keys of members, and of new replicas that the admin is adding.
     if number is None or hello.identity == local.signer.public_key:
         raise FrameError("hello-member")
     message = _signing_bytes(local.cluster, nonce, local.certificate, hello.identity, hello.epoch)

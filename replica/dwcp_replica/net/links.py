@@ -2,13 +2,15 @@
 
 The cluster chooses its protocol and its leader from these measurements (node/mode_agent.py).
 
-In every round, each member gets a few pings, spread over half of the round. The last ping carries
-our *row*: our round trips to all members. From the rows, every member knows all round trips. At the
-end of the round, the kernel's statistics of the connection are read, and a probe may follow.
+Measuring happens in rounds. During the first half of a round, we send a few pings to each member.
+The last ping carries our *row*, which lists our round-trip times to all members. By collecting the
+rows, each member learns the round-trip time between any two members. At the end of the round, we
+read the kernel's statistics for each connection, and may send a probe.
 
-A *probe* is a padded ping that measures bandwidth. It runs only on links with short round trips,
-because only there does bandwidth affect the choice. It costs at most `probe_bytes` per link in
-PROBE_ROUNDS rounds. throttle.py slows down a member that sends too many pings.
+A *probe* is a padded ping that measures bandwidth. Only links with a short round-trip time are
+probed, because the bandwidth of other links does not affect the cluster's choice. Probing sends at
+most `probe_bytes` per link every PROBE_ROUNDS rounds. If a member sends too many pings, throttle.py
+slows it down.
 """
 
 from __future__ import annotations
@@ -44,12 +46,15 @@ FIRST_ROUND_S: Final = 1.0
 PROBE_ROUNDS: Final = 3
 TRIAL_BYTES: Final = 64 * 1024
 TRIAL_US_MAX: Final = 20_000
-"""A probe delays the votes behind it. So it starts with TRIAL_BYTES, and the rest follows only if
-that trial took less than TRIAL_US_MAX."""
+"""The time limit for the first TRIAL_BYTES of a probe.
+
+The rest of the probe is sent only if this trial was fast enough. On a slow link, a full probe would
+delay the votes that are queued behind it.
+"""
 SILENT_ROUNDS_MAX: Final = 3
 """Measurements of a member expire if it answers no ping for this many rounds."""
 OUTSTANDING_MAX: Final = 64
-"""Pings to one member that may wait for their pong; the oldest are forgotten."""
+"""The maximum number of unanswered pings per member. Beyond it, the oldest are forgotten."""
 
 
 class PeerConnections(Protocol):
@@ -70,7 +75,7 @@ class PeerConnections(Protocol):
 
 @dataclass(slots=True)
 class _PendingPing:
-    """An unanswered ping: when it was sent (performance counter, ns), and its padding."""
+    """An unanswered ping. `at_ns` is when it was sent. `probe_bytes` is its padding."""
 
     at_ns: int
     probe_bytes: int
@@ -114,24 +119,27 @@ class LinkMonitor:
         self._neighbours: dict[int, _Neighbour] = {}
 
     def link(self, member: int) -> Link:
-        """The measured link to one member. Values that were not measured are unknown."""
+        """The measurements of the link to one member. Some values may still be unknown."""
         neighbour = self._neighbours.get(member)
         return Link() if neighbour is None else neighbour.meter.link(self._settings().rate_bps)
 
     def loss_percent(self, member: int) -> int:
-        """The percentage of lost packets to one member. It is 0 unless the loss stays high."""
+        """The packet loss to one member, in percent. Low or brief loss is reported as 0."""
         neighbour = self._neighbours.get(member)
         return 0 if neighbour is None else neighbour.meter.loss_percent
 
     def link_to(self, identity: bytes) -> Link:
-        """The link to the member with this key."""
+        """The link to the member with this public key."""
         for number, member in enumerate(self._members()):
             if member.identity == identity:
                 return self.link(number)
         return Link()
 
     def rows_us(self, identities: Sequence[bytes]) -> list[list[int | None]]:
-        """Round trips between the members with these keys, as measured here or reported by them."""
+        """Return the matrix of round-trip times between the members with these public keys.
+
+        We measure our own row. The other rows are reported by the other members.
+        """
         mine = self._signer().public_key
         numbers = self._numbers()
         rows: list[list[int | None]] = []
@@ -151,8 +159,8 @@ class LinkMonitor:
     async def run(self, after_round: Callable[[], None]) -> None:
         """Measure until cancelled, and call `after_round` after each round.
 
-        The first rounds are short, so that a new cluster soon knows its network. The pause before a
-        round ends is random, so that members don't all ask the kernel at once.
+        The first rounds are short, so that a new cluster gets its measurements quickly. The last
+        pause of a round has a random length, so that members don't all finish at the same moment.
         """
         while True:
             warm_up_s = FIRST_ROUND_S * 2 ** min(self.rounds, 10)
@@ -166,7 +174,11 @@ class LinkMonitor:
             after_round()
 
     async def _sleep(self, seconds: float) -> None:
-        """Sleep, and note how late we wake up. A busy event loop delays pongs by as much."""
+        """Sleep, and record how late we wake up.
+
+        The lateness shows how busy the event loop is. A busy loop also handles pongs late, which
+        makes links look slower than they are.
+        """
         due_s = time.monotonic() + seconds
         await asyncio.sleep(seconds)
         self._lateness_us.append(int((time.monotonic() - due_s) * 1e6))
@@ -209,7 +221,7 @@ class LinkMonitor:
         return self._neighbours.setdefault(member, _Neighbour())
 
     def ping_all(self, *, with_row: bool = True) -> None:
-        """Ping each connected member. `with_row` also tells them our round trips."""
+        """Ping each connected member. If `with_row` is set, include our round-trip times."""
         row = self._row() if with_row else ()
         for member in self._others():
             if self._connections.connected(member):

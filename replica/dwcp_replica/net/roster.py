@@ -1,21 +1,24 @@
-"""The peers of this replica: which may connect, and which it dials.
+"""Tracks this replica's peers, to decide which of them may connect and which of them to dial.
 
-The consensus engine gives each peer's key a number, which never changes. The cluster's membership
-changes in *epochs*, and each epoch's *record* lists its members. A peer goes through these roles:
+The consensus engine assigns a permanent number to each peer's public key. An *epoch* is a period
+with fixed membership, and each epoch has a *record* that lists its members. A peer goes through
+these roles:
 
     learner    is about to join, and fetches the state            always dialed
     member     is in the current record                           always dialed
     former     was removed, but new members may still need it     always dialed
     retired    is a former member that is no longer needed        dialed while it is connected to us
 
-A retired member may connect so that it can learn of its removal, in case it was offline. A member
-that was just removed is also *leaving*: for a short time, it may hand over its shared documents.
+A retired member may still connect, because it may have been offline and not know that it was
+removed. For a short time after its removal, a member is also marked as *leaving*. During that time,
+it may hand over its shared documents to the remaining members.
 
-A member that rotates its key gets a second number. The number that is not current is an *alias*,
-and is not dialed.
+A member that rotates its key gets a second number. Only one of the two keys is in the current
+record. The other key's number is an *alias*, and is not dialed.
 
-If several independent *sites* run the cluster, a site could create many learners and former
-members. These share one *account* for all limits, so the site gains nothing from them.
+If several independent parties (*sites*) run the cluster, a hostile site could create many learners
+and former members to multiply its resource limits. To prevent that, all learners and former members
+of a site share one set of limits, called an *account*.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ class Roster:
         self._find_accounts()
 
     def enter(self, local: LocalMember, record: EpochRecord) -> None:
-        """Switch to a new record. Peers that it does not list become former members."""
+        """Switch to a new record. Peers that are missing from it become former members."""
         self.local = local
         keys = (member.identity for member in record.members)
         self._current = frozenset(self._numbers[key] for key in keys if key in self._numbers)
@@ -67,7 +70,7 @@ class Roster:
         self._find_accounts()
 
     def set_learning(self, number: int, *, may_learn: bool) -> bool:
-        """Make a former peer a learner again, or retire a learner. True if that is a change."""
+        """Make a former member a learner, or retire a learner. True if the role has changed."""
         is_learner = not self.is_former(number)
         if number in self._current or is_learner == may_learn:
             return False
@@ -80,7 +83,7 @@ class Roster:
         return True
 
     def _find_aliases(self) -> None:
-        """A non-member with a member's certificate is that member under another key."""
+        """Find the aliases: non-members with the same name and certificate as a current member."""
         current = {
             (self.members[number].name, self.members[number].certificate)
             for number in self._current
@@ -92,7 +95,7 @@ class Roster:
         )
 
     def _find_accounts(self) -> None:
-        """Give all non-members of a site the account of the first of them."""
+        """Give each site one account for its non-members, using their lowest peer number."""
         first_of_site: dict[str, int] = {}
         accounts = {}
         for number, member in enumerate(self.members):
@@ -102,13 +105,13 @@ class Roster:
         self._accounts = accounts
 
     def account(self, number: int) -> int:
-        """The number under which this peer's usage is counted. For a member, that is its own."""
+        """The number of this peer's account. A current member uses its own peer number."""
         return self._accounts.get(number, number)
 
     def displaces(self, new: int, old: int) -> bool:
         """True if the connection of the peer `old` must close when the peer `new` connects.
 
-        Each peer has one connection. The retired peers of an account have only one between them.
+        Each peer may have one connection. Retired peers are limited to one connection per account.
         """
         return new == old or (self.is_retired(old) and self.account(new) == self.account(old))
 
@@ -130,7 +133,7 @@ class Roster:
         return number in self._current
 
     def is_alias(self, number: int) -> bool:
-        """True for another key of a current member."""
+        """True if this number belongs to a current member's old or future key."""
         return number in self._aliases
 
     def is_former(self, number: int) -> bool:
@@ -144,8 +147,9 @@ class Roster:
     def is_denied(self, number: int, message: PeerFrame) -> bool:
         """True if this peer was removed, and may no longer send this message."""
         # Until it is retired, a former member may answer our requests (epochs.md, Changing
-        # members). But it may never ask for data, because after a restart we briefly do not know
-        # that it is retired. A Status always passes, because our answer tells it of its removal.
+        # members). It may never ask for data. Denying data only to retired members would not be
+        # enough, because after a restart we briefly do not know which members are retired. A Status
+        # message is always allowed, because our answer tells the sender that it was removed.
         if number not in self._former or isinstance(message, Status):
             return False
         if isinstance(message, SyncMessage | Claim | ImagePart):
@@ -154,11 +158,11 @@ class Roster:
         return number in self._retired or not is_answer
 
     def others(self) -> Iterable[int]:
-        """All numbers but our own."""
+        """The numbers of all peers except this replica."""
         mine = self.local.signer.public_key
         return (number for number, member in enumerate(self.members) if member.identity != mine)
 
     def dialed(self, inbound: Container[int]) -> list[int]:
-        """The peers to dial. `inbound` are those that are connected to us."""
+        """The peers to dial. `inbound` lists the peers that are connected to us."""
         candidates = (number for number in self.others() if number not in self._aliases)
         return [number for number in candidates if number in inbound or number not in self._retired]

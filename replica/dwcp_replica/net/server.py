@@ -1,11 +1,11 @@
 """Receives messages from other replicas on the peer port.
 
-A peer opens a WebSocket and proves its key (hello.py). Its frames are then joined into messages,
-decoded and delivered. Nothing is sent back on this connection except *receipts*, which confirm the
-parts of a large message. Our own messages use the connections of dialer.py.
+A peer opens a WebSocket and authenticates with its signing key (hello.py). Its frames are then
+joined into messages, decoded and delivered. We send nothing back on this connection except
+*receipts*, which confirm the parts of a large message. Our own messages go through dialer.py.
 
-A peer may be hostile. So the time that its frames take is measured, and its connection is not read
-while it is over its allowance (throttle.py).
+A hostile peer could try to keep this replica busy. So we measure the processor time that we spend
+on each peer's frames. If a peer exceeds its allowance, we pause reading from it (throttle.py).
 """
 
 from __future__ import annotations
@@ -39,11 +39,11 @@ from dwcp_runtime.wire.state_samples import StateSamples
 
 REPORT_EVERY_S: Final = 60.0
 _PAUSE_MS_MIN: Final = 10
-"""The shortest pause. Waking up for each frame of a flood would cost more than the frame."""
+"""The shortest pause in reading. During a flood, waking up for every frame would cost too much."""
 _NOT_FOR_THE_ENGINE: Final = frozenset(get_args(GossipMessage | LinkMessage | StateSamples))
 
 Deliver = Callable[[int, PeerFrame, int], Awaitable[None] | None]
-"""Gets a peer's number, its message, and the message's size in bytes."""
+"""A callback that receives a peer's number, a message, and the message's size in bytes."""
 
 _log = logging.getLogger(__name__)
 
@@ -58,8 +58,9 @@ def _confirm(socket: FrameSocket) -> None:
 class PeerServer:
     """Accepts connections from the peers in the roster, and delivers their messages in order.
 
-    If `deliver` returns an awaitable, the connection isn't read until that is done, and the
-    sender's queue fills. A peer's address may have changed when `on_connect` is called.
+    `deliver` can slow a sender down by returning an awaitable. Reading from that sender then pauses
+    until the awaitable is done. `on_connect` and `on_disconnect` are called with the peer's number.
+    `on_connect` lets the caller redial the peer, which may have come back at a new address.
     """
 
     def __init__(
@@ -105,7 +106,7 @@ class PeerServer:
 
     @property
     def arriving(self) -> frozenset[int]:
-        """The peers whose large messages are arriving."""
+        """The peers that are in the middle of sending us a large message."""
         now_ms = time.monotonic() * 1000
         return frozenset(
             number for number in self._sockets if now_ms < self._busy_until_ms.get(number, 0)
@@ -114,7 +115,7 @@ class PeerServer:
     async def dismiss(self) -> None:
         """Close the connections of former members that are no longer needed.
 
-        A member that has missed its removal may reconnect to learn of it.
+        A former member may reconnect later, to find out that it was removed.
         """
         retired = [
             socket for number, socket in self._sockets.items() if self._roster.is_retired(number)
@@ -122,7 +123,7 @@ class PeerServer:
         await asyncio.gather(*(socket.close(WSCloseCode.GOING_AWAY) for socket in retired))
 
     def silence_ms(self, member: int) -> int | None:
-        """Milliseconds since the last frame from this member; None when there was none."""
+        """Milliseconds since this member's last frame, or None if it has never sent a frame."""
         contact_s = self._contact_s.get(member)
         return None if contact_s is None else int((time.monotonic() - contact_s) * 1000)
 
@@ -133,7 +134,7 @@ class PeerServer:
     async def _converse(self, request: web.Request, socket: FrameSocket) -> None:
         try:
             member = await self._authenticate(socket)
-            # The peer has proved its key, so relax the port's limits for anonymous callers.
+            # The peer is authenticated now, so relax the limits that it had as an anonymous caller.
             doubt(request, is_doubted=self._roster.local.has_sites)
             exempt(request)
             await self._serve(member, socket)
@@ -166,7 +167,7 @@ class PeerServer:
         name = self._roster.name(member)
         _log.info("peer-accepted", extra={"peer": name})
         self._on_connect(member)
-        # One connection for each member, so that a liar cannot multiply its buffers.
+        # Keep one connection per peer, so that a hostile peer cannot tie up many buffers.
         for other in older:
             await other.close(WSCloseCode.GOING_AWAY, "replaced")
         try:
@@ -179,7 +180,10 @@ class PeerServer:
             _log.info("peer-gone", extra={"peer": name})
 
     def _take(self, member: int, assembler: Assembler, frame: bytes) -> Awaitable[None] | None:
-        """Take a frame, deliver the message if it is complete, and charge the sender the time."""
+        """Handle a frame, and deliver the message if it is complete.
+
+        The processor time for this work is deducted from the sender's allowance.
+        """
         account = self._roster.account(member)
         now_ms = time.monotonic() * 1000
         if self.throttle.wait_ms(account, now_ms):
@@ -199,7 +203,8 @@ class PeerServer:
             return None
         finally:
             self.throttle.charge(account, time.thread_time() - began_s, now_ms, len(frame))
-        # This is outside the timed block, because the engine's intake charges for its own work.
+        # Messages for the consensus engine are delivered outside the timed block, because
+        # node/engine/intake.py measures that work itself.
         return self._deliver(member, message, len(whole))
 
     async def _take_later(self, member: int, assembler: Assembler, frame: bytes) -> None:

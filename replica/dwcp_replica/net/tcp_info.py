@@ -1,6 +1,7 @@
 """Reads the Linux kernel's statistics of a TCP connection.
 
-links.py uses them to measure loss and bandwidth, and dialer.py to give up stalled connections.
+links.py uses the statistics to measure packet loss and bandwidth. dialer.py uses them to detect
+stalled connections, which it then replaces.
 
 The constants that end in `_AT` are byte offsets in `struct tcp_info` (linux/tcp.h). Linux only ever
 appends fields, so the offsets stay valid. Old kernels and other systems give no statistics.
@@ -16,9 +17,16 @@ from dwcp.system import TCP_INFO
 from dwcp_replica.consensus.modes.meter import TcpSample
 
 STALLED_TIMEOUTS_MIN: Final = 2
-"""After two timeouts, a packet was sent four times, counting the original and TCP's loss probe."""
+"""A stalled connection has had at least this many retransmission timeouts in a row.
+
+After two timeouts, the packet has been sent four times: the original, TCP's loss probe, and two
+retransmissions.
+"""
 STALLED_WAIT_US_MIN: Final = 2_000_000
-"""If TCP tries again sooner than this, a new connection would gain nothing."""
+"""The minimum retransmission timeout of a stalled connection.
+
+If TCP is going to retry sooner than this, reconnecting would not be faster.
+"""
 
 _BYTES_MIN: Final = 220
 _RETRANSMITS_AT: Final = 2
@@ -36,7 +44,7 @@ _BITS: Final = 8
 
 
 class HasOptions(Protocol):
-    """A socket, or the wrapper that an event loop's transport has for it."""
+    """A socket, or an event loop's wrapper around a socket."""
 
     def fileno(self) -> int:
         """The file descriptor; negative once the socket is closed."""
@@ -53,9 +61,9 @@ def sample(connection: HasOptions) -> TcpSample | None:
 
 
 def is_stalled(connection: HasOptions) -> bool:
-    """True if several retransmissions in a row were lost, and the next one is far away.
+    """True if several retransmissions in a row were lost, and TCP will not retry soon.
 
-    A receiver that is slow or has stopped reading causes no retransmissions.
+    A slow receiver does not count as stalled, because it causes no retransmissions.
     """
     info = _read(connection)
     if len(info) < _BYTES_MIN or info[_RETRANSMITS_AT] < STALLED_TIMEOUTS_MIN:
@@ -70,8 +78,8 @@ def is_stalled(connection: HasOptions) -> bool:
 def _read(connection: HasOptions) -> bytes:
     """Return the raw struct tcp_info, or empty bytes if it is unavailable.
 
-    A connection may close at any time. Its socket then raises OSError in asyncio and ValueError in
-    uvloop, so we check first.
+    A connection may close at any time. A closed socket raises OSError in asyncio but ValueError in
+    uvloop, so we first check that the socket is open.
     """
     if TCP_INFO is None or connection.fileno() < 0:
         return b""
@@ -82,7 +90,7 @@ def _read(connection: HasOptions) -> bytes:
 
 
 def parse(info: bytes) -> TcpSample | None:
-    """Read a struct tcp_info; None when it is too short to hold what is needed."""
+    """Parse a `struct tcp_info`. Returns None if it is too short to contain all our fields."""
     if len(info) < _BYTES_MIN:
         return None
     (rtt_us,) = struct.unpack_from("=I", info, _RTT_AT)

@@ -1,13 +1,15 @@
-"""Limits the processor time that each other member may waste.
+"""Limits how much of this replica's processor time another member can waste.
 
 A hostile member could keep this replica busy with useless messages. So each member has an allowance
-of processor time, which refills steadily. The measured time of its messages is charged to it,
-unless the engine says that they advanced consensus (`Ready.progress`). While the allowance is used
-up, server.py does not read the member's connection.
+of processor time, which refills steadily. The time that we spend on a message is *charged* to the
+sender, that is, deducted from its allowance. The consensus engine's work is free if the message
+advanced consensus (`Ready.progress`). While a member's allowance is used up, server.py does not
+read from that member.
 
 The time to receive and decrypt data cannot be measured, so every byte is charged at a fixed rate.
-That alone would throttle honest members under load. So for each executed log entry, all members get
-a refund for the bytes that an honest member sends for such an entry.
+Under heavy load, this charge would throttle honest members too. To prevent that, all members get a
+refund whenever a log entry is executed. The refund covers the bytes that an honest member sends for
+that entry.
 """
 
 from __future__ import annotations
@@ -20,22 +22,22 @@ from dwcp_replica.consensus.effects import MessageRefused, Ready
 SHARE: Final = 0.2
 """Processor time that one member may waste, as a share of one core."""
 BURST_S: Final = 1.0
-"""Processor time that a member may waste at once."""
+"""Processor time that one member may waste in a single burst."""
 PAUSE_MS_MAX: Final = 60_000
 BYTE_S: Final = 5e-9
 """The estimated time to receive and decrypt a byte."""
 CHECK_S: Final = 0.00005
 """The estimated time to check one signature on another thread."""
 VOTES_BYTES: Final = 8192
-"""An upper bound for the votes or certificates that a member sends for one entry."""
+"""An upper bound on the size of the votes and certificates that a member sends for one entry."""
 FORGERY_REASONS: Final = frozenset({"signature", "header-signature", "client-signature"})
 """The engine never refuses an honest member's message for these reasons."""
 FORGERY_FACTOR: Final = 50
-"""A message with a forged signature is charged this multiple of its time."""
+"""The charge for a message is multiplied by this factor if it contains a forged signature."""
 
 
 def peer_allowance() -> Allowance[int]:
-    """Seconds of processor time for each peer."""
+    """Create the allowances of the peers, measured in seconds of processor time."""
     return Allowance(SHARE, BURST_S, wait_ms_max=PAUSE_MS_MAX)
 
 
@@ -45,23 +47,27 @@ class Throttle:
     def __init__(self, allowance: Allowance[int] | None = None) -> None:
         self._allowance = peer_allowance() if allowance is None else allowance
         self._earned_ms = 0.0
-        """The refunds so far. They are added to the clock, which refills all allowances at once."""
+        """The sum of all refunds, expressed as refill time.
+
+        Allowances refill as time passes. Adding this value to the current time therefore gives the
+        refund to all members.
+        """
 
     def wait_ms(self, member: int, now_ms: float) -> float:
-        """The time until this member may be read; usually 0."""
+        """How long to wait before reading from this member again. Usually 0."""
         return self._allowance.wait_ms(member, now_ms + self._earned_ms)
 
     def charge(self, member: int, took_s: float, now_ms: float, size_bytes: int = 0) -> None:
-        """Count processor time, and the bytes that were read."""
+        """Charge a member for processor time and for the bytes that it has sent."""
         self._allowance.charge(member, took_s + size_bytes * BYTE_S, now_ms + self._earned_ms)
 
     def stepped(self, member: int, ready: Ready, took_s: float, now_ms: float) -> None:
-        """Count a message that the engine has handled, with these effects."""
+        """Charge for a message that the engine has handled. `ready` is the engine's output."""
         for entry in ready.apply:
             refund_bytes = 2 * len(entry.body) + VOTES_BYTES
             self._earned_ms += refund_bytes * BYTE_S / SHARE * 1000
-        # A useful message is free even if the engine reports forgeries with it. It may have
-        # unblocked waiting messages of other members, and the forgeries may be theirs.
+        # A useful message is free even if the engine found forgeries while handling it. The message
+        # may have unblocked messages from other members, which could be the forged ones.
         if ready.progress >= 1:
             return
         reasons = {event.reason for event in ready.events if type(event) is MessageRefused}
