@@ -1,7 +1,7 @@
 """The options and exit codes of a replica process.
 
-`__main__.py` builds a `NodeConfig` from the command line, and process.py runs with it. The exit
-code tells the operator why a member has stopped, and so whether a restart can help.
+`__main__.py` builds a `NodeConfig` from the command line, and passes it to process.py. The exit
+code tells the operator why a member has stopped, and whether a restart can help.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ EXIT_MACHINE: Final = 69
 EXIT_FAULT: Final = 70
 """An invariant was violated or the disk failed, so the process cannot continue."""
 EXIT_STUCK: Final = 71
-"""The execution of an entry does not end. The volume is intact."""
+"""The process got stuck while executing a log entry. The volume is intact."""
 EXIT_LOCKED: Final = 75
 """Another process holds the data directory."""
 EXIT_REFUSED: Final = 78
@@ -44,15 +44,15 @@ class Address:
 class NodeConfig:
     """The command-line options.
 
-    - `token`: the secret with which the operator proves that it may assign a cluster to this member
+    - `token`: a one-time secret that authenticates the operator when it sets up this member
     - `stay_on_refusal`: if the data directory cannot be used, stay up and report why
-    - `is_copy`: this process runs in a restored Pod, so its volume may have forgotten votes
+    - `is_copy`: this Pod was restored or copied, so its volume may lack the member's latest votes
     - `log_bytes`: compact the log when it has grown this much; None derives it from the quota
     - `log_retention_bytes`: how much truncated log to keep for incremental backups
     - `client_tls_files`: a certificate for the client port, instead of the member's own
     - `restore`: the path or https URL of the backup to restore
     - `restore_tls`: the directory with the TLS files for that URL
-    - `site_key`: the public key of this member's site, if it belongs to one
+    - `site_key`: if independent parties (*sites*) run the cluster, the public key of our site
     - `metrics_listen`: a port for `/metrics` that other sites cannot reach
     """
 
@@ -65,7 +65,7 @@ class NodeConfig:
     token: bytes | None = None
     stay_on_refusal: bool = False
     owns_process: bool = False
-    """True if nothing else runs in this process, so that it may exit when its volume disappears."""
+    """True if the replica has the process to itself. It may then exit if its volume disappears."""
     is_copy: bool = False
     log_bytes: int | None = None
     log_retention_bytes: int = 0

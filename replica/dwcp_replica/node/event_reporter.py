@@ -1,8 +1,9 @@
 """Turns the consensus engine's events into log lines, metrics and saved proofs.
 
-The engine does no I/O, so it returns an event for everything that an operator should know, such as
-an election or a member's lie. The running replica handles the events about epochs itself, and
-passes the others to this module. Two events mean that the process must stop, and become exceptions.
+The engine does no I/O. Instead, it returns an event for everything that an operator should know,
+such as an election or the proof that a member has lied. `RunningReplica` handles the events about
+epochs (periods with a fixed configuration), and passes all other events to this module. The events
+`Halted` and `StateDiverged` mean that the process must stop, so they are raised as exceptions.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _log = logging.getLogger(__name__)
 
 
 class StateDivergedError(Exception):
-    """This replica's state differs from the one that a quorum signed, so it must stop."""
+    """This replica must stop, because its state differs from the state that a quorum signed."""
 
 
 class HaltedError(Exception):
@@ -49,8 +50,8 @@ class HaltedError(Exception):
 class EventReporter:
     """Reports events, and keeps the proofs against members that have lied.
 
-    Events refer to members by number. `record` returns the epoch record that lists those members,
-    and `name_of` returns the name for a number.
+    Events refer to members by number. `record` returns the current configuration, which lists the
+    members. `name_of` converts a member's number to its name.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class EventReporter:
         self._name = name_of
         self.proofs = ProofArchive(directory.archive_path)
         supervisor.guard("proofs", self.proofs.load)()
-        # After a crash, the log can contain proofs that have not reached the archive.
+        # After a crash, the write-ahead log can contain proofs that are not in the archive yet.
         for event in engine.status.evidence:
             supervisor.guard("proofs", self._keep_proof)(event)
 
@@ -104,8 +105,8 @@ class EventReporter:
             case Halted(reason):
                 metrics.halted.set(1)
                 raise HaltedError(
-                    f"{reason}: more than f members have lied or lost data, or this one's disk is "
-                    f"wrong; keep {self._directory.path}, which may be the only good copy, and "
+                    f"{reason}: more than f members have lied or lost data, or this member's disk "
+                    f"is faulty; keep {self._directory.path}, which may be the only good copy, and "
                     "check the cluster's status before you replace this member"
                 )
             case StateDiverged(index, mine, stable):
@@ -145,7 +146,7 @@ class EventReporter:
                 )
 
     def log(self, event: str, level: int = logging.INFO, /, **fields: object) -> None:
-        """Write a log line with the current epoch and the index of the last final entry."""
+        """Write a log line, and add the current epoch and log index to it."""
         status = self._engine.status
         extra = {"epoch": status.epoch, "index": status.final, **fields}
         _log.log(level, event, extra=extra)
@@ -153,7 +154,8 @@ class EventReporter:
     def _keep_proof(self, event: EvidenceFound) -> None:
         liar = self._record().members[event.member]
         header = event.evidence.first
-        # Save the epoch record too. Checking the proof needs it, and the engine drops old records.
+        # Also save the epoch's configuration. It is needed to verify the proof, and the engine does
+        # not keep old configurations forever.
         record = self._engine.core.chain.record(header.epoch) or self._record()
         encoded = map(msgspec.msgpack.encode, (event.evidence, record))
         proof = EvidenceView(liar.name, event.kind, header.term, header.index, *encoded)

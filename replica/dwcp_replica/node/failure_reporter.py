@@ -1,9 +1,10 @@
-"""Handles unexpected exceptions that the store meets while it executes a request.
+"""Handles unexpected exceptions that occur while the store executes a request.
 
-Such a *failed step* may happen on all members, or only on this one. In the second case, this
-member's state is wrong from then on, and clients must not see its answers. So the member reports
-the failure through the replicated log, and holds back its answers until a quorum has reported the
-same failure. Until then the step is *pending*. store/failed_steps.py has the rules.
+Such a *failed step* may happen on all members, or only on this member. In the second case, this
+member's state is wrong from then on, and clients must not see its answers. To find out which case
+applies, the member reports the failure through the replicated log. It holds back its answers until
+a quorum has reported the same failure. Until then, the failed step is *pending*. The rules are in
+store/failed_steps.py.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from dwcp_replica.store.store import Outcome, Store
 
 REPORT_EVERY_S: Final = 0.1
 LOG_EVERY_S: Final = 1.0
-"""A client that repeats its operation must not fill the disk with tracebacks."""
+"""The minimum time between tracebacks, so that a retrying client cannot fill the disk."""
 
 _log = logging.getLogger(__name__)
 
 
 class FailureReporter:
-    """Handles the failures of one member's store. `genesis` is the hash of the genesis record."""
+    """Handles the failures of one member's store. The hash `genesis` identifies the cluster."""
 
     def __init__(
         self,
@@ -52,7 +53,7 @@ class FailureReporter:
         store.on_error(self._note)
 
     def release(self, outcomes: tuple[Outcome, ...]) -> tuple[Outcome, ...]:
-        """Add the newest outcomes. Returns all held outcomes that clients may see now."""
+        """Queue the outcomes of new requests, and return the outcomes that are now safe to send."""
         store = self._store
         held = self._held
         if self._failed is not store.failed:  # a state transfer has made the held outcomes obsolete
@@ -69,12 +70,12 @@ class FailureReporter:
         return tuple(released)
 
     def catch_up(self) -> None:
-        """Wake `run` if the failures have changed, so that it sends or withdraws a report."""
+        """If the failed steps have changed, wake `run` to send or withdraw a report."""
         if self._store.failed.state != self._settled:
             self._changed.set()
 
     async def run(self) -> None:
-        """Report pending steps until the log has the report. Runs until cancelled."""
+        """Submit each report repeatedly until it appears in the log. Runs until cancelled."""
         while True:
             signer = self._signer()
             report = self._store.failed.report_due(signer.public_key)

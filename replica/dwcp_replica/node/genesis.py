@@ -1,12 +1,14 @@
-"""Lets a new replica learn which cluster it belongs to. That never changes afterwards.
+"""Assigns a new replica to its cluster. The assignment is permanent.
 
-The *genesis* is a cluster's first record: its members, its admin key and its settings. The operator
-sends it to a new replica in one of two ways, and authenticates with the replica's secret token.
+A *record* is a cluster's configuration: its members, the admin's public key and its settings. The
+first record is called the *genesis*. The operator proves that it knows a new replica's secret
+token, and sends the genesis in one of two ways:
 
-- A founding member gets an *offer*, and signs it. The genesis is *complete* when all founding
-  members have signed. The operator distributes their signatures, and members also ask each other.
-- A member that joins later gets an *invitation*. This contains the complete genesis, the records of
-  all later epochs, and an *anchor*: the admin's signature on a recent record.
+- A founding member gets the genesis as an *offer*, and signs it. The genesis is *complete* when all
+  founding members have signed. The operator distributes the signatures, and members also fetch them
+  from each other.
+- A member that joins later gets an *invitation*. The invitation contains the complete genesis, the
+  chain of later records, and an *anchor*. The anchor is the admin's signature on a recent record.
 """
 
 from __future__ import annotations
@@ -65,12 +67,12 @@ class MemberGenesis:
         return self._directory.genesis if self.complete.is_set() else None
 
     def offer(self, offer: SignedGenesis, mac: bytes) -> SignedGenesis:
-        """Check an offered genesis, sign it, store it durably; return what is stored now.
+        """Check, sign and store an offered genesis. Returns it with all signatures known so far.
 
         Raises RequestError.
         """
-        # A genesis names its own admin key, so its signatures prove nothing yet. Without the token,
-        # the first caller to reach a new replica could take it over.
+        # Anyone can create a validly signed genesis by putting their own admin key in it. Without
+        # the token check, the first caller to reach a new replica could take it over.
         self._check_mac(b"genesis" + offer.record.hash(), mac)
         stored = self._directory.genesis
         # Signing a second genesis would let two clusters claim this member.
@@ -87,7 +89,8 @@ class MemberGenesis:
         fault = self._foreign_reason(offer.record)
         if fault is not None:
             raise RequestError(409, "genesis-foreign", fault)
-        # Store the signature before returning it, so that a crash cannot make us sign twice.
+        # Store the genesis before answering. Otherwise we could forget it in a crash, and then sign
+        # a different genesis.
         return self._store(self._signed(offer))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
@@ -124,12 +127,12 @@ class MemberGenesis:
         records = invitation.records.unpacked()
         if fault := chain.extend(records) or version_problem(chain.current.version):
             return fault
-        # A valid chain is not enough: stolen keys of removed members can sign a false chain. The
-        # admin's anchor rules that out (epochs.md, Changing members).
+        # A valid chain is not enough, because an attacker with the keys of removed members could
+        # sign a false chain. The admin's anchor rules that out (epochs.md, Changing members).
         if invitation.anchor is not None and (fault := chain.anchor_fault(invitation.anchor)):
             return fault
-        # This replica does not know the votes of an earlier member with its name, so it must not
-        # take that member's place.
+        # Never reuse the name of an earlier member. This replica does not know how that member
+        # voted, so it cannot safely take that member's place.
         name = self._config.name
         if any(earlier.member_named(name) is not None for earlier in chain.records):
             return f"the name {name} was used in this cluster: names are never used again"
@@ -142,7 +145,7 @@ class MemberGenesis:
         return None if encoded is None else _decode_invitation(encoded)
 
     async def ask_peers(self) -> None:
-        """While signatures are missing, check whether another member has them all."""
+        """Poll the other members for the complete genesis, until we have it."""
         async with open_session() as http:
             while not self.complete.is_set():
                 stored = self._directory.genesis
@@ -175,25 +178,25 @@ class MemberGenesis:
             raise RequestError(403, "token-mac", "the token MAC does not match this member's token")
 
     def _is_our_cluster(self, record: EpochRecord) -> bool:
-        # If a cluster spans several sites, each site chooses its own namespace.
+        # If independent parties (sites) run the cluster, each site chooses its own namespace.
         has_sites = self._config.site_key is not None
         namespace_fits = has_sites or record.namespace == self._config.namespace
         return namespace_fits and record.cluster == self._config.cluster
 
     def _foreign_reason(self, record: EpochRecord) -> str | None:
-        """Why a valid record is not this member's, or None."""
+        """Explain why a genesis is not meant for this member. Returns None if it fits."""
         config = self._config
         directory = self._directory
         if not self._is_our_cluster(record):
             return (
-                f"this member belongs to {config.namespace}/{config.cluster}, the genesis is of "
-                f"{record.namespace}/{record.cluster}"
+                f"this member belongs to {config.namespace}/{config.cluster}, but the genesis is "
+                f"for {record.namespace}/{record.cluster}"
             )
         number = record.member_named(config.name)
         if number is None:
             return f"the genesis does not name a member {config.name}"
         member = record.members[number]
-        # Otherwise our signature would vouch for a key or certificate that someone else holds.
+        # Our signature must not vouch for someone else's key or certificate under our name.
         if member.identity != directory.first_key:
             return f"the key of {config.name} in the genesis differs from the one on this volume"
         if member.certificate != directory.certificate_fingerprint:
@@ -232,7 +235,7 @@ class MemberGenesis:
 
     @property
     def identity(self) -> Identity:
-        """This replica's key and certificate, signed with the key and with the token."""
+        """This replica's public key and certificate, authenticated by a signature and a MAC."""
         directory = self._directory
         unsigned = Identity(
             name=self._config.name,

@@ -1,12 +1,15 @@
-"""Explains why this replica is unhealthy, or why it suspects another one.
+"""Explains why this replica is unhealthy, or what seems wrong with another member.
 
 The results appear in the replica's status and metrics (process_status.py).
 
-A replica is healthy if it has committed recently, or is idle and able to commit. It is unhealthy if
-it has had no working leader for too long, or if requests wait and nothing is committed.
+A replica is healthy if it has committed recently, or is idle and able to commit. It becomes
+unhealthy if it has no working leader for too long, or if waiting requests make no progress.
 
 A *suspicion* says what seems wrong with another member, such as "silent" or "lagging". It is only
 this replica's observation, and triggers no action.
+
+An *epoch* is a period with a fixed configuration. A log entry is *final* when consensus on it is
+complete.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from dwcp_runtime.wire.peer import Status
 PATIENCE_TIMEOUTS: Final = 3
 """A member is unhealthy after this many request timeouts without progress."""
 SILENT_MS_MAX: Final = 5000
-"""A longer silence is suspicious, because members send their status even when they are idle."""
+"""Silence beyond this limit is suspicious, because even idle members send their status."""
 
 
 class HealthMonitor:
@@ -39,7 +42,7 @@ class HealthMonitor:
         self._epoch_since_ms = monotonic_ms()
 
     async def watch(self) -> None:
-        """Record when epochs begin, and when this member takes part in a view, until cancelled."""
+        """Record when the epoch changes and when we gain or lose a leader, until cancelled."""
         engine = self._engine
         while True:
             await engine.watch(
@@ -54,7 +57,7 @@ class HealthMonitor:
 
     @property
     def is_starting(self) -> bool:
-        """True while this process may not have made its connections yet."""
+        """True for the first few seconds, while this process may still be connecting to peers."""
         return monotonic_ms() - self._started_ms <= SILENT_MS_MAX
 
     @property
@@ -66,12 +69,12 @@ class HealthMonitor:
 
     @property
     def commit_age_ms(self) -> int | None:
-        """Milliseconds since an entry became final here; None if none has since startup."""
+        """Milliseconds since the last entry became final. None until the first entry is final."""
         last_s = self._engine.committed_s
         return None if last_s is None else int((time.monotonic() - last_s) * 1000)
 
     def illness(self) -> str | None:
-        """Why this member does not commit; None if it is healthy."""
+        """Explain why this member is unhealthy. Returns None if it is healthy."""
         divergence = self._engine.comparison.divergence
         if divergence is not None:
             return f"its state has diverged: {divergence.cause}"
@@ -84,7 +87,7 @@ class HealthMonitor:
 def illness(
     status: EngineStatus, now_ms: int, unable_ms: int | None, commit_age_ms: int | None
 ) -> str | None:
-    """Why a member does not commit; None if it is healthy. Times are in milliseconds.
+    """Explain why a member is unhealthy. Returns None if it is healthy.
 
     `now_ms` is the engine's time. `unable_ms` says how long the member has had no working leader.
     """
@@ -105,7 +108,8 @@ def illness(
 class Contact:
     """Another member's last status, and how long it has been silent.
 
-    `silence_ms` is None if it has never sent anything. `lied` means that a lie is proven.
+    `silence_ms` is None if the member has never sent anything. `lied` is True if there is proof
+    that the member has lied.
     """
 
     status: Status | None
@@ -125,7 +129,7 @@ def link_state(silence_ms: int, request_timeout_ms: int, *, is_connected: bool) 
 
 
 def suspicion(mine: EngineStatus, other: Contact, epoch_age_ms: int) -> Suspicion | None:
-    """Why another member is suspected; None if it is not."""
+    """Return our suspicion about another member, or None if that member seems fine."""
     status = other.status
     if other.lied:
         return "lied"
@@ -134,7 +138,7 @@ def suspicion(mine: EngineStatus, other: Contact, epoch_age_ms: int) -> Suspicio
     if other.silence_ms > _silent_ms_max(mine.record.settings.request_timeout_ms):
         return "silent"
     if status is None:
-        return None  # each epoch begins without statuses
+        return None  # the member has not had time to send a status in this new epoch
     if status.mute:
         return "mute"
     if status.epoch < mine.epoch:

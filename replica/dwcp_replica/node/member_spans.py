@@ -1,10 +1,11 @@
-"""Creates a member's OpenTelemetry spans for the requests that clients trace.
+"""Creates OpenTelemetry spans that show where a client's request spends its time in a member.
 
 A client announces a traced request with a *note*, which carries the W3C `traceparent`. The member
 then records a span "consensus" with one child for each phase: propose, prepare, commit and execute.
 
-The consensus core knows nothing of traces, but the records that it writes show when each phase
-ends. Only these times are kept. The spans are created when the request has been executed.
+The consensus core knows nothing about tracing. Instead, this module watches the core's output to
+see when each phase ends, and remembers the timestamps. The spans are created afterwards, when the
+request has been executed.
 """
 
 from __future__ import annotations
@@ -21,8 +22,11 @@ from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Ready
 from dwcp_replica.store.store import Outcome
 
 KEPT_MAX: Final = 1024
-"""The limit for notes and for entries. The oldest are dropped, because a client can announce
-requests that it never sends."""
+"""The maximum number of remembered notes, and also of remembered log entries.
+
+Beyond this limit, the oldest are dropped. The limit is needed because a client can announce
+requests and then never send them.
+"""
 
 
 class MemberSpans:
@@ -32,18 +36,18 @@ class MemberSpans:
         self._member = member
         self._tracer = get_tracer()
         self._notes: OrderedDict[tuple[bytes, bytes], tuple[str, int]] = OrderedDict()
-        """By client and request: the traceparent, and when it arrived."""
+        """Maps (client, request) to the note's `traceparent` and its arrival time."""
         self._ends_ns: OrderedDict[int, dict[str, int]] = OrderedDict()
-        """By log index: when each phase ended."""
+        """Maps a log index to the end time of each phase."""
 
     def announced(self, client: bytes, note: TraceNote) -> None:
-        """Remember a note. It counts only for a request of the client that sent it."""
+        """Remember a note. A client can only trace its own requests."""
         self._notes.setdefault((client, note.request), (note.traceparent, time.time_ns()))
         if len(self._notes) > KEPT_MAX:
             self._notes.popitem(last=False)
 
     def stepped(self, ready: Ready) -> None:
-        """Note which phases have ended in one step of the core."""
+        """Record which phases have just ended. `ready` is the consensus core's latest output."""
         now_ns = time.time_ns()
         for record in ready.persist:
             match record:
@@ -52,7 +56,7 @@ class MemberSpans:
                     if len(self._ends_ns) > KEPT_MAX:
                         self._ends_ns.popitem(last=False)
                 case CertificateRecord(certificate) if certificate.kind == "prepare":
-                    # A certificate also covers earlier entries that have only been proposed.
+                    # A quorum's prepare votes also end the prepare phase of all earlier entries.
                     index = certificate.header.index
                     while len(self._ends_ns.get(index, ())) == 1:
                         self._ends_ns[index]["prepare"] = now_ns

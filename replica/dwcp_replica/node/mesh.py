@@ -1,14 +1,15 @@
-"""Keeps this replica's connections in line with the engine's list of peers.
+"""Manages this replica's connections to its peers as the cluster's membership changes.
 
-Two replicas have one connection in each direction. The *dialer* opens ours and sends on them, and
-the *server* accepts theirs and receives. The *roster* numbers the peers, and knows their roles:
+Each pair of replicas has two connections, one in each direction. The *dialer* opens our outgoing
+connections and sends messages. The *server* accepts incoming connections and receives messages. The
+*roster* assigns a number to each peer, and knows the peer's role:
 
-- A *member* belongs to the current epoch.
+- A *member* belongs to the current *epoch*, which is a period with fixed membership.
 - A *learner* is about to become a member, and fetches the state.
-- A *former* member was removed. For a short time it is *leaving*, and may still hand over shared
-  documents that only it has.
+- A *former* member was removed. For a short time it is *leaving*. During that time it may still
+  hand over its shared documents, because it may have the only copy of some edits.
 
-The running replica tells the mesh whenever the peers or their roles change.
+`RunningReplica` notifies the `Mesh` whenever the peers or their roles change.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ from dwcp_runtime.wire.peer import PeerMessage
 from dwcp_runtime.wire.state_samples import StateSamples
 
 LEAVING_S_MAX: Final = 30.0
-"""How long a removed member may hand over its documents. Without a limit, a liar would stay."""
+"""How long a removed member may take to hand over its documents.
+
+Without this limit, a hostile member could keep its access forever.
+"""
 _LINK_MESSAGES: Final = (Ping, Pong)
 Deliver = Callable[[int, PeerMessage | GossipMessage | StateSamples, int], Awaitable[None] | None]
 
@@ -46,7 +50,7 @@ class PeerDocuments(LowPriorityFrames, Protocol):
 
 
 class _DocumentFrames:
-    """Passes the dialer's calls on to the documents, but hides former members that have left."""
+    """Connects the dialer to the documents. A former member is included only while leaving."""
 
     def __init__(
         self, roster: Roster, documents: PeerDocuments, closed: Callable[[], None]
@@ -73,7 +77,7 @@ class _DocumentFrames:
 class Mesh:
     """Manages the peer connections, and passes permitted messages to `deliver`.
 
-    `keys` are this replica's signer and the fingerprint of its TLS certificate.
+    `keys` is a pair: this replica's signer, and the fingerprint of its TLS certificate.
     Set `on_link_message` to receive pings and pongs. `on_close` is called when a connection ends.
     """
 
@@ -117,7 +121,7 @@ class Mesh:
             self._follow()
 
     def enter(self, signer: Signer, record: EpochRecord) -> None:
-        """Switch to a new epoch record. `signer` has our key for that epoch."""
+        """Switch to the epoch that `record` describes. `signer` has our signing key for it."""
         roster = self.roster
         old_key = self.roster.local.signer.public_key
         old_members = set(filter(roster.is_member, roster.others()))
@@ -139,7 +143,11 @@ class Mesh:
             self._has_retired_peers.set()
 
     def set_learners(self, learners: Mapping[bytes, bool]) -> None:
-        """Set which learners may still fetch the state. The others count as former members."""
+        """Update which learners may still fetch the state.
+
+        `learners` is indexed by public key. A learner with the value False is treated as a former
+        member.
+        """
         for key, may_learn in learners.items():
             number = self.roster.number_of(key)
             if number is None or not self.roster.set_learning(number, may_learn=may_learn):
@@ -157,7 +165,7 @@ class Mesh:
         self._follow()
 
     async def dismiss(self) -> None:
-        """Close the connections of former members whenever there are some, until cancelled."""
+        """Disconnect former members when they are no longer needed. Runs until cancelled."""
         while True:
             await self._has_retired_peers.wait()
             self._has_retired_peers.clear()
@@ -173,7 +181,7 @@ class Mesh:
 
     @property
     def present(self) -> frozenset[int]:
-        """The peers with a connection in either direction. A peer that redials stays present."""
+        """The peers that have a connection with us in at least one direction."""
         return self.server.inbound | self.dialer.outbound
 
     @property
@@ -183,8 +191,9 @@ class Mesh:
         return sum(self.connected(number) and self._has_found_us(number) for number in members)
 
     def _has_found_us(self, number: int) -> bool:
-        # A new Pod reaches the others at once, but hears nothing until DNS gives them its address.
-        # An earlier connection counts, so that readiness does not flap while a peer redials.
+        # An outgoing connection is not enough. A new Pod can dial its peers immediately, but
+        # receives nothing until they find its address in DNS. We also accept a past incoming
+        # connection, so that our readiness does not flap while a peer reconnects.
         return number in self.server.inbound or self.server.silence_ms(number) is not None
 
     def _follow(self) -> None:
@@ -201,7 +210,7 @@ class Mesh:
             self._follow()
 
     def _received(self, sender: int, message: PeerFrame, size_bytes: int) -> Awaitable[None] | None:
-        """Deliver a message, unless it is one that a former member may no longer send."""
+        """Deliver a message. Most messages from former members are refused instead."""
         if self.roster.is_denied(sender, message):
             self._counters.frame_refused("former-member")
             return None

@@ -1,15 +1,16 @@
-"""A member's part in choosing the cluster's mode and its leader, from measurements of the network.
+"""Measures the network, so that the cluster can choose the best mode and the best leader.
 
 The *mode* determines the consensus protocol: Raft on a fast network, and PBFT on a slow one.
 
 1. Each member measures its links in rounds. Its *reach* is the quality of its links to a quorum.
-2. It submits its reach to the replicated log, as a signed report.
-3. Every store takes the median of the reports, and so decides on the same mode (store/modes.py).
-4. While the wrong protocol runs, each member passes a `Preference` to its engine. The engines then
-   agree on the switch (consensus/epochs/protocol_choice.py).
+2. The member submits its reach to the replicated log, as a signed report.
+3. Each member derives the mode from the median of the reports (store/modes.py). All members have
+   the same log, so they all choose the same mode.
+4. If that mode needs a different protocol, each member passes a `Preference` to its consensus
+   engine. The engines then agree on the switch (consensus/epochs/protocol_choice.py).
 
-The agent also hands leadership over, either to a member with much better links or at a user's
-request.
+`ModeAgent` does this work for one member. If the member is the leader, the agent also hands over
+the leadership when another member has much better links, or when a user asks for another leader.
 """
 
 from __future__ import annotations
@@ -38,16 +39,16 @@ from dwcp_replica.store.store import Store
 from dwcp_runtime.waiting import monotonic_ms
 
 PLACE_ROUNDS: Final = 60
-"""The minimum number of measurement rounds before a leader hands over to a better placed one."""
+"""A leader waits this many measurement rounds before it yields to a better-connected member."""
 REQUEST_VALID_MS: Final = 10_000
-"""For how long members act on a request for another leader, in agreed time."""
+"""A user's request for another leader expires after this long, by the cluster's shared clock."""
 REQUEST_CHECK_S: Final = 0.02
 
 _log = logging.getLogger(__name__)
 
 
 class ModeAgent:
-    """Connects the link measurements, the log and the core. Runs on the event loop."""
+    """Connects the link measurements to the consensus engine. Runs on the event loop."""
 
     def __init__(
         self,
@@ -103,7 +104,7 @@ class ModeAgent:
 
     @property
     def network(self) -> Reach:
-        """The cluster's network: the median of the current reports in the log."""
+        """The quality of the cluster's network: the median of the current reports in the log."""
         return self._store.modes.network(self._store.stamp_ms)
 
     def after_round(self) -> None:
@@ -121,7 +122,7 @@ class ModeAgent:
             self._place()
 
     async def watch_mode(self) -> None:
-        """Log and count every change of the mode at once."""
+        """Log each change of mode, and ask the engine to switch protocols if necessary."""
         while True:
             await self._engine.watch(lambda: self.mode is not self._mode)
             self._log_change()
@@ -141,7 +142,7 @@ class ModeAgent:
     # --- placing --------------------------------------------------------------------------------
 
     def _place(self) -> None:
-        """Occasionally hand over to a member under which operations would be much faster."""
+        """Hand over the leadership if another leader would make operations much faster."""
         status = self._engine.status
         record = status.record
         me = status.me
@@ -169,7 +170,7 @@ class ModeAgent:
             self._engine.inbox.put(HandOver(better.leader))
 
     async def move_leader(self) -> None:
-        """Act on each request for another leader."""
+        """Carry out users' requests to change the leader, until cancelled."""
         wanted: WantedLeader | None = None
 
         def is_new() -> bool:

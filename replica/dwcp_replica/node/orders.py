@@ -1,10 +1,12 @@
-"""Checks signed requests to change the cluster, and explains why one is refused.
+"""Validates signed requests to change the cluster, and explains each refusal.
 
-An *order* changes the cluster's members, clients or settings. The admin key signs it. If several
-independent sites run the cluster, they sign it instead. A *key request* asks one member to create
-its next identity key. Both are valid for one epoch only, so they cannot be replayed later.
+An *order* changes the cluster's members, clients or settings. It is signed with the admin key. If
+several independent parties (*sites*) run the cluster, the sites sign the order instead. A *key
+request* asks one member to create its next signing key.
 
-The running replica calls these checks when a request arrives through its HTTP API.
+Each change starts a new *epoch*, and the epoch's *record* holds the new configuration. The first
+record is the *genesis*. Orders and key requests are valid for one epoch only, so they cannot be
+replayed later. The replica runs these checks when a request arrives through its HTTP API.
 """
 
 from __future__ import annotations
@@ -27,22 +29,22 @@ Refusal = tuple[str, str]
 _MESSAGES: Final = {
     "switch-epoch": "the order is for epoch {order}, and this replica is in epoch {epoch}: "
     "sign it for the current record",
-    "switch-signature": "the order does not carry the signature of the cluster's admin key under "
+    "switch-signature": "the order does not carry the signature of the cluster's admin key for "
     "the record of epoch {epoch}",
     "switch-expired": "the order has expired: sign it again with a later `expires_ms`",
     "switch-members": "each member in an order needs a unique name and key",
     "switch-count": "cannot have {n} members: use 4 to 13, or with Crash trust 1, 3 or 5",
-    "switch-clients": "an order for clients must list at least one, in at most 96 KiB. "
-    "Each needs a unique name and key, and must not use a member's key",
+    "switch-clients": "the list of clients must not be empty or larger than 96 KiB. "
+    "Each client needs a unique name and key, and must not use a member's key",
     "switch-admin": "a new admin key must be unused, and both the current key and the new one "
     "must sign the change for the epoch after {epoch}",
-    "switch-settings": "the settings remove or rename the machine or lower its version, or they "
-    "are not valid in this cluster version: correct `machine`, or update all members",
+    "switch-settings": "the settings must not remove, rename or downgrade the state machine, and "
+    "must be valid in this cluster version: correct `machine`, or update all members",
 }
 _KEY_MESSAGES: Final = {
     "key-epoch": "the request is for epoch {asked}, and this replica is in epoch {epoch}: sign it "
     "for the current record",
-    "key-signature": "the request does not carry the signature of the cluster's admin key under "
+    "key-signature": "the request does not carry the signature of the cluster's admin key for "
     "the record of epoch {epoch}",
     "key-member": "the request is for {member}, and this replica is {me}",
     "key-settling": "the last change of this key is not finished: a quorum is not ready in epoch "
@@ -52,16 +54,16 @@ _KEY_MESSAGES: Final = {
 
 
 def order_fault(records: Sequence[EpochRecord], order: AdminOrder, stamp_ms: int) -> Refusal | None:
-    """Why an admin's order is refused, or None.
+    """Check an order from the admin. Returns a refusal, or None if the order is valid.
 
-    `records` are the epoch records from the genesis on, and `stamp_ms` is the cluster's time.
+    `records` are the epoch records, starting with the genesis. `stamp_ms` is the cluster's time.
     """
     genesis = records[0]
     record = records[-1]
     if record.has_sites:
         return "switch-signature", "this cluster has sites and no admin key: change its policy"
-    # Do not leave this check to the engine alone. As soon as an order is accepted, the new members
-    # that it names may connect.
+    # The consensus engine checks the order too, but we must check it first. As soon as an order is
+    # accepted, the new members in it may connect to this replica.
     membership = Membership(record, scope_of(genesis, record), Ed25519Verifier())
     reason = admin_order_fault(membership, order, stamp_ms)
     if reason is not None:
@@ -78,13 +80,13 @@ def order_fault(records: Sequence[EpochRecord], order: AdminOrder, stamp_ms: int
 def sites_order_fault(
     records: Sequence[EpochRecord], order: SitesOrder, stamp_ms: int
 ) -> Refusal | None:
-    """Why an order that sites have signed is refused, or None."""
+    """Check an order from the sites. Returns a refusal, or None if the order is valid."""
     problem = order_problem(records[0].hash(), records[-1], order, stamp_ms, Ed25519Verifier())
     return None if problem is None else ("switch-sites", problem)
 
 
 def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
-    """Return a message if a different member has had this member's name before."""
+    """Return an error message if this member's name once belonged to a different member."""
     for record in records:
         number = record.member_named(member.name)
         known = None if number is None else record.members[number]
@@ -92,8 +94,8 @@ def _reused(records: Sequence[EpochRecord], member: Member) -> str | None:
         if known is None or known.certificate == member.certificate:
             continue
         return (
-            f"the name {member.name} was another member's in epoch {record.epoch}: names are never "
-            "used again, so give the new member a new one"
+            f"the name {member.name} belonged to another member in epoch {record.epoch}: "
+            "names are never used again, so choose a different name"
         )
     return None
 
@@ -106,11 +108,11 @@ def key_refusal(
     settling: bool,
     mute: str | None,
 ) -> Refusal | None:
-    """Why a key request is refused, or None.
+    """Check a key request. Returns a refusal, or None if the request is valid.
 
-    `records` are the genesis and the current record, and `me` is this member's position in the
-    latter. `settling` means that the previous change of the key is not finished. `mute` is the
-    reason why this member signs nothing, if there is one.
+    `records` are the genesis and the current record. `me` is this member's position in the current
+    record. `settling` is True while the previous key rotation is unfinished. If this member has
+    stopped signing because it may have forgotten votes, `mute` gives the reason.
     """
     genesis, record = records
     scope = scope_of(genesis, record)
@@ -118,8 +120,8 @@ def key_refusal(
     reason = request_fault(record, scope, request, Ed25519Verifier())
     if reason is None and name != request.member:
         reason = "key-member"
-    # The disk has one file for the next key. Until the previous change is finished, that file holds
-    # the key in use, which must not be offered as a new key.
+    # The next key is stored in a single file. Until the previous rotation has finished, that file
+    # still holds the key that we are signing with. We must not offer that key as a new key.
     if reason is None and settling:
         reason = "key-settling"
     if reason is None and mute is not None:

@@ -3,9 +3,10 @@
     Waiting ──genesis complete, or invited──> Running ──no member any more──> Removed
        └──────────────── the directory cannot be used ──────────> Refused
 
-A new replica waits until the operator gives it the *genesis*, the first record of its cluster
-(genesis.py). It then reads its log and its state, and runs (running_replica.py). A restart resumes
-in the same phase, because each phase's data is saved before the phase starts.
+A new replica waits until the operator gives it the *genesis*, which is the cluster's initial
+configuration (genesis.py). The replica then reads its log and its state, and runs
+(running_replica.py). After a restart, it resumes in the same phase, because the data for a phase is
+saved before the phase starts. Each later configuration is called an *epoch record*.
 
 The HTTP API is served in every phase, so that the operator can ask why a replica does not vote.
 """
@@ -76,7 +77,7 @@ _REASONS: Final[dict[type[DataFault], str]] = {
     LostIdentity: "lost-identity",
     RemovedMember: "removed",
 }
-"""Any other fault of the directory is "foreign"."""
+"""The reason codes for refusing to start. All other faults get the code "foreign"."""
 
 _log = logging.getLogger(__name__)
 
@@ -114,7 +115,7 @@ class ReplicaProcess:
     async def run(self) -> int:
         """Run until SIGTERM or SIGINT; return the exit code.
 
-        Raises an ExceptionGroup for an unexpected error, here or in a task.
+        An unexpected error in this method or in any task is raised as an ExceptionGroup.
         """
         async with asyncio.TaskGroup() as tasks:
             loop = asyncio.get_running_loop()
@@ -134,7 +135,7 @@ class ReplicaProcess:
         return code
 
     def stop(self) -> None:
-        """Begin to stop."""
+        """Ask the process to shut down."""
         self._stop.set()
 
     # --- phases ---------------------------------------------------------------------------------
@@ -164,8 +165,8 @@ class ReplicaProcess:
 
     def _open(self) -> None:
         config = self.config
-        # A copy is not even safe in another namespace. It would still reach the original cluster,
-        # and vote there with the original member's key.
+        # A restored or copied Pod must not run, even in another namespace. It could still reach the
+        # original cluster, and would vote there with the original member's signing key.
         if config.is_copy:
             raise ForeignDirectory(
                 "this Pod was restored from a backup, so its volume may have forgotten votes: "
@@ -181,8 +182,8 @@ class ReplicaProcess:
     def _client_context(self) -> ssl.SSLContext:
         """The TLS context of the client port.
 
-        A member with an unusable directory has no certificate, so it creates a temporary one.
-        Probes can then reach it, but clients refuse it.
+        If the data directory is unusable, the member has no certificate, so it creates a temporary
+        certificate. That is good enough for health probes, but clients will refuse to connect.
         """
         files = self.config.client_tls_files
         directory = self._directory
@@ -226,7 +227,8 @@ class ReplicaProcess:
         peer = self.config.peer_listen
         port = None
         if self.config.site_key is not None and self.record is None:
-            # Other sites check that they reach this port before they agree to a genesis.
+            # Independent parties (sites) run this cluster. Before they agree to a genesis, they
+            # check that our peer port is reachable, so open the port now.
             port = await asyncio.start_server(
                 lambda _, writer: writer.close(), peer.host, peer.port
             )
@@ -242,14 +244,17 @@ class ReplicaProcess:
         return not self._stop.is_set()
 
     async def _restore(self) -> bool:
-        """Restore the initial state from a backup, if one is set. False if asked to stop."""
+        """Restore the initial state from a backup, if a backup is configured.
+
+        Returns False if the process is asked to stop first.
+        """
         directory = self._directory
         signed = self.genesis()
         source = self.config.restore
         assert directory is not None, "opened"
         assert signed is not None, "complete"
         if directory.invitation is not None:
-            return True  # a joining member gets the state from the others
+            return True  # a joining member gets the state from the other members
         while source is not None and restore_backup.is_due(directory, signed):
             self._why_not_started = f"taking the state from {source}"
             try:
@@ -264,7 +269,10 @@ class ReplicaProcess:
         return True
 
     async def _recover_once_there_is_room(self) -> RunningReplica | None:
-        """Wait while the disk is full. Returns None if the process is asked to stop first."""
+        """Load the replica from disk, retrying while the disk is full.
+
+        Returns None if the process is asked to stop first.
+        """
         while not self._stop.is_set():
             try:
                 running = await self._recover()
@@ -337,12 +345,12 @@ class ReplicaProcess:
             task.cancel()
 
     async def _retire(self, running: RunningReplica) -> None:
-        """Erase the key, and keep running only to report the removal."""
+        """Erase this member's signing key. The process stays up only to report the removal."""
         assert self._directory is not None, "it ran"
         epoch = running.record.epoch
         self._directory.retire(epoch)
         self._removed = True
-        self.refusal = f"removed: epoch {epoch} is without this member, whose key is erased"
+        self.refusal = f"removed: epoch {epoch} does not include this member, so its key is erased"
         _log.warning("removed", extra={"number": epoch})
         await self._stop.wait()
 
@@ -362,7 +370,7 @@ class ReplicaProcess:
         return None if signed is None else signed.record
 
     def readiness(self) -> str | None:
-        """Why this replica does not vote; None when it does."""
+        """Explain why this replica is not voting. Returns None if it is voting."""
         if self._stop.is_set():
             return STOPPING
         if self.refusal is not None:
@@ -379,7 +387,7 @@ class ReplicaProcess:
         return is_healthy and self.running is not None and self.running.engine.hears_quorum
 
     def identity(self) -> Identity | None:
-        """The signed key and certificate; None when the directory cannot be used."""
+        """Our signed public key and certificate, or None if the data directory is unusable."""
         return None if self._genesis is None else self._genesis.identity
 
     def genesis(self) -> SignedGenesis | None:
@@ -396,13 +404,13 @@ class ReplicaProcess:
             raise self._failed(fault) from fault
 
     def _failed(self, fault: LocalFault) -> RequestError:
-        """The disk failed. Report it to the caller and end the process."""
+        """Begin to shut down after a disk failure. Returns the error for the HTTP response."""
         self._fault = fault
         self.stop()
         return RequestError(500, "disk", str(fault))
 
     def invite(self, encoded: bytes, mac: bytes) -> None:
-        """Accept an invitation. Raises RequestError."""
+        """Accept an invitation to join a running cluster. Raises RequestError."""
         if self._genesis is None:
             raise RequestError(503, "refused", self.refusal or "starting")
         try:
@@ -411,7 +419,7 @@ class ReplicaProcess:
             raise self._failed(fault) from fault
 
     def service(self) -> Admission | None:
-        """The client side of the running member, or None."""
+        """The object that serves clients, or None if this replica is not a running member."""
         running = self.running
         return None if running is None or running.standing.me is None else running.admission
 
@@ -437,17 +445,23 @@ class ReplicaProcess:
         return ResultsFile(self.config.data).read(after)
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """The proof of the saved state, and a snapshot of it; None if there is no proof yet."""
+        """A snapshot of the saved state with its certificates, or None if it is not certified."""
         return None if self.running is None else self.running.engine.backup()
 
     def order(self, order: AdminOrder | SitesOrder) -> tuple[str, str] | None:
-        """Accept an order of the admin or of sites, or return a reason code and a message."""
+        """Accept a signed order for a configuration change.
+
+        Returns None on success. A refusal is returned as a reason code and a message.
+        """
         if self.running is None:
             return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
         return self.running.order(order)
 
     def next_key(self, request: KeyRequest) -> NextKey | tuple[str, str]:
-        """Create or return the next identity key, or return a reason code and a message."""
+        """Return this member's next public key, and create the key pair if necessary.
+
+        A refusal is returned as a reason code and a message.
+        """
         if self.running is None:
             return "not-running", f"this replica is not running: {self.readiness() or 'starting'}"
         try:
@@ -471,7 +485,7 @@ class ReplicaProcess:
         record = self.record
         if record is None or self._directory is None:
             return None
-        # The key is erased on disk. Its copy in memory must not sign any more either.
+        # A removed member has erased its key from disk, and must not use the copy in memory either.
         if self._removed:
             return None
         message = scope_of(record, record).signing_bytes("status", payload)
@@ -479,7 +493,7 @@ class ReplicaProcess:
         return signer.sign(message)
 
     def evidence(self) -> list[EvidenceView]:
-        """The proofs against members that this replica holds."""
+        """This replica's proofs that members have lied."""
         return [] if self.running is None else list(self.running.events.proofs.by_member.values())
 
     def refresh_metrics(self) -> None:

@@ -1,8 +1,8 @@
 """Computes a replica's status document and its Prometheus gauges.
 
-process.py calls `status` when the operator or the CLI asks, and `refresh` when the metrics are
-scraped. Both collect their figures from the parts of the running replica. A process that is not
-running yet reports only its identity, and why it does not vote.
+process.py calls `status` when the operator or the CLI asks for the status. It calls `refresh` when
+the metrics are scraped. Both functions collect their figures from the components of the running
+replica. Until the replica runs, the status only says who the replica is and why it is not voting.
 
 `StatusView` (dwcp/wire/status.py) explains the fields, and api/metrics.py explains the gauges.
 """
@@ -49,12 +49,16 @@ MODE_OF: Final = {"pbft": "Internet", "raft": "Datacenter"}
 ROLES: Final = {"pbft": ("backup", "primary"), "raft": ("follower", "leader")}
 """The role names of a follower and of a leader."""
 INDEX_STEPS: Final = (1, 4, 16, 64, 256)
-"""The operator compares the members' hashes at equal indexes, but busy members are rarely at the
-same index. So each also reports the hashes at its index rounded down to multiples of these."""
+"""A member reports the log hashes at its current index, rounded down to each of these steps.
+
+The operator can only compare hashes at the same index, and busy members are rarely at the same
+index. Rounding gives them indexes in common. For example, members at 1030 and 1041 both report the
+hash at 1024.
+"""
 
 
 def _disk_free_bytes(directory: Path) -> int | None:
-    """The free disk space; None if the directory is missing, which `reason` then reports."""
+    """The free disk space, or None if the directory is missing."""
     try:
         return shutil.disk_usage(directory).free
     except OSError:
@@ -69,7 +73,7 @@ def status(
     record: EpochRecord | None,
     running: RunningReplica | None,
 ) -> StatusView:
-    """The status of a process in any phase. `record` is the genesis, if the process has it."""
+    """Build the status in any phase. `record` is the cluster's first configuration, if known."""
     present = record if running is None else running.record
     known = {} if present is None else _of_record(present, config.name)
     if running is not None:
@@ -96,7 +100,7 @@ def status(
 def with_hashes(view: StatusView, running: RunningReplica, query: HistoryQuery) -> StatusView:
     """Add hashes of the log, so that the operator can detect a rollback of the history."""
     core = running.engine.core
-    # Unlike an entry that has just become final, an executed one is on disk.
+    # Report only executed entries. Newer entries may not be on disk yet.
     executed = view.applied_index
     entry_hashes = {}
     rounded = [executed - executed % step for step in INDEX_STEPS]
@@ -110,7 +114,7 @@ def with_hashes(view: StatusView, running: RunningReplica, query: HistoryQuery) 
 
 
 def _lacks_documents(running: RunningReplica) -> bool:
-    """True until this replica has the shared documents of a quorum of members."""
+    """True until this replica has synced its shared documents with a quorum of members."""
     record = running.record
     roster = running.mesh.roster
     count = sum(map(roster.is_member, running.documents.member.catch_up.done))
@@ -120,14 +124,14 @@ def _lacks_documents(running: RunningReplica) -> bool:
 
 
 def illness_of(why_not_voting: str | None, running: RunningReplica | None) -> str | None:
-    """Why a process does not commit; None if it is healthy."""
+    """Explain why the process is unhealthy. Returns None if it is healthy."""
     if why_not_voting is not None:
         return why_not_voting
     return "it does not run" if running is None else running.health.illness()
 
 
 def _backlogs(store: Store) -> dict[str, Backlog]:
-    """The backlog of each audit archive, by its label."""
+    """How far each audit archive lags behind the store's audit trail, by metric label."""
     if store.is_fetching_state:
         return {}
     trail = store.trail.backlogs()
@@ -222,13 +226,13 @@ def _of_record(record: EpochRecord, name: str) -> dict[str, Any]:
 
 
 def _of_running(running: RunningReplica) -> dict[str, Any]:
-    """The fields of the status that only a running replica has."""
-    # While a new epoch is being written to disk, `status.record` is newer than `running.record`.
+    """The status fields that are available only while the replica is running."""
+    # While a new configuration is being saved, `status.record` is newer than `running.record`.
     status = running.engine.status
     leads = status.active and status.primary == running.me
     ended = running.standing.ended
-    # The operator stops former members once a quorum reports "settled". So wait for those that are
-    # still handing over their documents.
+    # When a quorum reports "settled", the operator stops the removed members. So don't report it
+    # while a removed member is still handing over its documents.
     still_leaving = running.mesh.roster.leaving & running.mesh.present
     is_settled = running.standing.settled and not still_leaving
     return {
@@ -282,9 +286,10 @@ def _of_running(running: RunningReplica) -> dict[str, Any]:
 
 
 def _machine_version_needed(running: RunningReplica) -> int | None:
-    """The oldest version of the custom state machine whose code this member still needs.
+    """The oldest version of the custom state machine that this member still needs.
 
-    It needs the version that last wrote the data, and the versions of entries that it may replay.
+    The member needs the version that last wrote the data. For each log entry that it may have to
+    replay, it also needs the version that was in use at that entry.
     """
     status = running.engine.status
     records = running.engine.core.chain.records
@@ -328,7 +333,7 @@ def _summary(record: EpochRecord, proof: EvidenceFound) -> EvidenceSummary:
 
 
 def _other_members(running: RunningReplica) -> dict[str, int]:
-    """The roster's numbers of the other members, by name."""
+    """Map the name of each other member to its peer number."""
     roster = running.mesh.roster
     members = filter(roster.is_member, roster.others())
     return {roster.name(number): number for number in members if not roster.is_alias(number)}
@@ -344,7 +349,7 @@ def _links(running: RunningReplica) -> dict[str, LinkState]:
     for name, number in _other_members(running).items():
         is_connected = running.mesh.connected(number)
         silence_ms = running.mesh.server.silence_ms(number)
-        if silence_ms is None:  # it may have joined in this epoch
+        if silence_ms is None:  # the member may have joined only with the latest configuration
             silence_ms = running.health.epoch_age_ms
         links[name] = link_state(silence_ms, timeout_ms, is_connected=is_connected)
     return links

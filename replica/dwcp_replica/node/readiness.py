@@ -1,10 +1,11 @@
 """Decides whether a running replica is ready to vote, and whether it may answer a read by itself.
 
-The replica's status shows the first answer. The second answer decides whether a client's read is
-served from the local state, without an entry in the replicated log.
+Readiness to vote is shown in the replica's status. A replica that may answer a read uses its local
+state, so the read needs no entry in the replicated log.
 
-Both depend on how far the log reached when the process started, because a restarted replica must
-execute those entries again. A *mute* member may have lost votes from its disk, so it signs nothing.
+Both decisions depend on how long the log was at startup, because a restarted replica must first
+execute those entries again. A *mute* member is never ready. It may have lost votes from its disk,
+and has stopped signing so that it cannot contradict them.
 """
 
 from __future__ import annotations
@@ -19,18 +20,21 @@ from dwcp_replica.store.store import Store
 
 
 class Readiness:
-    """Create this before the engine runs, so that it sees the log as it was read from disk."""
+    """Makes both decisions. Create it before the consensus engine starts to change the log."""
 
     def __init__(self, standing: Standing, engine: Engine, store: Store) -> None:
         self.replay_upto = engine.status.final
-        """The index of the last entry that was final at the start."""
+        """The last log index on which consensus was complete at startup."""
         self._last_index_at_start = engine.status.last
         self._standing = standing
         self._engine = engine
         self._store = store
 
     def why_not_voting(self, reached: int) -> str | None:
-        """Why this replica does not vote, or None. It is connected to `reached` other members."""
+        """Explain why this replica is not voting. Returns None if it is voting.
+
+        `reached` is the number of other members that are connected to this replica.
+        """
         if self._standing.me is None:
             return self._why_not_a_member()
         if self._engine.status.mute is not None:
@@ -41,7 +45,7 @@ class Readiness:
         if status.transfer is not None:
             return f"fetching the state at {status.transfer}: {status.transfer_left} parts known"
         if not status.has_state:
-            return "its state is lost, and no checkpoint to fetch has been shown yet"
+            return "its state is lost, and no other member has offered a checkpoint yet"
         if self._store.applied_index < self.replay_upto:
             return f"executing its log again: {self._store.applied_index} of {self.replay_upto}"
         if self._engine.is_disk_stalled:
@@ -65,7 +69,8 @@ class Readiness:
             return False
         if self._engine.comparison.divergence is not None:
             return False
-        # An operation has failed unexpectedly here. If it succeeds elsewhere, this state is wrong.
+        # An operation has failed unexpectedly on this member. It may have succeeded on the other
+        # members, in which case our state is wrong.
         if self._store.failed.state.pending:
             return False
         return self._engine.status.shows_newest(executed) or may_be_old(reads)

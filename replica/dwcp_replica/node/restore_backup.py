@@ -1,11 +1,11 @@
-"""Loads a backup as the first state of a founding member.
+"""Loads a backup as the initial state of a member in a new cluster.
 
-Restoring a backup creates a new cluster. Its first record, the *genesis*, identifies the backup in
-a field called `origin`, so that all members start from the same state.
+Restoring a backup always creates a new cluster. That cluster's initial configuration is called the
+*genesis*. Its field `origin` identifies the backup, so that all members start from the same state.
 
-Before its first vote, the member fetches the backup, checks every part, and saves the state
-durably. A marker file records success; without it, the next start repeats the restore.
-Members that join later get the state from the others instead.
+Before its first vote, the member fetches the backup, checks every part, and saves the state to
+disk. It then writes a marker file. If the marker is missing at the next start, the restore is
+repeated. Members that join later get the state from the other members instead.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class RestoreError(Exception):
 
 
 def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
-    """True if the genesis names a backup, and this member has neither restored it nor run yet."""
+    """True if the genesis names a backup that this member still has to restore."""
     if signed.origin is None or (directory.path / DONE).exists():
         return False
     return not any(directory.wal_path.iterdir())
@@ -60,7 +60,7 @@ def is_due(directory: DataDirectory, signed: SignedGenesis) -> bool:
 async def restore(
     directory: DataDirectory, signed: SignedGenesis, source: str, config: NodeConfig
 ) -> None:
-    """Fetch the backup at `source`, a path or an https URL, and restore it. Raises RestoreError."""
+    """Fetch and restore a backup. `source` is a path or an https URL. Raises RestoreError."""
     pieces = read_source(source, config.restore_tls)
     try:
         await asyncio.to_thread(_import_backup, directory, signed, pieces)
@@ -76,7 +76,7 @@ async def restore(
 def read_source(source: str, tls: Path | None) -> Iterator[bytes]:
     """Stream a file or a URL in chunks, so that the backup needs no room on the volume.
 
-    Raises OSError, HTTPException, and RestoreError for a URL without TLS.
+    Raises OSError or HTTPException if reading fails. Raises RestoreError for a URL without TLS.
     """
     if not source.startswith(("http://", "https://")):
         yield from pieces_of(Path(source))
@@ -103,19 +103,20 @@ def _import_backup(
 ) -> None:
     origin = signed.origin
     assert origin is not None, "the genesis names a backup"
-    # A backup can name a custom state machine, whose code is then imported. The file is verified
-    # only at its end, so allow only the machines that the genesis names.
+    # A backup can name a custom state machine, and reading the backup imports that Python code.
+    # This happens before the backup is fully verified. To keep a forged backup from importing
+    # arbitrary modules, allow only the state machines that are listed in the genesis.
     machines = (origin.machine, signed.record.settings.machine)
     names = [machine.name for machine in machines if machine is not None]
     trusted = TrustedHistory(origin.genesis, machines=names)
-    shutil.rmtree(directory.state_path, ignore_errors=True)  # an earlier attempt is incomplete
+    shutil.rmtree(directory.state_path, ignore_errors=True)  # clean up after a failed attempt
     state = StateDirectory.open(directory.state_path)
     try:
         importer = Importer(state.records, Ed25519Verifier(), trusted, lambda _: origin.revision)
         for part in parts_of(pieces):
             importer.take(part)
-        # A valid backup is not enough. It must be the one that the genesis names, or the server
-        # of the file could choose this member's state.
+        # The backup must also match the genesis. Otherwise the file server could choose this
+        # member's state by sending a different valid backup.
         _check_origin(origin, importer.origin)
         importer.settle(signed.record)
         state.sync()
@@ -125,7 +126,7 @@ def _import_backup(
         for name, image in importer.images.items():
             incarnation = importer.documents.store.find(name).incarnation
             file.replace(Dump(name, image, (), (), incarnation))
-    # Written after the state is durable, so that a crash repeats the restore.
+    # Write the marker last. If we crash before this point, the next start repeats the restore.
     replace_file(directory.path / DONE, msgspec.json.encode(origin))
     extra = {"index": origin.index, "revision": origin.revision, "records": importer.count}
     _log.info("restored", extra=extra)
@@ -135,6 +136,6 @@ def _check_origin(wanted: Origin, actual: Origin | None) -> None:
     assert actual is not None, "a whole backup was read"
     if actual != msgspec.structs.replace(wanted, loss=""):
         raise BackupFaultError(
-            f"it proves entry {actual.index} of genesis {actual.genesis.hex()[:16]}, and this "
+            f"it ends at entry {actual.index} of genesis {actual.genesis.hex()[:16]}, but this "
             f"cluster begins from entry {wanted.index} of {wanted.genesis.hex()[:16]}"
         )

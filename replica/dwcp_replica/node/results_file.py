@@ -1,12 +1,12 @@
 """Remembers the results of a user's custom state machine across a restart.
 
-A restarted member executes its recent log entries again. If the machine's code has changed, it may
-now compute other results than the ones that clients were given. To detect that, the member keeps a
-*mark* for each recent entry, with a hash of the entry's results.
+A restarted member executes its recent log entries again. If the state machine's code has changed,
+the new results may differ from the results that clients received. To detect that, the member keeps
+a *mark* for each recent entry, with a hash of the entry's results.
 
-The file `results` holds the marks in a ring of slots. A slot is written before the answer
-is sent, but it is not synced. After a power failure or on a full disk, the last entries may
-therefore go unchecked. No data depends on the file.
+The file `results` is a ring buffer with one mark per slot. A mark is written before the client gets
+its answer, but the file is not synced. A power failure or a full disk can therefore lose the latest
+marks. The only consequence is that those entries are not checked.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from dwcp_runtime.wire.backup import RESULT_MARKS_MAX, RESULTS_HASH_BYTES, Resul
 
 _MARK: Final = struct.Struct(f">QL{RESULTS_HASH_BYTES}sQQ?")
 _SLOT: Final = struct.Struct(f">{_MARK.size}sL")
-"""A mark and its checksum, so that a damaged slot is not taken for another result."""
+"""A mark and its checksum. The checksum tells a damaged slot apart from a changed result."""
 
 
 class ResultsFile(ResultMarks):
@@ -45,7 +45,7 @@ class ResultsFile(ResultMarks):
         return tuple(mark for mark in marks if mark.index > after)
 
     def keep(self, mark: ResultMark) -> None:
-        """Write a mark to its slot. Errors of the disk are ignored."""
+        """Write a mark to its slot. Disk errors are ignored."""
         data = _MARK.pack(*astuple(mark))
         flags = os.O_WRONLY | os.O_CREAT
         with suppress(OSError), os.fdopen(os.open(self._path, flags, PRIVATE), "wb", 0) as file:

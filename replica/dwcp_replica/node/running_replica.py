@@ -6,12 +6,13 @@ process.py creates a `RunningReplica` after it has read the log and the state fr
                                  ├──> engine ──┼──> admission ──> answers to clients
     clients ──> admission ───────┘             └──> events ─────> log lines and metrics
 
-An *epoch* is a period with fixed members and settings, which its *record* lists. When the engine
-enters a new epoch, this module passes the record on to all parts. The epoch is *settled* once a
-quorum has its starting state.
+An *epoch* is a period with fixed members and settings. They are listed in the epoch's *record*.
+When the consensus engine enters a new epoch, this module passes the record on to all parts. The
+epoch is *settled* when a quorum of its members has the state from which the epoch starts.
 
-A replica does not always vote. A *learner* is not a member yet, and only fetches the state.
-A *mute* member may have lost votes from its disk, so it signs nothing that could contradict them.
+A replica does not always vote. A *learner* is not a member yet, and only fetches the state. A
+*mute* member may have lost votes from its disk. It has stopped signing, so that it cannot
+contradict those votes.
 """
 
 from __future__ import annotations
@@ -221,7 +222,10 @@ class RunningReplica:
         self.engine.observe(self.supervisor.guard("answers", spans.stepped))
 
     async def start(self, listen: Address) -> None:
-        """Listen for peers. Raises OSError when the address cannot be bound, and MachineError."""
+        """Load the user's state machine, if any, and listen for peers.
+
+        Raises MachineError if the code cannot be loaded, and OSError if the port cannot be bound.
+        """
         self._check_machine()
         directory = self._directory
         context = TlsFiles(directory.tls_certificate_path, directory.tls_key_path).context()
@@ -230,12 +234,12 @@ class RunningReplica:
     def _check_machine(self) -> None:
         """Load the user's state machine, so that missing code is noticed before a command runs."""
         machine = self.record.settings.machine
-        # A learner may never need the version of the machine that this record names.
+        # Skip learners. They pass through old epochs, and may never need those epochs' code.
         if self.me is not None and machine:
             load_machine(machine)
 
     def start_parts(self, group: asyncio.TaskGroup) -> list[asyncio.Task[None]]:
-        """Start all tasks of a member. If a vital task fails, the group ends."""
+        """Start all tasks of a member. If a task that is needed for voting fails, `group` ends."""
         parts: list[tuple[str, Work]] = [
             ("engine", self.engine.run),
             ("signatures", self._gate.run),
@@ -261,8 +265,8 @@ class RunningReplica:
             pause_s = (voter.due_ms() - monotonic_ms()) / 1000
             await wait_at_most(pause_s, self.engine.watch(voter.has_news))
             vote = voter.poll(monotonic_ms(), self.signer)
-            # While the states differ, clients cannot renew leases here. Voting for their expiry
-            # would delete keys that the recovery needs.
+            # While our state has diverged from the other members, clients cannot renew leases here.
+            # Don't vote to expire those leases, because their keys are needed for the recovery.
             if vote is not None and self.engine.comparison.divergence is None:
                 self._submit(vote)
 
@@ -286,31 +290,31 @@ class RunningReplica:
                 self.events.log("state-diverged", logging.CRITICAL, detail=reported.cause)
 
     def _key_store(self) -> KeyStore | None:
-        """The store with the documents' agreed settings; None in a transfer or after `close`."""
+        """The key-value store. Returns None during a state transfer and after `close`."""
         return None if self._is_closed or self.store.is_fetching_state else self.store.key_store
 
     def _submit(self, envelope: Envelope) -> None:
-        """Submit this replica's own request to the log, if it is a member."""
+        """Submit this replica's own request to the log. Only members can do that."""
         if self.me is not None:
             self.engine.inbox.put(Submit(envelope))
 
     def why_not_voting(self) -> str | None:
-        """Why this replica does not vote; None when it does."""
+        """Explain why this replica is not voting. Returns None if it is voting."""
         return self.readiness.why_not_voting(self.mesh.reached)
 
     @property
     def damage(self) -> Damage | None:
-        """The damage that was found in the log at the start, if any."""
+        """The damage that was found in the log at startup, if any."""
         return self._recovered.damage
 
     @property
     def mute(self) -> str | None:
-        """Why this member signs nothing; None when it does."""
+        """The reason why this member is mute, or None if it is not mute."""
         return self.engine.status.mute
 
     @property
     def certified(self) -> tuple[CertifiedRecord, ...]:
-        """The epoch records after genesis that are kept, with their certificates."""
+        """The stored records of all epochs after the first, with their certificates."""
         return tuple(self.engine.core.chain.certified)
 
     @property
@@ -325,15 +329,18 @@ class RunningReplica:
 
     @property
     def signer(self) -> Signer:
-        """This replica's key in the current record."""
+        """This replica's signing key for the current epoch."""
         return self.standing.signer
 
     def next_key(self, request: KeyRequest) -> NextKey | Refusal:
-        """Create or return this member's next key. See Standing.next_key."""
+        """Create or return this member's next signing key. See `Standing.next_key`."""
         return self.standing.next_key(request, self.mute)
 
     def order(self, order: AdminOrder | SitesOrder) -> Refusal | None:
-        """Pass a signed order to change the cluster to the engine, or return why it is refused."""
+        """Check a signed order for a configuration change.
+
+        A valid order is passed to the engine. For an invalid order, the refusal is returned.
+        """
         core = self.engine.core
         if isinstance(order, SitesOrder):
             refusal = sites_order_fault(core.chain.records, order, core.clock_ms)
@@ -344,7 +351,7 @@ class RunningReplica:
         return refusal
 
     def introduce(self, records: tuple[CertifiedRecord, ...]) -> None:
-        """Pass the invitation's epoch records to the engine, which verifies them."""
+        """Give the engine the epoch records that we received on joining. It verifies them."""
         self.engine.inbox.put(FromPeer(0, RecordsPage(records)))
 
     def _entered(self, event: EpochEntered) -> None:
@@ -353,7 +360,8 @@ class RunningReplica:
         self.intake.enter(self.record)
         self._check_machine()
         self.engine.serve(self.record)
-        # Announce the record first, so that a client knows why its connection is closed next.
+        # Announce the record first. The next step disconnects revoked clients, and the record tells
+        # them why.
         self.admission.replies.announce(self.record.epoch, event.certified)
         if event.me is not None:
             self.admission.enter(self.record, event.me, self.signer)
@@ -381,19 +389,20 @@ class RunningReplica:
                 now = self.engine.status
                 return now.active and now.view > status.view
 
-            # If the whole cluster stops, nobody is left to take over.
+            # Also stop waiting if no peer is connected, as happens when the whole cluster stops.
             await self._wait_until(HAND_OVER_S_MAX, lambda: moved() or not self.mesh.reached)
             _log.info("handed-over" if moved() else "hand-over-timed-out")
 
     async def leave(self) -> None:
-        """Return when this member was removed, and has handed its documents over."""
+        """Wait until this member has been removed and has handed over its documents."""
         await self.standing.removed.wait()
-        # Give up before the other members do, to erase the key before the process is stopped.
+        # The other members wait LEAVING_S_MAX for our documents. After that, the operator may stop
+        # this process. Finish 5 s earlier, so that there is time to erase our signing key.
         if not await wait_at_most(LEAVING_S_MAX - 5, self.documents.hand_over()):
             _log.warning("documents-not-handed-over")
 
     async def flush(self) -> None:
-        """Write and send what is still waiting, for FLUSH_S_MAX at most."""
+        """Finish the pending writes and messages. Waits at most FLUSH_S_MAX."""
         self.engine.inbox.put(Stopping())
         await self._wait_until(FLUSH_S_MAX, lambda: self.engine.idle)
 
@@ -401,7 +410,7 @@ class RunningReplica:
         await wait_at_most(seconds, self.engine.until(reached))
 
     async def close(self) -> None:
-        """Close connections and the log, once the tasks have ended."""
+        """Close the connections and the log. Call this after the tasks have ended."""
         self._is_closed = True  # requests about documents may still be under way
         await self.mesh.close()
         self._gate.close()
@@ -439,8 +448,10 @@ class RunningReplica:
     # --- runner.Effects -------------------------------------------------------------------------
 
     def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
-        """The peers for a `Tick`: its fields `connected`, `arriving` and `leaving`."""
-        self._follow_peers()  # a lone member never calls `send`, but it can have learners
+        """Return the sets of peers for the `Tick` fields `connected`, `arriving` and `leaving`."""
+        # `send` also updates the peers. But a one-member cluster never calls `send`, and must still
+        # notice new learners.
+        self._follow_peers()
         return self.mesh.present, self.mesh.server.arriving, self.mesh.dialer.leaving
 
     def send(self, messages: list[Outbound]) -> None:
@@ -452,7 +463,7 @@ class RunningReplica:
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
         """Answer the clients that wait for these outcomes."""
-        self.advanced()  # first, so that the events and the answers leave in one write
+        self.advanced()  # do this first, so that watch events and answers share one socket write
         self._answer(self._failures.release(outcomes))
         if self._spans is not None:
             record = self.supervisor.guard("answers", self._spans.executed)
@@ -461,8 +472,9 @@ class RunningReplica:
             self.supervisor.guard("documents", self.documents.deliver)(request)
 
     def advanced(self) -> None:
-        """Announce the time, notify watches and reads, and report steps that have failed."""
-        # Even an entry without requests can expire sessions, so clients always need the new time.
+        """Notify the parts that depend on the store's state, because that state has changed."""
+        # Even an empty entry advances the cluster's time, which can make client sessions expire. So
+        # always tell clients the new time.
         self.admission.replies.note_time(self.store.stamp_ms)
         self._failures.catch_up()
         self.admission.pulls.catch_up()
@@ -493,7 +505,7 @@ class RunningReplica:
                 self._settled()
 
     def _settled(self) -> None:
-        """A quorum has the start of the epoch, so removed members are no longer needed."""
+        """The epoch is settled, so removed members are no longer needed."""
         self.mesh.settle()
         self.volume.settled(self.record.epoch)
         has_new_key = self.standing.settle()
@@ -501,7 +513,7 @@ class RunningReplica:
             self.events.log("key-changed", key=self.signer.public_key.hex())
 
     def _peer_number(self, member: int) -> int | None:
-        """The number of a peer's connection, from its number in the record."""
+        """Convert the engine's number for a member to the mesh's number for the same peer."""
         if member >= OUTSIDERS:
             return member - OUTSIDERS
         members = self.standing.record.members

@@ -1,13 +1,13 @@
-"""Tracks a running replica's place in the cluster: its epoch, its membership and its key.
+"""Tracks a running replica's current epoch, whether it is a member, and its signing key.
 
 An *epoch* is a period with fixed members, whose public keys are listed in the epoch's *record*.
-`RunningReplica` reports three events from the consensus engine:
+During a change of epoch, `RunningReplica` calls three methods, in this order:
 
     seal    the replica has stopped voting in the old epoch
-    enter   a new record applies. It may add this replica, remove it, or list its next key
+    enter   a new record applies, which may add or remove this replica, or change its key
     settle  a quorum has the state with which the new epoch starts
 
-A removed member may leave, and a replaced key may be erased, only after the last of these events.
+A removed member must not leave before `settle`. An old key must not be erased before then either.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Standing:
         self.removed = asyncio.Event()
         """Set when this replica is a former member that the cluster no longer needs."""
         self.ended: EpochSealed | None = None
-        """The last epoch that this process has sealed, and why."""
+        """The event from the last call to `seal`. It says which epoch has ended, and why."""
         self._genesis = genesis
         self._directory = directory
         self._core = recovered.core
@@ -58,10 +58,10 @@ class Standing:
         self.settled = False
 
     def settle(self) -> bool:
-        """Finish this member's removal or its change of key. Returns True if the key changed."""
+        """Complete a pending removal or key rotation. Returns True if the key was rotated."""
         self.settled = True
-        # Keys are erased only now. Until a quorum has the start of the epoch, the cluster may still
-        # need the old members (epochs.md, Changing members).
+        # Keys must not be erased earlier. Until a quorum has the new epoch's starting state, the
+        # cluster may still need the old members (epochs.md, Changing members).
         if self.me is None and self.was_member:
             self.removed.set()
         elif self.me is not None and self.signer is self._directory.next_signer:
@@ -78,9 +78,9 @@ class Standing:
 
     @property
     def was_member(self) -> bool:
-        """True if this replica is a member of the current epoch, or was one of an earlier epoch."""
+        """True if this replica is or ever was a member."""
         for record in self._core.chain.records:
-            # The engine may already know later epochs, whose events are not published yet.
+            # Skip epochs that the engine already knows but has not reported through `enter` yet.
             if record.epoch <= self.record.epoch:
                 _, position = self._keys.of(record)
                 if position is not None:
@@ -88,9 +88,10 @@ class Standing:
         return False
 
     def next_key(self, request: KeyRequest, mute: str | None) -> NextKey | Refusal:
-        """Create or return this member's next key, or return the reason for refusing.
+        """Return this member's next public key, or a refusal. Creates the key pair if necessary.
 
-        `mute` is the reason why this member signs nothing, if any. Raises DiskFailure.
+        If this member has stopped signing because it may have forgotten votes, `mute` gives the
+        reason. Raises DiskFailure.
         """
         refusal = key_refusal(
             request,

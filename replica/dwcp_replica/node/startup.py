@@ -1,8 +1,8 @@
 """Rebuilds the consensus core and the store from a member's data directory.
 
-This runs at every start, before the member talks to anybody. The store continues from its last
-saved checkpoint, and the core from the write-ahead log. If the log has lost records, the member
-starts *mute*: it follows the cluster, but does not vote.
+This code runs at every start, before the member contacts its peers. The store is loaded from its
+last saved checkpoint. The core is rebuilt from the write-ahead log. If the log has lost records,
+the member starts *mute*: it keeps up with the cluster, but does not vote.
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ _RANDOM: Final = SystemRandom()
 
 
 class ClosedLog:
-    """Replaces a log that is damaged in the middle and accepts no more records.
+    """A stand-in for the write-ahead log that discards all writes.
 
-    The replica is mute then: it signs nothing that would have to be remembered.
+    It is used if the real log is damaged in the middle and cannot be appended to. Discarding is
+    safe, because the replica is then mute and has no new votes to remember.
     """
 
     def append(self, records: list[Record]) -> None:
-        """Forget the records: they are learned again after a restart."""
+        """Discard the records. After a restart, the replica catches up from its peers again."""
 
     def sync(self) -> None:
         """Nothing was written."""
@@ -75,7 +76,7 @@ class Recovered:
 
 
 def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
-    """Restore the core from the log and the state. Blocks, and raises the errors of `durable`."""
+    """Restore the core and the store. This call blocks. For its errors, see durable/faults.py."""
     keys = Keys(directory.signer, directory.former_keys, directory.next_signer)
     binding = wal_binding(genesis.cluster_id, directory.first_key)
     wal, records, damage = Wal.open(directory.wal_path, binding=binding)
@@ -83,8 +84,8 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
     journal: Journal = wal
     writable: Wal | None = wal
     mute = None
-    # The lost records may have been votes. Signing again could contradict them (epochs.md, Damaged
-    # tail).
+    # The lost records may have been votes, and a new vote could contradict them. So start mute
+    # (epochs.md, Damaged tail).
     if damage is not None and not damage.harmless:
         mute = f"damaged {damage.kind}"
         if damage.kind is DamageKind.MIDDLE:
@@ -103,8 +104,8 @@ def recover(directory: DataDirectory, genesis: EpochRecord) -> Recovered:
         raise ForeignDirectory(str(error)) from error
     results.expect(results.read(store.applied_index))
     checkpoints = CheckpointStore(store)
-    # A cluster that was restored from a backup began with a state that is not in its log. An empty
-    # store then cannot be rebuilt from the log, and counts as lost.
+    # If the cluster was restored from a backup, its initial state is not in the log. Replaying the
+    # log into an empty store would give the wrong state, so treat the state as lost.
     is_blank = genesis.previous != ZERO_HASH and store.is_blank
     applied = None if store.is_fetching_state or is_blank else store.applied_index
     verifier = Ed25519Verifier()

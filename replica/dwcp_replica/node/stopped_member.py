@@ -1,8 +1,8 @@
 """Makes a backup from the volume of a stopped member, to recover a cluster that has no quorum.
 
-It opens the log and the state as a starting member would, but executes no entries. Opening them
-changes files, for example to cut off a damaged end of the log. The volume may hold the last copy of
-the data, and may be mounted read-only, so this module works on a temporary copy.
+This module opens the log and the state like a starting member, but executes no entries. Opening can
+modify files, for example by cutting off the damaged end of the log. The volume may hold the last
+copy of the data, and may be mounted read-only. So all work is done on a temporary copy.
 """
 
 from __future__ import annotations
@@ -51,19 +51,22 @@ def _check_regular(path: Path) -> None:
 
 
 def volumes_in(path: Path) -> list[Path]:
-    """Return `path` if it is a member's volume, and otherwise the volumes directly below it."""
+    """Find the member volumes at `path`: either `path` itself, or its direct subdirectories."""
     if (path / MEMBER).exists():
         return [path]
     return sorted(file.parent for file in path.glob(f"*/{MEMBER}"))
 
 
 def has_key(volume: Path) -> bool:
-    """False if the volume's key is lost, or was erased when its member was removed."""
+    """True if the volume has its member's signing key. A removed member erases that key."""
     return os.path.lexists(volume / KEY)
 
 
 def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:
-    """Return a volume's unverified documents and its key. For the errors, see `backup_of`."""
+    """Read the shared documents and the signing key from a volume.
+
+    The documents are not verified. For the possible errors, see `backup_of`.
+    """
     with TemporaryDirectory() as scratch:
         for path in (volume / KEY, *volume.glob(f"{_DOCUMENTS}*")):
             _check_regular(path)
@@ -75,13 +78,14 @@ def documents_of(volume: Path, rules: Rules) -> tuple[list[Holding], Signer]:
 def backup_of(
     volume: Path, genesis: EpochRecord, skip_commands_from: int | None
 ) -> Generator[BackupPart, None, None]:
-    """Generate an unverified backup: the saved state, and the final entries after it.
+    """Generate a backup from the saved state and the agreed log entries that come after it.
 
-    With `skip_commands_from`, the backup carries a signed instruction to skip the commands of the
-    custom state machine from that index on.
+    The backup is not verified. If `skip_commands_from` is set, the backup includes a signed
+    instruction for the restore. It says to skip all commands of the user's custom state machine,
+    starting at that log index.
 
-    It needs room for a copy of the volume in the temporary directory. Raises OSError and the
-    faults of `durable`. A damaged or hostile volume can cause other exceptions, too.
+    The temporary directory needs room for a copy of the volume. Raises OSError and the errors in
+    durable/faults.py. A damaged or hostile volume can cause other exceptions, too.
     """
     with ExitStack() as stack:
         copy = Path(stack.enter_context(TemporaryDirectory())) / volume.name

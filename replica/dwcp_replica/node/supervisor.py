@@ -26,13 +26,13 @@ _log = logging.getLogger(__name__)
 
 
 class TaskSupervisor:
-    """Starts parts by name. `failures` counts, by part, the errors that did not end the process."""
+    """Starts and restarts parts. `failures` is the metric for each part's non-fatal errors."""
 
     def __init__(self, failures: Counter) -> None:
         self._failures = failures
 
     def start(self, group: asyncio.TaskGroup, part: str, work: Work) -> asyncio.Task[None]:
-        """Run a part in this task group. If a part that voting needs fails, the group ends."""
+        """Run a part in this task group. If a vital part fails, the group ends."""
         running = work() if ends_process(part) else self._keep(part, work)
         return group.create_task(running, name=part)
 
@@ -49,7 +49,7 @@ class TaskSupervisor:
             await asyncio.sleep(restarts.pause_s(ran_s, random.random()))  # noqa: S311 jitter
 
     def guard(self, part: str, act: Callable[P, None]) -> Callable[P, None]:
-        """Wrap a function so that its errors do not reach the vital part that calls it."""
+        """Wrap a function so that its errors are logged instead of crashing a vital caller."""
 
         def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
             try:
@@ -60,7 +60,7 @@ class TaskSupervisor:
         return guarded
 
     def note(self, part: str, error: Exception) -> None:
-        """Log and count an error. A LocalFault is raised again, because the process must stop."""
+        """Log and count an error. A disk failure (`LocalFault`) is re-raised to end the process."""
         if any(isinstance(leaf, LocalFault) for leaf in leaves(error)):
             raise error
         self._failures.labels(part).inc()
@@ -68,7 +68,7 @@ class TaskSupervisor:
 
 
 def leaves(error: BaseException) -> list[BaseException]:
-    """Flatten nested exception groups. A plain exception becomes a list of one."""
+    """Flatten nested exception groups. A plain exception becomes a one-item list."""
     if isinstance(error, BaseExceptionGroup):
         return [leaf for inner in error.exceptions for leaf in leaves(inner)]
     return [error]

@@ -1,15 +1,16 @@
-"""Detects a log entry whose execution does not end, such as a user's command with an endless loop.
+"""Detects when the execution of a log entry hangs, for example in an endless loop in user code.
 
-Entries run on the event loop, so a stuck member answers nothing, not even its status. Only a signal
-handler can still act. A thread would not do, because a long call into C, such as matching a regular
-expression, holds the interpreter lock.
+Entries are executed on the event loop, so a stuck member cannot even answer status requests. The
+watchdog therefore uses a signal handler. A thread would not work: a long call into C, such as a
+regular expression match, holds the GIL and blocks all other threads.
 
-The event loop postpones an alarm again and again. If the loop stands still, the alarm rings once a
-second. After STUCK_S rings within one entry, the handler logs the entry and the stack. It then ends
-the process with EXIT_STUCK, because an exit is what every platform reports to the operator.
+While the event loop is running, it keeps postponing a SIGALRM timer. If the loop is stuck, the
+alarm rings every second. When it has rung `STUCK_S` times during the same entry, the handler logs
+the entry and the stack. The handler then exits with `EXIT_STUCK`, because the operator can see an
+exit code on every platform.
 
-The command may only be slow, as a large migration is. So the process leaves a note in the volume,
-and after the restart that entry gets all the time that it needs.
+The entry may just be slow, like a large data migration. So before it exits, the process writes the
+entry's index to a *note* file in the volume. After the restart, that entry has no time limit.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _log = logging.getLogger(__name__)
 
 
 class Watchdog:
-    """Watches the store that `current_store` returns. It owns the process's SIGALRM."""
+    """Watches the execution in `current_store()`. No other code in the process may use SIGALRM."""
 
     def __init__(self, volume: Path, current_store: Callable[[], Store | None]) -> None:
         self._note = volume / "stuck"
@@ -49,7 +50,8 @@ class Watchdog:
         """Postpone the alarm until cancelled. Must run on the main thread."""
         with suppress(OSError, ValueError):
             self._excused_upto = int(self._note.read_text())
-            # Use the note only once. A later Pod must exit again, or its status would show nothing.
+            # The note is valid for one start only. If the Pod is replaced and gets stuck again, it
+            # must exit again, because only an exit makes the problem visible in its status.
             self._note.unlink()
         signal.signal(signal.SIGALRM, self._ring)
         try:
@@ -65,20 +67,22 @@ class Watchdog:
         if store is None or not store.in_entry:
             return
         index = store.applied_index
-        # Count for each entry separately. Several slow entries in a row can also hold up the loop.
+        # Restart the count for each entry, so that a series of slow entries does not look stuck.
         if index != self._ringing_index:
             self._ringing_index = index
             self._rings = 0
-        # Count rings instead of seconds, so that a suspended process does not look stuck.
+        # Count alarms instead of elapsed time, so that a suspended process does not look stuck.
         self._rings += 1
         if self._rings != STUCK_S:
             return
-        # Two lines, because Kubernetes keeps only the last 2 kB of a log for the Pod's status.
+        # Log the summary separately and last, because Kubernetes copies only the last 2 kB of the
+        # log into the Pod's status.
         stack = "".join(traceback.format_stack(frame, STACK_FRAMES_MAX))
         _log.critical("stuck-stack", extra={"index": index, "stack": stack})
         _log.critical("execution-stuck", extra={"detail": _describe(store)})
         if index > self._excused_upto:
-            # Without the note, a slow entry could never finish. Then it is better to keep running.
+            # If the note cannot be written, keep running. Without the note, we would exit after
+            # every restart, and a slow entry could never finish.
             with suppress(OSError):
                 self._note.write_text(str(index))
                 os._exit(EXIT_STUCK)

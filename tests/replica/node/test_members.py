@@ -59,7 +59,7 @@ async def test_a_replaced_member_erases_its_key_and_reports_its_removal(tmp_path
         client.agreed(await http.post_all(new, client.put(b"after", b"v")))
         await until(lambda: is_removed(http, places[0]), what="test-0 says it is removed")
         assert not (places[0].data / "identity.key").exists()
-        assert "epoch 1 is without" in (await http.status(places[0]))["reason"]
+        assert "epoch 1 does not include" in (await http.status(places[0]))["reason"]
         for one in new:
             await cluster.stop(one)
         for one in new:

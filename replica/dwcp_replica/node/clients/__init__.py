@@ -1,1 +1,1 @@
-"""Decides which requests of clients reach the engine, and answers reads and watches."""
+"""Handles client requests: checks writes before consensus, and answers reads and watches."""

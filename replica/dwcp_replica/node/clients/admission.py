@@ -1,6 +1,6 @@
 """Checks the requests of clients, passes them on, and signs this member's answers.
 
-The API's connections bring three kinds of request:
+Clients send three kinds of request. Each kind has its own method in `Admission`:
 
     admit    an *envelope* has operations for the replicated log     --> the consensus engine
     ask      a *query* has reads that bypass the log                 --> read_queue.py
@@ -9,8 +9,13 @@ The API's connections bring three kinds of request:
 An invalid request gets `Rejected`. If the member is overloaded or behind, it sends `BusyReply`, and
 the client tries again. All answers are signed, including these two.
 
-With Byzantine trust, a client compares the answers of several members. With Crash trust, members
-are assumed not to lie, and one answer is enough.
+The cluster's *trust* setting is Byzantine or Crash. With Byzantine trust, a client compares the
+answers of several members. With Crash trust, members are assumed not to lie, and one answer is
+enough.
+
+An *epoch* is a period with a fixed configuration. The epoch's *record* lists the public keys of the
+members and clients. If several independent parties (*sites*) run the cluster, each site's clients
+get a limited share of this member's time and queues.
 """
 
 from __future__ import annotations
@@ -76,7 +81,7 @@ RETRY_AFTER_MS: Final = 100
 
 
 class Admission:
-    """The client side of one running replica (api.host.ClientService)."""
+    """Serves the clients of one running replica. Implements `api.host.ClientService`."""
 
     def __init__(
         self,
@@ -113,7 +118,7 @@ class Admission:
         self._rules = AdmissionRules(store, engine.core.has_room)
 
     def enter(self, record: EpochRecord, me: int, signer: Signer) -> None:
-        """Switch to a new epoch record, and to our key in it."""
+        """Switch to a new epoch. `me` is our member number in it, and `signer` signs for us."""
         self.me = me
         self._signer = signer
         self._epoch = record.epoch
@@ -121,11 +126,11 @@ class Admission:
         self._scope = scope_of(self.genesis, record)
         self._clients = frozenset(client.key for client in record.clients)
         self._metrics.owners = {key: self.shares.owner(key) for key in self._clients}
-        # A key is checked when it connects, so a revoked client would keep its connections.
+        # A connection is authenticated only when it opens, so disconnect revoked clients now.
         self.replies.dismiss(self.is_client)
 
     def is_client(self, key: bytes) -> bool:
-        """True if the newest record names this key among the clients."""
+        """True if the newest epoch record lists a client with this public key."""
         return key in self._clients
 
     @property
@@ -136,13 +141,16 @@ class Admission:
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> Awaitable[None] | None:
-        """Call `take` with a frame as soon as the client's site is within its share of time."""
+        """Call `take(frame)`. If the client's site has used up its share of time, wait first."""
         return self._engine.site_time.in_turn(client, take, frame)
 
     def admit(
         self, envelope: Envelope, answer: Callable[[Answer], None], sender: bytes | None = None
     ) -> None:
-        """Accept an envelope, or answer it at once. `sender` is the key of the connection."""
+        """Accept an envelope, or answer it immediately.
+
+        `sender` is the public key with which the connection was authenticated, if any.
+        """
         is_client = self.is_client(envelope.client)
         divergence = self._engine.comparison.divergence if is_client else None
         if divergence is not None:
@@ -151,8 +159,8 @@ class Admission:
         verdict = self._rules.check(envelope, is_client=is_client)
         if isinstance(verdict, Refusal):
             return self._refuse(envelope, verdict, answer)
-        # The client's own connection has already waited in `in_turn`. An envelope that arrives in
-        # another way must not get around that pause.
+        # If the envelope came over its client's own connection, `in_turn` has already enforced the
+        # site's share of time. Enforce it here for envelopes that came any other way.
         is_early = sender != envelope.client and self._engine.site_time.pause_s(envelope.client)
         if isinstance(verdict, Verdict) or self._engine.disk.is_full or is_early:
             if self._engine.disk.is_full:
@@ -161,8 +169,7 @@ class Admission:
                 self._metrics.refused("write-queue", sender)
             return answer(self._busy(envelope.digest(), envelope.sig))
         body = verdict
-        # The cheap checks come first, so that a flood of invalid envelopes costs no signature
-        # checks.
+        # Verify the signature last, so that a flood of invalid envelopes is cheap to reject.
         check = self._signatures.envelope(envelope)
 
         def on_verified(is_valid: bool) -> None:
@@ -177,14 +184,15 @@ class Admission:
     def ask(
         self, query: Query, answer: Callable[[Answer], None], sender: bytes | None = None
     ) -> None:
-        """Accept a query, or answer it at once. `sender` is the key of the connection."""
+        """Accept a query, or answer it immediately. See `admit` for `sender`."""
         request = query.digest()
         parsed = read_query(query)
         if query.client not in self._clients:
             parsed = (RefusalReason.UNKNOWN_CLIENT, "this key is not one of the cluster's clients")
         elif self.shares.sites and sender != query.client:
-            # Every site sees the queries of the other sites, and queries never expire. A hostile
-            # site could replay them to use up the others' shares, or to read after its eviction.
+            # Every site sees the queries of the other sites, and queries never expire. By replaying
+            # them, a hostile site could use up the other sites' shares. It could also keep reading
+            # data after it was evicted from the cluster.
             parsed = (RefusalReason.UNKNOWN_CLIENT, "send a query over its client's own WebSocket")
         if not isinstance(parsed, QueryBody):
             return self._reject(query, *parsed, answer)
@@ -221,8 +229,9 @@ class Admission:
             answer(self._busy(request, query.sig))
 
         def read(index: int, revision: int, results: bytes) -> None:
-            # The read has waited for the entries that we voted for in the epoch in which it
-            # arrived. That is not enough for a reply that counts towards a later epoch's quorum.
+            # A linearizable read must wait for all entries that we have voted for. This read has
+            # waited only for our votes in the epoch in which the query arrived. If a new epoch has
+            # begun since then, the reply could be stale, so the client must ask again.
             is_outdated = is_linearizable and status.epoch != self._epoch
             reply = None if is_outdated else self._query_reply(request, index, revision, results)
             self._metrics.queries.labels("answered" if reply else "busy").inc()
@@ -268,7 +277,7 @@ class Admission:
         return self._rejected(ZERO_HASH, bytes(SIGNATURE_BYTES), reason, message)
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
-        """Answer the clients that wait for these requests."""
+        """Send the outcomes of executed requests to the clients that are waiting for them."""
         if self._engine.comparison.divergence is not None:
             return
         shared: list[Outcome] = []
@@ -295,10 +304,10 @@ class Admission:
         )
 
     def _answer_together(self, outcomes: list[Outcome]) -> None:
-        """Sign these replies once, and send one frame for each session."""
+        """Cover these replies with a single signature, and send one frame per client session."""
         unsigned = [self._unsigned_reply(outcome) for outcome in outcomes]
-        # A reply's proof contains the hashes of other clients' replies. The salt keeps their
-        # content from being guessed.
+        # To verify the shared signature, a client gets the hashes of other clients' replies. The
+        # salts prevent it from guessing those replies from their hashes.
         salts = [secrets.token_bytes(SALT_BYTES) for _ in outcomes]
         signed = sign_together(self._scope, self._signer, unsigned, salts)
         by_session: dict[tuple[bytes, int], list[SharedReply]] = {}
@@ -372,7 +381,10 @@ class Admission:
         return msgspec.structs.replace(reply, sig=sig, hash=hashed)
 
     def _reply(self, outcome: Outcome) -> Reply | Committed | None:
-        """The answer, with its proof under Crash trust; None if this replica cannot give one."""
+        """Build the signed reply, or return None if this replica cannot answer.
+
+        With Crash trust, the reply includes a proof that the log entry is committed.
+        """
         if self._was_removed_before(outcome.index):
             return None
         reply = self._unsigned_reply(outcome)
@@ -384,10 +396,10 @@ class Admission:
         return None if proof is None else Committed(reply, *proof)
 
     def _was_removed_before(self, index: int) -> bool:
-        """True if this replica was no longer a member at this entry.
+        """True if this replica was removed from the cluster before the log entry at `index`.
 
-        It must not answer then. Its answer would name the old epoch, so the client would not learn
-        that there is a new epoch.
+        The replica must not answer for such an entry. Its answer would carry the old epoch's
+        number, so the client would not learn that there is a new epoch.
         """
         engine = self._engine
         if engine.record.epoch == self._epoch or engine.status.me is not None:

@@ -3,9 +3,11 @@
 A watching client sends a *pull*, which asks for the events in a key range after a given position.
 The answer is a signed *page* of events, and the client then sends its next pull.
 
-A pull is answered as soon as a matching event exists. After `progress_s` it gets an empty answer,
-which tells the client the current revision. Only the keys that were written are matched against
-the waiting pulls, so events that nobody watches are never read.
+A pull is answered as soon as a matching event exists. If there is no such event within `progress_s`
+seconds, the pull gets an empty page, which tells the client the current revision.
+
+After a write, we first compare just the changed keys with the ranges of the waiting pulls. This
+avoids loading events that nobody is watching.
 """
 
 from __future__ import annotations
@@ -41,20 +43,20 @@ from dwcp_replica.store.store import Store
 from dwcp_runtime.waiting import give_way
 
 AGAIN_S: Final = 0.05
-"""How often pulls that cannot be answered yet are looked at."""
+"""The retry interval for pulls that cannot be answered yet."""
 SLICE_S_MAX: Final = 0.01
-"""Matching yields to the event loop after this long."""
+"""After serving pulls for this long, let other tasks run."""
 SLOT_BYTES: Final = 1024
-"""Towards the limit of pulls, a pull counts once, plus once for each SLOT_BYTES of its keys."""
+"""A pull with long keys uses more of `pulls_max`: one extra unit per SLOT_BYTES of key data."""
 PAGE_BUDGET: Final = 20_000
-"""The work for one page (store/meter.py). It ends the scan earlier if the events are large."""
+"""The work limit for one page, in the units of store/meter.py. Large events use it up sooner."""
 
 OnAnswer = Callable[[Answer], None]
 
 
 @dataclass(slots=True, eq=False)
 class _WaitingPull:
-    """A waiting pull. The events up to the position `quiet` are known not to match it."""
+    """A waiting pull. We already know that no event up to the position `quiet` matches it."""
 
     client: bytes
     pull: Pull
@@ -64,7 +66,7 @@ class _WaitingPull:
     since_s: float
     quiet: Place
     queued_as: Owner | None = None
-    """The client or site in whose queue the pull waits to be examined; None if it is not queued."""
+    """The owner (a client or a group of clients) under which the pull is in `_queue`, or None."""
 
 
 def _weight(pull: Pull) -> int:
@@ -79,7 +81,7 @@ def _question(pull: Pull) -> Pull:
 class PendingPulls:
     """The waiting pulls. `sign` creates a signed page of events, and `deny` a refusal.
 
-    `charge` is called with the client and the seconds that each answer took.
+    After each attempt to answer a pull, `charge` is called with the client and the seconds spent.
     """
 
     def __init__(
@@ -100,7 +102,7 @@ class PendingPulls:
         self._held: Counter[bytes] = Counter()
         self._seen_revision = store.revision
         self._arrived: list[_WaitingPull] = []
-        """The pulls to examine even without a new event: new ones and postponed ones."""
+        """New and postponed pulls. They must be examined even if no new event occurs."""
         self._queue: FairQueue[Owner, _WaitingPull] = FairQueue()
         self._filled = asyncio.Event()
 
@@ -114,10 +116,12 @@ class PendingPulls:
         answer: OnAnswer,
         has_room: Callable[[], bool] = lambda: True,
     ) -> bool:
-        """Add a pull, replacing the same watch's older one. False if there are too many.
+        """Add a pull, replacing any older pull of the same watch.
 
-        The pull is answered only while its connection `has_room`. Otherwise many watches on a slow
-        link would overflow the connection, and would do so again after every reconnect.
+        Returns False if the client has too many pulls.
+
+        The pull is answered only while `has_room()` says that the connection can take more data.
+        Without this check, many watches could overflow a slow connection after every reconnect.
         """
         request = pull.digest()
         slot = (answer, pull.watch)
@@ -131,7 +135,8 @@ class PendingPulls:
             client, pull, request, answer, has_room, time.monotonic(), pull.after
         )
         if old and _question(old.pull) == _question(pull):
-            # Keep the old pull's progress. The events that it has passed may be compacted by now.
+            # Continue where the old pull stopped. Starting over could fail, because the events that
+            # it has scanned may have been compacted since.
             waiting.pull = replace(pull, resumes=pull.resumes or old.pull.resumes)
             waiting.quiet = old.quiet
         self._drop(slot)
@@ -156,14 +161,14 @@ class PendingPulls:
     async def run(self) -> None:
         """Answer pulls as they become due, until cancelled."""
         loop = asyncio.get_running_loop()
-        timer = loop.call_later(0, self._filled.set)  # work may be left from before a restart
+        timer = loop.call_later(0, self._filled.set)  # a restarted task may have unfinished work
         due_s = 0.0
         try:
             while True:
                 await self._filled.wait()
                 self._filled.clear()
                 await self.serve_due()
-                # New pulls are due later, so the timer rarely has to move.
+                # New pulls time out after the older pulls, so the timer rarely has to be reset.
                 if self._arrived or loop.time() + AGAIN_S / 2 > due_s:
                     timer.cancel()
                     due_s = loop.time() + self._until_next_s()
@@ -200,7 +205,8 @@ class PendingPulls:
         try:
             self._answer(waiting)
         except Exception:
-            # If the pull stayed, `_matched` would move it past events that it has not delivered.
+            # Drop the pull. Otherwise `_matched` would advance `quiet`, and the client would miss
+            # the events that we failed to deliver.
             self._drop((waiting.answer, waiting.pull.watch))
             raise
         cost_s = time.monotonic() - began_s
@@ -208,7 +214,7 @@ class PendingPulls:
         self._charge(waiting.client, cost_s)
 
     def _due(self) -> list[_WaitingPull]:
-        """The pulls that are new, match an event, or have waited long."""
+        """The pulls that are new, may match an event, or have waited for `progress_s`."""
         due = [*self._arrived, *self._matched()]
         self._arrived = []
         limit_s = time.monotonic() - self._limits.progress_s
@@ -216,7 +222,7 @@ class PendingPulls:
         return due
 
     def _matched(self) -> Iterator[_WaitingPull]:
-        """Yield the pulls that new events may match, or that want an answer at this revision.
+        """Yield each pull that may match a new event, or has asked for an answer by this revision.
 
         For all other pulls, `quiet` advances to this revision.
         """
@@ -230,7 +236,7 @@ class PendingPulls:
         for waiting in self._waiting.values():
             if waiting.queued_as or waiting in new:  # it will search everything after `quiet`
                 continue
-            # Only the first written key at or after the start of the range needs to be tested.
+            # The keys are sorted, so it is enough to test the first key >= the range's start.
             at = bisect_left(keys, waiting.pull.key)
             may_match = written is None or (at < len(keys) and covers(waiting.pull, keys[at]))
             if may_match or 0 < waiting.pull.prompt_at <= self._seen_revision:
@@ -242,19 +248,21 @@ class PendingPulls:
         return self._waiting.get((waiting.answer, waiting.pull.watch)) is waiting
 
     def _answer(self, waiting: _WaitingPull) -> None:
-        """Answer a pull, unless nothing matches and it has not waited long."""
+        """Answer a pull if there is something to report, or if it has waited for `progress_s`."""
         if not waiting.has_room():
             self._arrived.append(waiting)
             return
         pull = waiting.pull
         access = self._store.key_store.access
-        # Checked for every page, because the client may have lost its permission while the pull
-        # waited.
+        # Check the permission for every page, because the client may have lost it while the pull
+        # was waiting.
         if not access.covers(waiting.client, pull.key, pull.range_end, write=False):
             self._refuse(waiting, failures.PERMISSION_DENIED)
             return
-        # After an unexpected exception in the store, later events may be wrong. They stay hidden
-        # until a quorum has reported the same failure (store/failed_steps.py).
+        # After an unexpected exception in the store, later events may be wrong. Hide them until a
+        # quorum has reported the same failure, which shows that this member has not diverged
+        # (store/failed_steps.py). `certain` is the last revision that is safe to show, or None if
+        # nothing is hidden.
         certain = self._store.failed.certain_revision
         read = partial(
             read_page,

@@ -1,10 +1,12 @@
 """Answers queries, which are reads that need no log entry. Clients take turns.
 
-admission.py counts a query with `hold` while it checks the signature, and then calls `enter`.
+admission.py first reserves room for a query with `hold`. It then checks the query's signature, and
+queues the query with `enter`.
 
-A linearizable read must see every write that this replica has voted to commit, because the write's
-client may already have its confirmation (client/dwcp/_session/reads.py). So a query comes with a
-log index, and waits until that entry is executed. A query that waits too long is refused.
+A linearizable read must see every write that this replica has voted to commit, because such a write
+may already have been confirmed to its client (client/dwcp/_session/reads.py). So each query comes
+with a log index, and waits until the entry at that index is executed. If the wait takes too long,
+the query is refused.
 """
 
 from __future__ import annotations
@@ -30,11 +32,14 @@ from dwcp_runtime.waiting import give_way, until_next_s
 
 QUERIES_MAX: Final = 512
 BYTES_MAX: Final = 32 * 1024 * 1024
-"""The limit for the bodies of all waiting queries."""
+"""The maximum total size of all waiting queries."""
 
 OnRead = Callable[[int, int, bytes], None]
 OnUnread = Callable[[bool], None]
-"""Called for a refusal: with True if the queue was too long, False if the member is behind."""
+"""Called when a query is refused.
+
+The argument is True if the queue was too long, and False if this member is behind.
+"""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,7 +53,7 @@ class _WaitingRead:
 
 
 class ReadQueue:
-    """The waiting queries. `charge` is called with the client and the seconds that a query took."""
+    """The waiting queries. After each read, `charge` gets the client and the seconds spent."""
 
     def __init__(
         self,
@@ -64,13 +69,13 @@ class ReadQueue:
         self._held_bytes: Counter[bytes] = Counter()
         self._filled = asyncio.Event()
         self._early: dict[_WaitingRead, asyncio.TimerHandle] = {}
-        """The queries whose index is not executed yet."""
+        """The queries that are waiting for a log entry to be executed."""
         self._executed = store.applied_index
         self._executed_s = time.monotonic()
 
     @property
     def age_s(self) -> int:
-        """The whole seconds since the store last changed."""
+        """The time since the store last changed, in whole seconds."""
         is_current = self._executed == self._store.applied_index
         return int(time.monotonic() - self._executed_s) if is_current else 0
 
@@ -82,12 +87,12 @@ class ReadQueue:
         return has_place and room(self._held_bytes, client, BYTES_MAX) >= len(query.body)
 
     def hold(self, query: Query) -> None:
-        """Count an incoming query, until `leave`."""
+        """Reserve room for an incoming query. `leave` releases the room."""
         self._held[query.client] += 1
         self._held_bytes[query.client] += len(query.body)
 
     def leave(self, query: Query) -> None:
-        """Stop counting a query that was answered or dropped."""
+        """Release the room of a query that was answered or dropped."""
         self._held[query.client] -= 1
         self._held_bytes[query.client] -= len(query.body)
         if not self._held[query.client]:
@@ -96,9 +101,9 @@ class ReadQueue:
     def enter(
         self, query: Query, body: QueryBody, then: OnRead, refuse: OnUnread, index: int
     ) -> None:
-        """Queue a counted query that must see entry `index`.
+        """Queue a query that must see the log entry at `index`. Call `hold` first.
 
-        `then` gets the last executed index, the revision and the encoded results.
+        The callback `then` receives the last executed index, the revision and the encoded results.
         """
         waiting = _WaitingRead(query, body, then, refuse, time.monotonic(), index)
         if self._has_executed(index):
@@ -127,7 +132,7 @@ class ReadQueue:
 
     async def run(self) -> None:
         """Answer the waiting queries, until cancelled."""
-        self._filled.set()  # work may be left from before a restart
+        self._filled.set()  # a restarted task may have unfinished work
         while True:
             await self._filled.wait()
             self._filled.clear()
@@ -139,14 +144,14 @@ class ReadQueue:
                     since_s = time.monotonic()
 
     async def refresh_index(self) -> None:
-        """Update the store's key counts in the background, so that counting a range is fast."""
+        """Keep updating the index that lets the store count the keys in a range quickly."""
         while True:
             has_more = self._refresh_slice()
             idle_s = until_next_s(self._limits.index_pause_s)
             await asyncio.sleep(self._limits.read_slice_s_max if has_more else idle_s)
 
     def _refresh_slice(self) -> bool:
-        """Update the counts for a short time. Returns True if there is more to do."""
+        """Update the store's index for a short time. Returns True if there is more to do."""
         until_s = time.monotonic() + self._limits.read_slice_s_max
         while not self._store.is_fetching_state and self._store.key_store.keys.index.refresh():
             if time.monotonic() >= until_s:
@@ -170,7 +175,7 @@ class ReadQueue:
 
 
 def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
-    """Decode a query's body. For an invalid one, return a reason code and a message."""
+    """Decode a query's body. If the body is invalid, return a reason code and a message."""
     if len(query.body) > MAX_QUERY_BYTES:
         return RefusalReason.TOO_LARGE, f"a query has at most {MAX_QUERY_BYTES} bytes: split it"
     try:
@@ -181,8 +186,8 @@ def read_query(query: Query) -> QueryBody | tuple[RefusalReason, str]:
     if not 1 <= len(body.operations) <= MAX_ENVELOPE_OPERATIONS:
         message = f"a query has 1 to {MAX_ENVELOPE_OPERATIONS} reads, not {len(body.operations)}"
         return RefusalReason.TOO_LARGE, message
-    # A query bypasses the log. A write in it would change only this member, and its state would
-    # diverge.
+    # A query bypasses the log. A write inside a query would be applied only here, and this member's
+    # state would diverge from the rest of the cluster.
     if not all(map(reads_only, body.operations)):
         return RefusalReason.MALFORMED, "a query only reads: send writes in an envelope"
     return body

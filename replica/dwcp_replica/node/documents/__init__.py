@@ -1,1 +1,1 @@
-"""Connects the documents of a member to its disk, its peers and its clients."""
+"""Stores a member's shared documents (CRDTs), and syncs them with its peers and clients."""

@@ -1,16 +1,21 @@
-"""Runs a member's documents on a thread of their own, so that no merge delays a vote.
+"""Runs a member's shared documents on a separate thread, so that merging never delays a vote.
+
+A document is a CRDT, and an *operation* is a signed edit of a document. A member confirms that it
+has stored an operation by signing a *receipt*. Each of the two threads has its own event loop:
 
     the main loop, which votes               the documents' loop
     peers, clients, log ──> JobQueue ──────> MemberDocuments, FrontierVoter
     connections <────────── _Lane <───────── frames and receipts
 
-Only the documents' loop touches documents, and only the main loop touches sockets and the
-store of keys. The main loop never waits for the other one. If a sender's share of the queue
-is full, its message is dropped. That is safe: an edit counts as stored only with receipts, and
-clients and members repeat what has not arrived.
+Only the documents' loop touches documents. Only the main loop touches sockets and the key-value
+store. The main loop never blocks on the documents' loop.
 
-The threads still share the interpreter lock. The main loop gets it back within the switch
-interval, which the process sets to half a millisecond.
+Each job in the queue has an *owner*, usually the member or client that sent the message. If the
+owner's share of the queue is full, the message is dropped. Dropping is safe, because an edit is not
+considered stored without receipts, and senders repeat lost messages.
+
+The threads still share the GIL. The main loop gets it back within Python's switch interval, which
+the process sets to half a millisecond.
 """
 
 from __future__ import annotations
@@ -51,13 +56,13 @@ from dwcp_runtime.wire.backup import Versions, Witness
 from dwcp_runtime.wire.gossip import GossipMessage
 
 REQUEST_BYTES: Final = 8192
-"""The size that an HTTP request counts for in the queue, in addition to its body."""
+"""In the queue, the size of an HTTP request is the size of its body plus this overhead."""
 READY_BYTES: Final = 65_536
-"""Frames for a connection are made in advance, until they have this size together."""
+"""Up to this many bytes of frames are prepared in advance for each connection."""
 RECEIPTS_MAX: Final = 4096
-"""Beyond this many frames for a client, receipts are dropped. The client claims them again."""
+"""New receipts are dropped while this many frames are waiting for a client. It will ask again."""
 STOP_S_MAX: Final = 5.0
-# The owners in the queue for jobs that come from no known member or client.
+# These owners are used for jobs that do not come from a known member or client.
 _LOG: Final = "log"
 _BACKUPS: Final = "backups"
 _STRANGERS: Final = "strangers"
@@ -77,8 +82,9 @@ class Waker(Protocol):
 class _Lane:
     """The frames that are ready for one connection (member_documents.Sink).
 
-    `next` runs on the main loop, and everything else on the documents' `loop`. `next_frame` makes a
-    frame. `ready` may be called on any thread, and wakes the connection.
+    The method `next` runs on the main loop. All other methods run on `loop`, which is the
+    documents' loop. The callback `next_frame` builds a frame. The callback `ready` wakes the
+    connection, and may be called on any thread.
     """
 
     def __init__(
@@ -120,8 +126,8 @@ class _Lane:
 
     def _add(self, frame: bytes) -> None:
         self._frames.append(frame)
-        # Check only after appending. The connection may take the last frame at any moment, and
-        # would then wait without being woken.
+        # Check the length after appending. If we checked first, the connection could empty the
+        # queue between our check and our append, and nothing would wake it for the new frame.
         if len(self._frames) == 1:
             self._ready()
 
@@ -129,8 +135,8 @@ class _Lane:
 class DocumentThread:
     """The documents as the main loop sees them (mesh.PeerDocuments, api.DocumentService).
 
-    `keys` returns the roles and settings, or None while there is no state. `submit` sends this
-    member's own request to the log.
+    `keys` returns the key-value store, which also holds the permissions and settings. It returns
+    None during a state transfer. `submit` sends this member's own request to the replicated log.
     """
 
     def __init__(
@@ -186,7 +192,7 @@ class DocumentThread:
             _log.warning("documents-not-stopped")
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
-        """Add an epoch record, for signing receipts and checking authors."""
+        """Switch to a new cluster configuration, for signing receipts and checking authors."""
         self._read_agreed()  # a new member must know of compactions before it signs receipts
         _post(self._loop, self.member.enter, record, me, signer)
 
@@ -196,7 +202,7 @@ class DocumentThread:
         return True
 
     def deliver(self, request: DocumentChange) -> None:
-        """Take operations that came through the log, or follow a creation or deletion."""
+        """Apply a change from the log: new operations, or a document's creation or deletion."""
         if not isinstance(request, DocumentRequest):
             if (keys := self._keys()) is not None:
                 name = request.document
@@ -225,12 +231,12 @@ class DocumentThread:
         return None if lane is None else lane.next()
 
     def met(self, member: int) -> None:
-        """This member has reconnected to us."""
+        """Note that another member has reconnected to us."""
         self._dropped_bytes.pop(member, None)
         self._put(member, partial(self.member.met, member))
 
     def receive(self, member: Link, message: GossipMessage, size_bytes: int) -> None:
-        """Queue a member's message about documents, or drop and count it."""
+        """Queue a member's message about documents. If its share is full, drop the message."""
         take = partial(self.member.take, member, message, size_bytes)
         if not self._offer(member, take, size_bytes):
             self._dropped_bytes[member] += size_bytes
@@ -254,7 +260,11 @@ class DocumentThread:
         return self._next_link
 
     def _owner(self, client: bytes) -> Hashable:
-        """The client's owner in the queue. A site's clients share one, so more gain it nothing."""
+        """Return the owner of this client's jobs.
+
+        If independent parties (*sites*) run the cluster, all clients of a site have the same owner.
+        A site therefore cannot get more of the queue by adding clients.
+        """
         site = self.member.authors.site_of(client)
         return client if site is None else ("site", site)
 
@@ -269,10 +279,13 @@ class DocumentThread:
         return self._offer(self._clients[link], take, size_bytes)
 
     def allows(self, client: bytes, document: str, *, write: bool) -> bool:
-        """True if the client has this right on the key documents/NAME."""
+        """True if the client may read the document or, if `write` is set, edit it.
+
+        A document has the same permissions as the store key `documents/NAME`.
+        """
         keys = self._keys()
         if keys is None:
-            # During a state transfer the roles are unknown, so refuse.
+            # During a state transfer the permissions are unknown, so refuse.
             return False
         return keys.access.covers(client, document_key(document), b"", write=write)
 
@@ -290,7 +303,8 @@ class DocumentThread:
 
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
         """Apply operations from an HTTP request, and return receipts for the valid ones."""
-        # The signatures are not checked yet, so the job must not count towards the named authors.
+        # The signatures are not checked yet, so the authors could be forged. The job must not use
+        # up their shares of the queue.
         size_bytes = sum(len(operation.body) for operation in operations)
         work = partial(self.member.submit, document, operations)
         return await self._run_in_turn(_STRANGERS, work, size_bytes)
@@ -320,7 +334,10 @@ class DocumentThread:
         )
 
     async def conflicts(self, client: bytes, document: str | None) -> bytes:
-        """Return a JSON report on conflicts, for one document or all that the client may read."""
+        """Return a JSON report on a document's conflicts.
+
+        If `document` is None, the report covers all documents that the client may read.
+        """
         keys = self._keys()
         may_read = None if keys is None else keys.access.reader(client)
 
@@ -333,7 +350,7 @@ class DocumentThread:
         )
 
     async def changed(self, client: bytes, document: str, version: bytes | None) -> bytes | None:
-        """Wait until the document has another version than this one, and return the new version."""
+        """Wait until the document's version differs from `version`, and return the new version."""
         return await self._run_in_turn(
             self._owner(client), partial(self.member.views.changed, document, version)
         )
@@ -345,11 +362,11 @@ class DocumentThread:
     # --- from the main loop to the documents' loop ----------------------------------------------
 
     def _read_agreed(self) -> FrontierVotes | None:
-        """Read from the store which documents exist, and the votes on compacting them.
+        """Read the list of documents and the votes on compacting them from the key-value store.
 
-        This also creates and deletes the member's documents to match. `deliver` alone would miss
-        the log entries that a state transfer skips. Both post from the main loop, so they stay in
-        order.
+        This method also creates and deletes the member's documents to match the list. `deliver`
+        does that for each log entry, but a state transfer skips entries. Both methods post their
+        changes from the main loop, so the changes stay in order.
         """
         keys = self._keys()
         if keys is None:
@@ -360,7 +377,7 @@ class DocumentThread:
         return agreed
 
     def _open_lane(self, link: Link, wake: Callable[[], None]) -> Job:
-        """Make a link's lane. Returns the job that connects it."""
+        """Create a `_Lane` for a connection. Returns a job that attaches it to the documents."""
         self._close_lane(link)
         next_frame = partial(self.member.next_frame, link)
         ready = partial(_post, self._main_loop, wake)
@@ -372,7 +389,7 @@ class DocumentThread:
             lane.is_open = False
 
     def _offer(self, owner: Hashable, job: Job, size_bytes: int) -> bool:
-        """Queue a job if it fits its owner's share. Otherwise count it, and return False."""
+        """Queue a job if it fits in its owner's share. Otherwise drop the job and return False."""
         if not self.queue.fits(owner, size_bytes):
             self._metrics.gossip_dropped.inc()
             return False
@@ -386,7 +403,10 @@ class DocumentThread:
     async def _run_in_turn(
         self, owner: Hashable, work: Callable[[], Coroutine[Any, Any, T]], size_bytes: int = 0
     ) -> T:
-        """Run a coroutine on the other loop, in its owner's turn. Raises DocumentsBusyError."""
+        """Queue a coroutine for the documents' loop, and wait for its result.
+
+        Raises DocumentsBusyError if the owner's share of the queue is full.
+        """
         answer: Future[T] = Future()
 
         def start() -> None:
@@ -433,12 +453,12 @@ class DocumentThread:
                 owner, job = taken
                 began_s = time.thread_time()
                 self._supervisor.guard("documents", job)()
-                await asyncio.sleep(0)  # let tasks that the job started run, and count their time
+                await asyncio.sleep(0)  # run any tasks started by the job, to include their time
                 self.queue.charge(owner, time.thread_time() - began_s)
             await self._queued.wait()
 
     async def _agreed(self) -> FrontierVotes | None:
-        """Read what the members agreed on, on the loop that owns the store."""
+        """Call `_read_agreed` on the main loop, which owns the key-value store."""
 
         async def read() -> FrontierVotes | None:
             return self._read_agreed()

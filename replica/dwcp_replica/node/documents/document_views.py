@@ -1,8 +1,8 @@
-"""Shows a member's documents to readers of the HTTP API, who keep no copy of their own.
+"""Renders shared documents (CRDTs) as JSON for HTTP clients, which keep no copy of their own.
 
-If several authors wrote one value at the same time, the document keeps all their values. A
+If several authors write to the same field concurrently, the document keeps all their values. A
 *strategy* chooses the value to show for such a conflict. The cluster agrees on `rules` that say
-which strategy applies where. Callers pass the current rules, or None if they are not known.
+which strategy applies where. Callers pass the current rules, or None if the rules are not known.
 
 All of this runs on the documents' own thread (`document_thread`).
 """
@@ -45,13 +45,14 @@ class DocumentViews:
         self._metrics = metrics
         self._resolutions = Resolutions()
         self._rules_in_use: Sequence[StrategyRule] | None = None
-        # The references are weak, because readers may wait for any number of unused names.
+        # Readers may wait on any name, even if no such document exists. Weak references remove an
+        # entry when its last reader is gone, so that the dictionary cannot grow forever.
         self._changes: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
 
     def enter(self, record: EpochRecord) -> None:
-        """Use a new epoch record."""
+        """Switch to a new epoch record, which holds the cluster's configuration."""
         self._record = record
-        # Build the strategies again, because `Priority` looks up its clients in the record.
+        # Rebuild the strategies, because the `Priority` strategy looks up clients in the record.
         self._rules_in_use = None
 
     def announce(self, name: str) -> None:
@@ -83,11 +84,11 @@ class DocumentViews:
         for document in self._store:
             if readable(document.name):
                 await self._resolve(document, rules)
-                show(document, self._resolutions, monotonic_ms())  # this records its conflicts
+                show(document, self._resolutions, monotonic_ms())  # called to record the conflicts
         return msgspec.json.encode(describe(self._resolutions, readable))
 
     async def _resolve(self, document: Document, rules: Sequence[StrategyRule] | None) -> None:
-        """Run custom resolvers on another thread, because they may be slow."""
+        """Run user-defined strategies on another thread, because they may be slow."""
         self._choose(rules)
         for strategy, conflict in self._resolutions.due(document):
             answer = await asyncio.to_thread(answer_of, strategy, conflict)
@@ -104,7 +105,7 @@ class DocumentViews:
             _log.error("strategy-problem", extra={"detail": problem})
 
     async def changed(self, document: str, version: bytes | None) -> bytes | None:
-        """Wait until the document has another version than this one, and return the new version."""
+        """Wait until the document's version differs from `version`, and return the new version."""
         while True:
             current = self._versions.state(document)
             if current != version:

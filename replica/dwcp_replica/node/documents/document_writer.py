@@ -1,11 +1,11 @@
-"""Saves a member's documents to its file, and knows which operations are not on disk yet.
+"""Saves a member's shared documents to a file, and tracks which edits are not on disk yet.
 
 `MemberDocuments` applies an operation (a signed edit) in memory first, and then queues it here. The
-operation is *pending* until its batch is synced to disk. The member must not sign a receipt for a
-pending operation, because a crash could still lose it.
+operation is *pending* until it is synced to disk. The member must not confirm a pending operation
+to a client, because a crash could still lose the operation.
 
-One extra thread does all writes, in order. If the disk is full, a write is repeated until there is
-room. Any other error of the file raises DiskFailure.
+One extra thread does all writes, in order. If the disk is full, a write is retried until there is
+room. Any other file error raises DiskFailure.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class DocumentWriter:
 
     async def run(self) -> None:
         """Save queued operations and deletions, until cancelled."""
-        self._has_work.set()  # if this task was restarted, work may be left
+        self._has_work.set()  # a restarted task may have unfinished work
         while True:
             await self._has_work.wait()
             self._has_work.clear()
@@ -94,17 +94,18 @@ class DocumentWriter:
                     await self._save_batch()
 
     async def rewrite(self, name: str) -> None:
-        """Replace a document's rows by its current state. Durable on return."""
+        """Replace a document's rows with its current state, and wait until that is on disk."""
 
         def write() -> asyncio.Future[None]:
-            # Read the document on each try. An older state would delete rows added in between.
+            # Read the document again for each attempt. Rows may have been added since the last
+            # attempt, and writing the older state would delete them.
             parts = self._store.find(name).parts()
             return self._on_thread(partial(self.file.replace, parts))
 
         await _retry_if_disk_full(write)
 
     async def keep_ages(self, name: str, marks: Marks) -> None:
-        """Save the arrival times of a document's operations. Durable on return."""
+        """Save the arrival times of a document's operations, and wait until they are on disk."""
         keep = partial(self.file.keep_ages, name, marks)
         await _retry_if_disk_full(partial(self._on_thread, keep))
 
@@ -127,7 +128,7 @@ class DocumentWriter:
                 self._release(operation.hash())
 
     def _append(self, batch: Sequence[tuple[Document, Operation]]) -> asyncio.Future[None]:
-        """Start writing a batch, without the operations of documents that were deleted since."""
+        """Start writing a batch. Skip an operation if its document has been deleted."""
         rows = [
             (document.name, operation)
             for document, operation in batch

@@ -1,15 +1,21 @@
 """Votes on deleting the old edits of documents, and deletes them once the members agree.
 
-A snapshot, the *image*, replaces a document's operations (signed edits) up to a *frontier*. A vote
-names the frontier's newest operations, its *heads*, and the digest of the image.
+A shared document is a graph of *operations* (signed edits), which would grow forever. So the
+members agree on a version of the document, the *frontier*. They replace all operations up to the
+frontier with a snapshot, the *image*. A vote contains the digest of the image and the frontier's
+*heads*, which are the hashes of its newest operations.
 
-    due (documents.compaction) ──> image made on a thread ──> vote ──log──> FrontierTable
-                                                                                 │
-    rows replaced <── our own image, or one from another member <── agreed <─────┘
+Every few seconds, a member runs a *round*:
 
-A member votes for every frontier that it finds acceptable, so a liar cannot split the votes. It
-proposes its own frontier if none is acceptable, or if none finds a quorum for several rounds. Ages
-are measured in this member's running time, so a wrong wall clock cannot delete edits early.
+1. It installs the image of each agreed frontier, fetching it from another member if necessary.
+2. It asks documents/compaction.py which documents are due for compaction.
+3. It computes images for those documents, and sends its votes through the replicated log.
+   `FrontierTable` in the store counts the votes.
+
+A member votes for every proposed frontier that it finds acceptable, so a liar cannot split the
+votes. The member proposes a frontier itself if no proposal is acceptable, or if several rounds pass
+without a quorum. The age of an operation is measured by how long this member has been running, so a
+wrong wall clock cannot cause edits to be deleted early.
 """
 
 from __future__ import annotations
@@ -39,18 +45,18 @@ from dwcp_replica.store.member_operations import member_envelope
 MARKS_MAX: Final = 64
 SAVE_CLOCK_S: Final = 60.0
 VOTE_PAUSE_S: Final = 0.1
-"""The pause after a vote, so that many documents don't fill the member's request queue."""
+"""The pause after each vote. It keeps a burst of votes from filling the member's request queue."""
 DOCUMENTS_AT_ONCE: Final = FRONTIER_VOTES_MAX // 4
-"""How many documents a member votes on in a round. All members choose in the same order."""
+"""How many documents a member votes on in a round. All members rank the documents the same way."""
 _CLOCK: Final = ""
-"""The running time is saved like a document's ages, under this name that no document can have."""
+"""A fake document name, under which the member's running time is saved along with the ages."""
 
 _log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class FrontierVotes:
-    """A copy of what the log says about deleting edits. `votes` are by public key."""
+    """A copy of the agreed frontiers and the votes. `votes` is indexed by member public key."""
 
     frontiers: list[tuple[str, Frontier]]
     votes: dict[bytes, Votes]
@@ -78,9 +84,11 @@ class _Attempt:
 class OperationAges:
     """Tracks the age of a document's operations, across restarts.
 
-    A *mark* is a time, and the hash of the document's newest operation at that time. All operations
-    before it are at least as old. Rebuilding a document can change their order, and so drops its
-    marks. `saved` are the marks from before a restart.
+    A *mark* pairs a time with the hash of the document's newest operation at that time. That
+    operation and all earlier operations are at least as old as the mark. Rebuilding a document can
+    reorder its operations, so a rebuilt document loses its marks.
+
+    `saved` holds the marks from before a restart.
     """
 
     def __init__(self, saved: Mapping[str, Marks]) -> None:
@@ -90,7 +98,7 @@ class OperationAges:
         self._changes: dict[str, tuple[bytes, float]] = {}
 
     def idle_s(self, document: Document, now_s: float) -> float:
-        """The time since a call of this method first saw the document's current version."""
+        """How long the document has been unchanged, as observed by calls to this method."""
         version, since_s = self._changes.get(document.name, (b"", now_s))
         if version != document.graph.state():
             since_s = now_s
@@ -98,7 +106,7 @@ class OperationAges:
         return now_s - since_s
 
     def keep(self, names: Collection[str]) -> None:
-        """Forget all documents but these."""
+        """Forget all documents that are not in `names`."""
         for notes in (self._marks, self._generations, self._changes):
             for name in notes.keys() - names:
                 del notes[name]
@@ -107,7 +115,7 @@ class OperationAges:
         return self._marks.setdefault(name, deque(self._saved.get(name, ())))
 
     def count_old(self, document: Document, now_s: float, retention_s: float) -> int:
-        """Count the document's first operations that have been here for at least `retention_s`."""
+        """Count the document's operations that are known to be at least `retention_s` old."""
         marks = self._of(document.name)
         generation = self._generations.setdefault(document.name, document.generation)
         has_lost_clock = bool(marks) and _time_s(marks[-1]) > now_s
@@ -143,7 +151,7 @@ def _time_s(mark: tuple[float, bytes]) -> float:
 
 
 class FrontierVoter:
-    """One member's part in deleting old edits."""
+    """Runs the rounds of one member."""
 
     def __init__(
         self,
@@ -165,7 +173,7 @@ class FrontierVoter:
         documents.gossip.on_image(self._fetcher.take)
 
     async def run(self) -> None:
-        """Check periodically, until cancelled."""
+        """Run a round every few seconds, until cancelled."""
         ages = self._documents.ages
         saved_s = max((_time_s(marks[-1]) for marks in ages.values() if marks), default=0.0)
         began_s = time.monotonic() - saved_s
@@ -241,7 +249,8 @@ class FrontierVoter:
             if heads in acceptable
         }
         for heads in dict.fromkeys(acceptable):
-            # Always compute the image ourselves. A liar's image would replace the document forever.
+            # Always compute the image ourselves instead of trusting another member's digest. If a
+            # liar's image won the vote, it would replace the document's content forever.
             forgets = compaction.may_forget(document, heads, attempt.rounds)
             if (heads, forgets) not in attempt.digests:
                 compute = document.image_input(heads).image
@@ -260,10 +269,10 @@ class FrontierVoter:
         vote = FrontierVote(self._counter, document, frontier)
         self._submit(member_envelope(self._genesis, self._documents.signer, vote))
 
-    # --- following ------------------------------------------------------------------------------
+    # --- installing agreed images ---------------------------------------------------------------
 
     async def _follow(self, name: str, frontier: Frontier) -> bool:
-        """Use the agreed image. Returns False if no member can supply it now."""
+        """Install the image of an agreed frontier. Returns False if the image is unavailable."""
         document = self._documents.store.find(name)
         if document.incarnation != frontier.incarnation or document.compactions >= frontier.number:
             return True

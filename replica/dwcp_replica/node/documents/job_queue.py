@@ -1,4 +1,4 @@
-"""The queue through which a member's main loop hands jobs to the thread for documents.
+"""A fair queue that passes jobs from a member's main loop to its thread for shared documents.
 
 Each job has an *owner*, such as the client or member that caused it. No owner can crowd out the
 others. Each may queue only a limited number of bytes, and the next turn goes to the waiting owner
@@ -15,7 +15,7 @@ from typing import Final
 from dwcp.limits import FairQueue
 
 JOB_BYTES: Final = 256
-"""The approximate memory of a job in addition to its message."""
+"""The approximate memory overhead of a job, which is added to the size of its message."""
 
 Job = Callable[[], None]
 
@@ -31,7 +31,7 @@ class JobQueue:
         self._held_bytes: Counter[Hashable] = Counter()
 
     def fits(self, owner: Hashable, size_bytes: int) -> bool:
-        """True if the owner may queue a job of this size. An owner without jobs always may."""
+        """True if the owner has room for a job of this size, or has no queued jobs at all."""
         held_bytes = self._held_bytes[owner]
         return not held_bytes or held_bytes + size_bytes + JOB_BYTES <= self._share_bytes
 
@@ -55,6 +55,6 @@ class JobQueue:
         return owner, job
 
     def charge(self, owner: Hashable, cost_s: float) -> None:
-        """Count the processor time of an owner's job."""
+        """Add the processor time of a finished job to its owner's total."""
         with self._lock:
             self._jobs.charge(owner, cost_s)

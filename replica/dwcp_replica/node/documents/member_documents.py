@@ -1,14 +1,18 @@
-"""A member's documents: connects gossip to the disk, peers, clients and receipts.
+"""Holds a member's shared documents (CRDTs): merges incoming edits, saves and confirms them.
 
     peers, clients, the log ──> checked and merged ──> file, synced ──> receipts
 
-An *operation* is an edit that its author has signed. It is forwarded to others at once, because the
-signature authenticates it. A *receipt* is this member's signed promise that it has stored an
-operation, so it is sent only when the operation is durable. A client asks for receipts with a
-`Claim`. It needs d+1 of them, where d is the number of members that may lie or be down.
+An *operation* is an edit that its author has signed. Any receiver can verify the signature, so
+operations are forwarded immediately, by gossip. A *receipt* is this member's signed promise that it
+has stored an operation. The receipt is sent only when the operation is on disk. A client asks for
+receipts by sending a `Claim`. The client needs receipts from d+1 members, where d is the number of
+members that may lie or be down.
 
-A *link* is the number of a connection. Links below CLIENTS lead to members, and the rest to
-clients. All of this runs on the documents' own thread (`document_thread`).
+The replicated log decides which documents exist and when they are compacted. A *compaction*
+replaces a document's old operations with a snapshot, called an *image*.
+
+A *link* is the number of a connection. Members have numbers below `CLIENTS`, and clients have the
+remaining numbers. All code in this module runs on the documents' own thread (document_thread.py).
 """
 
 from __future__ import annotations
@@ -83,7 +87,8 @@ class Sink(Protocol):
 class MemberDocuments:
     """The documents of one running replica. They are empty until `load` returns.
 
-    `key_of` returns a peer's public key. Raises ForeignDirectory if the file cannot be opened.
+    `key_of` returns a peer's public key. `allowance` creates a per-member budget of processor time.
+    The constructor raises ForeignDirectory if the file cannot be opened.
     """
 
     def __init__(
@@ -120,14 +125,14 @@ class MemberDocuments:
         self._sending = allowance()
         """Limits the processor time for sending to each member."""
         self._wasted = allowance()
-        """Limits each member's signature checks for operations that could not be applied."""
+        """Limits the time spent on verifying each member's unusable operations."""
         self._held_back: set[Link] = set()
         self._agreed_numbers: dict[str, int] = {}
-        """How often each document has been compacted, according to the log."""
+        """How many times each document has been compacted, according to the log."""
         self.quotas = Quotas(self.store)
         self._receipt_waiters = ReceiptWaiters(self.gossip, self._receipt, self._send_receipt)
         self._holders: dict[bytes, set[bytes]] = {}
-        """During `hand_over`: the keys of the peers that have confirmed an operation."""
+        """For each operation in `hand_over`, the public keys of the peers that confirmed it."""
         self.writer = DocumentWriter(file, self.store, self._receipt_waiters.saved)
         self.views = DocumentViews(self.store, self.gossip.parts, records[-1], metrics)
         self.enter(records[-1], me, signer)
@@ -143,7 +148,8 @@ class MemberDocuments:
             self.store.put(document)
             self.gossip.renewed(document.name)
             self.quotas.renew(document)
-            # Drop the ages of damaged operations. They are fetched again, and then count as new.
+            # Forget the arrival times of operations that were damaged on disk. These operations
+            # will be fetched again and treated as new.
             marks = ages.get(document.name, ())
             self.ages[document.name] = tuple(
                 (time_s, newest) for time_s, newest in marks if newest in document.graph
@@ -158,7 +164,7 @@ class MemberDocuments:
         self._metrics.internal_errors.inc()
 
     def enter(self, record: EpochRecord, me: int | None, signer: Signer) -> None:
-        """Add an epoch record, for signing receipts and checking authors."""
+        """Switch to a new cluster configuration, for signing receipts and checking authors."""
         self.authors.add(record)
         self._record = record
         if self.authors.policy is not None and not isinstance(self.quotas, SiteQuotas):
@@ -173,15 +179,16 @@ class MemberDocuments:
             self._schedule_save(update)
 
     def follow_all(self, frontiers: Mapping[str, Frontier], newest: int) -> None:
-        """Create the documents that the log lists, and delete all others. See `follow`."""
+        """Create the documents in `frontiers`, and delete all other documents. See `follow`."""
         for name in {*self.store.names(), *frontiers}:
             self.follow(name, frontiers.get(name), newest)
 
     def follow(self, name: str, frontier: Frontier | None, newest: int) -> None:
-        """Create a document as the log says, or delete it if `frontier` is None.
+        """Create or delete a document to match the replicated log.
 
-        The log gives each new document the next number of a counter, its incarnation. `newest` is
-        the last number that it has given out.
+        `frontier` is the document's agreed state of compaction, or None if the document should not
+        exist. Each new document gets a serial number from the log, called its *incarnation*.
+        `newest` is the highest incarnation so far.
         """
         old = self.store.find(name)
         incarnation = frontier.incarnation if frontier else 0
@@ -196,7 +203,8 @@ class MemberDocuments:
 
     def _forget(self, document: Document) -> None:
         name = document.name
-        # Remove the document first. Otherwise we would sign receipts for its unsaved operations.
+        # Remove the document from the store first. `writer.delete` treats its unsaved operations as
+        # done, and we would sign receipts for them if the document still existed.
         self.store.reset(name, 0)
         self.writer.delete(document)
         self.quotas.remove(name)
@@ -226,9 +234,10 @@ class MemberDocuments:
         self.gossip.disconnect(link)
 
     def next_frame(self, member: int) -> bytes | None:
-        """Return the next frame for a member or a client. After None, wait for `Sink.wake`.
+        """Return the next frame for a member or a client.
 
-        A member decides how much it downloads, so the cost of sending counts towards its allowance.
+        If the result is None, wait for `Sink.wake` before calling again. The receiving member
+        controls how much it downloads, so the time to send is deducted from its allowance.
         """
         if member >= CLIENTS:
             return self.gossip.next_frame(member, monotonic_ms())
@@ -239,18 +248,19 @@ class MemberDocuments:
             return None
         began_s = time.thread_time()
         frame = self.gossip.next_frame(member, monotonic_ms())
-        # The receiver throttles us by bytes, too. Charge twice its price, so that documents never
-        # use up our allowance there and delay our votes.
+        # The receiver also has an allowance for us, and deducts BYTE_S for each byte that we send.
+        # If documents used up that allowance, our votes would be delayed too. Deducting twice as
+        # much here makes us slow down before that happens.
         cost_s = time.thread_time() - began_s + 2 * len(frame or b"") * BYTE_S
         self._sending.charge(member, cost_s, monotonic_ms())
         return frame
 
     def met(self, member: int) -> None:
-        """This member has reconnected to us."""
+        """Note that another member has reconnected to us."""
         self.gossip.exchanges.reset_inflow(member)
 
     def take(self, link: Link, message: GossipMessage | ClientGossip, size_bytes: int) -> None:
-        """Handle a member's message, or a client's about a document that it may use."""
+        """Handle a message from a member or a client. The caller checks the client's rights."""
         match message:
             case SyncMessage():
                 self._receive_sync(link, message, size_bytes)
@@ -276,14 +286,15 @@ class MemberDocuments:
         self.gossip.exchanges.dropped(member, size_bytes)
 
     def _receipt(self, document: str, operation: bytes) -> Receipt | None:
-        """A signed receipt; None if the operation is not durable, or this is not a member."""
-        # A client stops resending an edit once it has d+1 receipts. A receipt for an operation that
-        # a crash can lose would break that promise.
+        """Sign a receipt. Returns None if the operation is not durable, or we are not a member."""
+        # A client stops resending an edit after d+1 receipts. If we confirmed the edit before it is
+        # on disk, a crash could lose it for good.
         graph = self.store.find(document).graph
         if self._me is None or operation in self.writer.pending or operation not in graph:
             return None
-        # A compaction may drop very old ("late") operations, so they get no receipt. The image of
-        # the previous compaction says which ones are late, and a new member may still lack it.
+        # A compaction may drop very old ("late") operations, so they get no receipt. To tell which
+        # operations are late, we need the image from the previous compaction. A new member may not
+        # have that image yet, and signs no receipts for the document until then.
         is_behind = graph.compactions + 1 < self._agreed_numbers.get(document, 0)
         if is_behind or graph.is_late(graph.numbers[operation]):
             return None
@@ -295,7 +306,7 @@ class MemberDocuments:
     async def submit(self, document: str, operations: Sequence[Operation]) -> list[Receipt]:
         """Apply operations. Returns receipts for the valid ones, once they are durable.
 
-        Raises DocumentsFullError, without any change.
+        If the operations exceed the quota, raises DocumentsFullError and applies none of them.
         """
         if document not in self.store:
             return []
@@ -316,7 +327,8 @@ class MemberDocuments:
             except msgspec.DecodeError:
                 self._metrics.document_refused.labels("malformed").inc()
                 continue
-            # The log checked the client's permission for the request's document only.
+            # The client's permission was checked only for `request.document`, so refuse operations
+            # on any other document.
             if document_of(operation) != request.document or request.document not in self.store:
                 self._metrics.document_refused.labels("document").inc()
             elif not self.quotas.within([operation]):
@@ -325,7 +337,7 @@ class MemberDocuments:
                 self._merge(request.document, partial(self.gossip.deliver, operation))
 
     async def hand_over(self) -> None:
-        """Pass the documents on after this member's removal, until d+1 members have stored them."""
+        """After our removal from the cluster, offer the documents until d+1 members have them."""
         while names := [document.name for document in self.store if self._unconfirmed(document)]:
             for count, name in enumerate(names, 1):
                 heads = self._unconfirmed(self.store.find(name))
@@ -336,7 +348,8 @@ class MemberDocuments:
                     # Members usually have the document, so sync only if the first claim failed.
                     if is_repeated:
                         self.gossip.exchanges.begin(link, name, monotonic_ms())
-                # Pause before the links' queues overflow, and at the end to wait for answers.
+                # Pause regularly, so that the send queues don't overflow. Also pause after the last
+                # document, to wait for answers.
                 if count == len(names) or count % (CONTROL_MAX // 2) == 0:
                     await asyncio.sleep(TICK_S)
 
@@ -357,7 +370,7 @@ class MemberDocuments:
     ) -> None:
         """Answer a small but possibly expensive request, unless the sender's allowance is used up.
 
-        Dropping is safe: clients repeat their claims, and members their rounds.
+        Dropping a request is safe, because clients and members both repeat their requests.
         """
         if self._throttle.wait_ms(member, monotonic_ms()):
             self._metrics.gossip_dropped.inc()
@@ -370,7 +383,7 @@ class MemberDocuments:
         self._throttle.charge(member, time.thread_time() - began_s, monotonic_ms())
 
     def _receive_sync(self, link: Link, message: SyncMessage, size_bytes: int) -> None:
-        # Forged operations cost a member nothing to send, and us a signature check each.
+        # Forged operations are cheap to send, but we must check the signature of each one.
         if link < CLIENTS and self._wasted.wait_ms(link, monotonic_ms()):
             self._metrics.gossip_dropped.inc()
             self.dropped(link, size_bytes)
@@ -397,7 +410,7 @@ class MemberDocuments:
     def _fitting(
         self, document: str, operations: Sequence[Operation], link: Link = CLIENTS
     ) -> tuple[Operation, ...]:
-        """Return the operations that we have, or have room for. Count the others as refused."""
+        """Filter out the new operations that exceed the quota, and count them as refused."""
         stored = self.store.find(document)
         new = [operation for operation in operations if not stored.has(operation)]
         sender = self._key_of(link) if link < CLIENTS else b""
@@ -408,7 +421,10 @@ class MemberDocuments:
         return tuple(operation for operation in operations if operation not in refused)
 
     def make_room(self) -> None:
-        """If space is short, drop operations that cannot be applied yet. They may wait forever."""
+        """If space is short, drop the operations that cannot be applied yet.
+
+        Such operations usually wait for predecessors, which may never arrive.
+        """
         crowded = [
             document for document in self.store if self.quotas.fullness(document.name) >= 7 / 8
         ]
@@ -417,13 +433,14 @@ class MemberDocuments:
             self.quotas.measure(document)
 
     def _merge(self, document: str, work: Callable[[], DocumentUpdate]) -> DocumentUpdate:
-        """Do work that may apply operations to a document, and schedule these for saving."""
+        """Call `work`, and schedule any operations that it applies to the document for saving."""
         count = len(self.store.find(document).graph)
         try:
             update = work()
         except Exception:
-            # Save what was applied before the error. Otherwise those operations would be in the
-            # document without being pending, and would get receipts although they are not on disk.
+            # Save the operations that were applied before the error. An operation is assumed to be
+            # on disk if it is in the document and not in `writer.pending`. Without this step, we
+            # would sign receipts for unsaved operations.
             if applied := tuple(self.store.find(document).graph.hashes[count:]):
                 self._schedule_save(DocumentUpdate(document, applied))
                 self.gossip.renewed(document)
@@ -443,18 +460,18 @@ class MemberDocuments:
         for operation_hash in update.applied:
             operation = document.operation(operation_hash)
             if operation is None:
-                continue  # an internal error has undone it since
+                continue  # the operation was rolled back after an internal error
             self.writer.add(document, operation, operation_hash)
             self.quotas.add(update.document, operation)
         self.views.announce(update.document)
         self._metrics.document_operations.inc(len(update.applied))
 
     async def adopt(self, name: str, image: bytes) -> None:
-        """Replace a document's old operations by an agreed image (snapshot). Durable on return."""
+        """Replace a document's old operations with an agreed image, and save the result."""
         document = self.store.document(name)
         held = [operation.hash() for operation in document.held]
         document.adopt(image)
-        # The image may contain the predecessors that held operations were waiting for.
+        # The operations in `held` were waiting for predecessors, which the image may contain.
         released = tuple(
             operation_hash for operation_hash in held if operation_hash in document.graph
         )

@@ -1,12 +1,14 @@
 """Decides when to shrink a member's state file, and replaces the file with a compact copy.
 
-LMDB reuses free pages, but never returns them to the file system. Only a copy gets rid of them.
-Members take turns to make their copies. The volume keeper (volume_keeper.py) polls `wants_turn`,
-asks the cluster for a turn, and calls `begin_copy` when this member has it.
+The state file is an LMDB database. LMDB reuses free pages, but never returns them to the file
+system. The only way to shrink the file is to copy its live data to a new file.
+
+Members take turns to make their copies. volume_keeper.py polls `wants_turn`, asks the cluster for a
+turn, and calls `begin_copy` when the turn is granted. The defragmenter has these transitions:
 
     Idle       --> Requested   a user has asked the cluster to defragment
     Idle       --> Copying     many pages have been unused for a while, and this member has its turn
-    Requested  --> Copying     the changes before the request are saved, and it has its turn
+    Requested  --> Copying     all earlier deletions are on disk, and this member has its turn
     Requested  --> Idle        a copy would free too little, or there is no room for it
     Copying    --> Idle        the copy has replaced the file, or was abandoned
 """
@@ -27,9 +29,12 @@ from dwcp_replica.node.startup import Recovered
 from dwcp_runtime.wire.volume import MIB, Shares
 
 DEFRAGMENT_EVERY_S: Final = 600.0
-"""The time between two automatic copies, unless space is low or very much of the file is unused."""
+"""The minimum time between two automatic copies.
+
+It does not apply if disk space is low, or if a copy would free a large amount of space.
+"""
 UNUSED_BYTES_MIN: Final = MIB // 4
-"""A user's request causes a copy only if it frees at least this much."""
+"""When a user asks to defragment, the file is copied only if that frees at least this much."""
 
 _log = logging.getLogger(__name__)
 
@@ -41,7 +46,7 @@ class _Idle:
 
 @dataclass(frozen=True, slots=True)
 class _Requested:
-    """The request with this number is served once `checkpoint` is saved."""
+    """A user has asked to defragment. The request waits until `checkpoint` has been saved."""
 
     request: int
     checkpoint: int
@@ -49,18 +54,25 @@ class _Requested:
 
 @dataclass(frozen=True, slots=True)
 class _Copying:
-    """A thread copies the file. The log cannot be compacted meanwhile, so its size has a limit."""
+    """A thread is copying the file.
+
+    The log cannot be compacted during the copy. If the log grows beyond `log_bytes_max`, the copy
+    is abandoned.
+    """
 
     copy: asyncio.Future[None]
     log_bytes_max: int
 
 
 class Defragmenter:
-    """The state machine above. Use it on the event loop. The copy runs on one of `threads`."""
+    """Implements the transitions that are listed at the top of this module.
+
+    Call its methods on the event loop. The copy runs in the executor `threads`.
+    """
 
     def __init__(self, recovered: Recovered, compactor: LogCompactor, threads: Executor) -> None:
         self.served = 0
-        """The number of the last request that this member has served. The store counts them."""
+        """The serial number of the last user request that this member has served."""
         self._state = recovered.state
         self._store = recovered.store
         self._checkpoints = recovered.checkpoints
@@ -84,8 +96,9 @@ class Defragmenter:
     ) -> bool:
         """True if this member should make a copy now, or is making one.
 
-        `shares` is the volume's budget, and `is_low` says whether the volume is low on space.
-        `free_bytes` is the free space of the volume, and `unused_bytes` that inside the file.
+        `shares` says how the volume's space is divided up. `is_low` says whether the volume is low
+        on space. `free_bytes` is the free space on the volume. `unused_bytes` is the free space
+        inside the state file.
         """
         if self.is_copying:
             return True
@@ -112,7 +125,10 @@ class Defragmenter:
         return self._has_waited_enough(is_low=is_low, is_large=is_large)
 
     def _is_saved_before(self, request: int) -> bool:
-        """True once all deletions before a request are on disk. Only then are their pages free."""
+        """True if all deletions that preceded the request are on disk.
+
+        The pages of deleted data become free only when the deletion is on disk.
+        """
         phase = self._phase
         if not isinstance(phase, _Requested) or phase.request != request:
             if self._store.has_garbage or self._store.in_entry:
@@ -122,7 +138,10 @@ class Defragmenter:
         return self._checkpoints.saved >= phase.checkpoint
 
     def _has_waited_enough(self, *, is_low: bool, is_large: bool) -> bool:
-        """True if an automatic copy is due. It waits first, because the file may fill up again."""
+        """True if an automatic copy is due.
+
+        A copy is normally delayed for a while, because new data may soon reuse the free pages.
+        """
         now_s = time.monotonic()
         settle_s = self._compactor.limits.settle_s
         self._worthwhile_since_s = min(self._worthwhile_since_s, now_s)
@@ -134,7 +153,7 @@ class Defragmenter:
         return may_repeat and is_settled and not self._checkpoints.is_backed_up
 
     def begin_copy(self, shares: Shares) -> None:
-        """Start the copy, unless a copy, a commit or a backup is using the file."""
+        """Start the copy. Do nothing if the file is already being copied, written or backed up."""
         if self.is_copying or self._state.records.is_writing or self._checkpoints.is_backed_up:
             return
         self._state.begin_copy()
@@ -144,7 +163,7 @@ class Defragmenter:
         self._phase = _Copying(copy, log_bytes_max)
 
     def finish_copy(self) -> bool:
-        """Switch to the copy if it is complete. True if the copy has ended, even in a failure."""
+        """Switch to the copy if it is complete. Returns True if copying has finished or failed."""
         phase = self._phase
         state = self._state
         if not isinstance(phase, _Copying):

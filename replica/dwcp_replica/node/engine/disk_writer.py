@@ -3,9 +3,9 @@
 The engine (runner.py) decides what to write and when. All writes run on one thread, so they reach
 the disk in order. A full disk does not end the process: the write is retried until there is room.
 
-Handing a write to another task, and waking the event loop for its result, costs processor time.
-With a fast disk, it is cheaper to let the event loop wait for the disk's thread.
-`DiskPace` decides whether the disk is that fast, and also notices a stalled disk.
+Awaiting a write asynchronously costs processor time, because it involves another task and a wake-up
+of the event loop. With a fast disk, it is cheaper to block the event loop until the write is done.
+`DiskPace` decides whether the disk is fast enough for that, and also detects a stalled disk.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from dwcp_replica.durable.faults import DiskFull
 from dwcp_replica.limits import NodeLimits
 
 STALL_SHOWN_S: Final = 5.0
-"""After a slow write, the disk counts as stalled for this long, or until a quick write follows."""
+"""How long the disk is reported as stalled after a slow write. A fast write ends this early."""
 
 _log = logging.getLogger(__name__)
 
@@ -55,28 +55,29 @@ class DiskPace:
         self._limits = limits
         self._latest_s: deque[float] = deque(maxlen=limits.syncs_remembered)
         self.is_quick = False
-        """True if recent syncs were so fast that the event loop may wait for the next one."""
+        """True if recent syncs were so fast that the event loop may block during the next sync."""
         self._began_s: float | None = None
         self._ended_s = 0.0
         self._waited_s = 0.0
 
     def begin_wait(self, now_s: float) -> None:
-        """Note that messages now wait for the disk."""
+        """Record that the engine has started to wait for a write."""
         self._began_s = now_s
 
     def end_wait(self, now_s: float) -> None:
-        """Note that the disk has answered."""
+        """Record that the write has finished."""
         assert self._began_s is not None, "a wait ends that has not begun"
         self._waited_s = now_s - self._began_s
         self._ended_s = now_s
         self._began_s = None
 
     def is_stalled(self, now_s: float, request_timeout_s: float) -> bool:
-        """True if the current write, or one that has just ended, delays votes for too long."""
+        """True if the current write is taking too long, or a write has just taken too long."""
         patience_s = max(self._limits.disk_stalled_s_min, request_timeout_s)
         if self._began_s is not None and now_s - self._began_s > patience_s:
             return True
-        # The last write counts too, or a very slow disk would look healthy whenever a write starts.
+        # Also consider the previous write. Otherwise a very slow disk would look healthy again at
+        # the start of each write.
         return self._waited_s > patience_s and now_s - self._ended_s <= STALL_SHOWN_S
 
     def note(self, took_s: float) -> None:
@@ -100,7 +101,7 @@ class DiskWriter:
         self.pace = DiskPace(limits)
         self.is_full = False
         self.on_full: Callable[[], None] = lambda: None
-        """Called after each write that found the disk full. It may free some space."""
+        """A callback that can free some space. It runs whenever a write finds the disk full."""
         self.total_ms = 0.0
         """The total time of all writes to the log."""
         self._journal = journal
@@ -108,7 +109,7 @@ class DiskWriter:
         self._metrics = metrics
 
     async def wait_for(self, write: Awaitable[None]) -> None:
-        """Wait for a write, and time the wait so that a stalled disk is noticed."""
+        """Wait for a write, and measure how long it takes in order to detect a stalled disk."""
         self.pace.begin_wait(time.monotonic())
         try:
             await write

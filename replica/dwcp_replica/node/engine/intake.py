@@ -2,9 +2,13 @@
 
     connection --> Intake (limits) --> SignatureGate (signatures.py) --> Inbox --> runner.py
 
-A faulty member could send messages faster than the engine can process them. So each sender may have
-only a limited amount waiting, senders take turns, and the processor time of each message is
-reported to the throttle (net/throttle.py), which slows down a sender that wastes it.
+A faulty member could send messages faster than the engine can process them. There are three
+defenses:
+
+- Each sender may have only a limited number of messages and bytes in the queue.
+- Senders take turns.
+- The processor time for each message is reported to net/throttle.py, which slows down senders of
+  useless messages.
 """
 
 from __future__ import annotations
@@ -26,15 +30,15 @@ from dwcp_runtime.wire.peer import Append, PeerMessage, PrePrepare
 
 HELD_MAX: Final = 256
 HELD_BYTES_MAX: Final = 8 * 1024 * 1024
-"""A member's connection is not read while this many of its messages or bytes are waiting."""
+"""Reading from a member pauses while it has HELD_MAX messages or this many bytes in the queue."""
 OURS: Final = -1
-"""The sender of the process's own events."""
+"""The sender number for events that come from this process, such as timer ticks."""
 Stepped = Callable[[Ready, float], None]
-"""A callback that gets an event's effects, and the processor seconds that the event took."""
+"""Called after the engine has processed an event, with its output and the CPU seconds spent."""
 
 
 class Inbox:
-    """The events that wait for the engine. Each sender's stay in order, and senders take turns.
+    """The engine's queue of events. Senders take turns, and each sender's events stay in order.
 
     The inbox has no limit of its own. `Intake` limits the messages of members.
     """
@@ -59,7 +63,7 @@ class Inbox:
         return self._filled
 
     def wake(self) -> None:
-        """Wake the reader."""
+        """Wake the task that is waiting for `filled`."""
         filled = self._filled
         self._filled = None
         if filled is not None and not filled.done():
@@ -103,11 +107,11 @@ class Intake:
         self.enter(record)
 
     def enter(self, record: EpochRecord) -> None:
-        """Switch to a new epoch record."""
+        """Switch to a new cluster configuration, which may have other public keys."""
         self._signatures = SignatureFinder(self._genesis, record)
 
     def receive(self, sender: int, message: PeerMessage, size_bytes: int) -> Awaitable[None] | None:
-        """Accept a message. If this returns an awaitable, pause the sender's connection for it."""
+        """Accept a message. If the result is an awaitable, await it before reading any more."""
         if self._is_full(sender):
             return self._receive_later(sender, message, size_bytes)
         self._take(sender, message, size_bytes)
@@ -138,8 +142,8 @@ class Intake:
         checks = [] if is_quick(message, size_bytes) else self._signatures.message(message)
         pass_on = partial(self._inbox.put, FromPeer(sender, message), account, stepped)
         check_count = self._gate.push_message(checks, pass_on, sender)
-        # Do not charge the leader for the signatures in its proposals. It cannot know whether this
-        # member is too far behind to use them.
+        # Don't throttle the leader for the signature checks in its proposals. The checks are wasted
+        # if we are too far behind to use a proposal, but the leader cannot know that.
         if check_count and isinstance(message, PrePrepare | Append) and self._leads(sender):
             check_count = 0
         checking_s = time.thread_time() - began_s + check_count * CHECK_S

@@ -1,8 +1,9 @@
-"""Gives each change of leader a reason, for the log, the metrics and the status.
+"""Works out why the leader has changed, for the log, the metrics and the status.
 
-The consensus engine first reports that it has given up a leader, and later that it has entered a
-new view (PBFT), term (Raft) or epoch. This module remembers the reason from the first event, and
-records the change at the second.
+The consensus engine reports a change in two events. The first says that this member has given up on
+the leader, and why. The second says that the member has entered a new view (PBFT), term (Raft) or
+epoch (cluster configuration). This module remembers the reason from the first event, and records
+the change when the second event arrives.
 
 A member reports what it has observed itself, so two members can name different reasons.
 docs/reference/switching.md explains each reason.
@@ -32,9 +33,9 @@ _log = logging.getLogger(__name__)
 
 
 class LeaderChanges:
-    """Follows the engine's events. Each new term, view or epoch counts as a change.
+    """Observes the engine's events. Each new term, view or epoch counts as a leader change.
 
-    `is_connected` says whether the member with this number has an open connection.
+    `is_connected` takes a member's number, and says whether that member has an open connection.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class LeaderChanges:
     def note(self, event: Event) -> None:
         """Process an event of the engine."""
         match event:
-            # The first reason counts. Later ones only say why an election had to be repeated.
+            # Keep the first reason. Later reasons only say why an election had to be repeated.
             case ViewChangeStarted(_, reason) | SteppedDown(_, reason) if self._reason is None:
                 is_late = reason in (ViewChangeReason.SILENT, ViewChangeReason.TIMEOUT)
                 is_gone = is_late and not self._is_connected(self._record.primary(self._view))
@@ -67,7 +68,7 @@ class LeaderChanges:
             case EpochSealed():
                 self._reason = None
             case ViewEntered(view, _) if view != self._view or self._reason is not None:
-                # Without a reason of its own, this member has only followed the others.
+                # If this member saw no problem itself, it has merely joined the others' new view.
                 reason_seen: LeaderChangeReason = "joined" if self._reason is None else self._reason
                 self._change(self._record, view, reason_seen)
             case EpochEntered(certified, _):

@@ -5,7 +5,8 @@ The engine (runner.py) asks `is_due` between its writes. A compaction then has t
 1. A new segment starts. Its first records summarize the earlier log, and include all entries that
    the state file does not contain yet.
 2. The state file is synced.
-3. The old segments are deleted. The signed headers in them are archived, as evidence against liars.
+3. The old segments are deleted. The signed headers of their entries are archived first, because
+   they can later prove that a member has lied.
 
 A crash between the steps is harmless, because the old segments are still there.
 """
@@ -28,9 +29,12 @@ from dwcp_replica.store.store import Store
 from dwcp_runtime.wire.volume import Shares
 
 SPREAD_MAX: Final = 1.25
-"""All logs grow at the same rate. Up to 25% of jitter keeps members from compacting at once."""
+"""Each member raises its compaction thresholds by a random factor between 1 and this value.
+
+All logs grow at the same rate. Without this jitter, all members would compact at the same time.
+"""
 SOON_BYTES_MIN: Final = 1024 * 1024
-"""`compact_soon` leaves a log alone if it is smaller than this."""
+"""`compact_soon` does nothing if the log is smaller than this."""
 
 _log = logging.getLogger(__name__)
 
@@ -38,7 +42,8 @@ _log = logging.getLogger(__name__)
 class LogCompactor:
     """Decides when to compact the log, and does so in the background.
 
-    `config.log_bytes` is the growth that makes a compaction due. None derives it from the quota.
+    A compaction is due when the log has grown by `config.log_bytes`. If that option is None, the
+    threshold is derived from the storage quota.
     """
 
     def __init__(
@@ -47,7 +52,7 @@ class LogCompactor:
         self.archive = archive
         self.limits = config.limits
         self.snapshot_index = 0
-        """The index of the state at the last compaction; 0 before the first of this process."""
+        """The log index of the saved state at the last compaction. It is 0 after a restart."""
         self._wal = wal
         self._state = state
         self._log_bytes = config.log_bytes
@@ -64,15 +69,16 @@ class LogCompactor:
         self._asked = asyncio.Event()
 
     def clear_damage(self) -> None:
-        """Clear the log's damage marker, because the replica may sign again."""
+        """Stop marking the log as damaged. Call this when the replica can safely vote again."""
         if self._wal is not None:
             self._wal.clear_damage()
 
     def set_limits(self, shares: Shares, *, is_low: bool) -> None:
-        """Follow the volume's budget. While space is low, the log is compacted more often."""
+        """Adapt to `shares`, the budget for disk space. If space is low, compact more often."""
         enough_bytes = self._log_bytes or shares.log_growth_bytes
         if is_low:
-            # A compaction rewrites the records that it keeps, so it must still be worth that work.
+            # A compaction rewrites all records that are still needed. To make that worthwhile, wait
+            # until the log has grown by half of their size.
             sooner_bytes = max(enough_bytes // 4, self._kept_bytes // 2)
             enough_bytes = min(enough_bytes, sooner_bytes)
         self._enough_bytes = enough_bytes
@@ -90,15 +96,16 @@ class LogCompactor:
 
     @property
     def state_failure(self) -> str | None:
-        """Why the state could not be saved; None if it could."""
+        """The reason why saving the state has failed, or None if it has not failed."""
         return self._state.records.failure
 
     def is_state_stuck(self, store: Store) -> bool:
-        """True if the state cannot be saved, and no more changes may wait in memory."""
+        """True if the state cannot be saved, and the unsaved changes exceed their memory limit."""
         if self.state_failure is None:
             return False
-        # Users free space by deleting keys and then compacting their history. Between the two, the
-        # deleted values wait in memory. Allow for them, or the second step could never execute.
+        # To free disk space, a user first deletes keys and then compacts the key history. Until the
+        # second step, the deleted values count as unsaved changes. Raise the limit to make room for
+        # them. Otherwise execution would stop before the second step.
         deleted_bytes = 0 if store.is_fetching_state else store.record.settings.quota_bytes
         return self._state.records.unsaved_bytes > self.limits.unsaved_bytes_max + 2 * deleted_bytes
 
@@ -106,12 +113,12 @@ class LogCompactor:
     def is_busy(self) -> bool:
         """True from the start of a new segment until the old segments are removed.
 
-        Meanwhile, a write may have to wait for the thread that removes them.
+        During that time, the disk thread may be busy removing segments, which delays writes.
         """
         return self._pending is not None
 
     def is_due(self, store: Store) -> bool:
-        """True if the log is large enough, no compaction is running, and the state is complete."""
+        """True if a compaction is needed and can start now."""
         if self._wal is None or self._pending is not None or self._state.is_copying:
             return False
         if self._tried_index is None:
@@ -122,9 +129,10 @@ class LogCompactor:
         return (is_long or is_large or self._is_wanted) and not store.is_fetching_state
 
     async def start_over(self, records: list[Record], saved: int, disk: Executor) -> None:
-        """Start a new segment with these records. `run` then removes the older ones.
+        """Start a new segment with these records. `run` then removes the older segments.
 
-        The committed state is at `saved` or later. A full disk postpones the compaction.
+        The state file must contain all entries up to the index `saved`. If the disk is full, the
+        compaction is postponed.
         """
         assert self._wal is not None, "only a log that is written starts over"
         self._tried_index = saved
@@ -139,7 +147,7 @@ class LogCompactor:
             self._asked.set()
 
     async def run(self, disk: Executor) -> None:
-        """Remove old segments when asked to, until cancelled."""
+        """Remove the old segments after each `start_over`, until cancelled."""
         while True:
             await self._asked.wait()
             self._asked.clear()
@@ -153,9 +161,10 @@ class LogCompactor:
         before = wal.total_bytes
         retention_bytes = 0 if self._is_low else self._retention_bytes
         try:
-            # After a crash of the machine, only the old segments could rebuild an unsynced state.
+            # Sync the state first. A power failure can destroy an unsynced state, and we would need
+            # the old segments to rebuild it.
             await asyncio.to_thread(self._state.sync)
-            # Reading the segments takes long, so it must not delay the writes of the disk's thread.
+            # Archiving is slow. Keep it off the disk thread, where it would delay log writes.
             await asyncio.to_thread(self.archive.add, wal.segments_before(segment), wal.binding)
             await asyncio.get_running_loop().run_in_executor(
                 disk, wal.remove_before, segment, self.archive.path, retention_bytes

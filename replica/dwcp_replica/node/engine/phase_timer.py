@@ -1,13 +1,15 @@
 """Measures how long log entries stay in each phase of consensus, for the metrics and the status.
 
-The consensus core has no clock. So the runner shows this module the effects of each of the core's
-steps, and the effects reveal how far an entry has come:
+The consensus core has no clock and does no I/O. For each input, it returns *effects*, such as
+records to write and entries to execute. runner.py passes the effects to this module, which infers
+from them how far an entry has come:
 
-    accepted    the core writes the entry to its log     the phase "prepare" begins
-    prepared    it writes a quorum's prepare votes       the phase "commit" begins
-    final       it has the entry executed                the phase "commit" ends
+    effect                               the entry is now    phase
+    write the entry to the log           accepted            "prepare" begins
+    write a quorum's prepare votes       prepared            "commit" begins
+    execute the entry                    final               "commit" ends
 
-Each time is taken when the core asks for the effect, not when the effect is complete.
+The clock is read when the core asks for an effect, not when the effect is complete.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from prometheus_client import Histogram
 from dwcp_replica.consensus.effects import CertificateRecord, EntryRecord, Ready
 
 RECENT_MAX: Final = 32
-"""The number of recent entries whose total time is kept."""
+"""`commit_ms` is computed over this many recent entries."""
 
 
 class PhaseTimer:
@@ -43,11 +45,11 @@ class PhaseTimer:
 
     @property
     def commit_ms(self) -> float | None:
-        """The median time from acceptance to finality of recent entries, or None."""
+        """The median time that recent entries took from accepted to final. None without data."""
         return median(self._totals_s) * 1000 if self._totals_s else None
 
     def note(self, ready: Ready) -> None:
-        """Take the effects of a step that writes or executes something."""
+        """Update the timings from the core's latest effects."""
         if self.observer is not None:
             self.observer(ready)
         now_s = self._clock_s()
@@ -63,7 +65,7 @@ class PhaseTimer:
             self._note_final(entry.header.index, now_s)
 
     def _note_prepared(self, upto: int, now_s: float) -> None:
-        # A certificate also covers all earlier entries.
+        # A certificate (a quorum's votes) for one entry also covers all earlier entries.
         for index in [index for index in self._accepted if index <= upto]:
             accepted_s = self._accepted.pop(index)
             self._prepare.observe(now_s - accepted_s)
@@ -72,7 +74,7 @@ class PhaseTimer:
     def _note_final(self, index: int, now_s: float) -> None:
         self._accepted.pop(index, None)
         times = self._prepared.pop(index, None)
-        # An entry that this member fetched to catch up was never prepared here, and is not timed.
+        # Entries that were fetched during catch-up skip the prepare phase here, so don't time them.
         if times is not None:
             accepted_s, prepared_s = times
             self._commit.observe(now_s - prepared_s)

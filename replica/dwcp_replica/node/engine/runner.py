@@ -7,14 +7,18 @@ returns *effects*: records to write, messages to send and log entries to execute
       ^                                                                      │
       └────────────────────────── Applied ───────────────────────────────────┘
 
-The effects of many steps are merged into a *group*, so that they share one fdatasync. To *release*
-a group is to carry out its effects. Groups are released strictly in order, and a message is sent
-only after the records that it depends on are durable. Otherwise a member could send a vote, forget
-it in a crash, and then vote differently.
+The effects of many steps are merged into a *group*, so that they share one fdatasync. Carrying out
+a group's effects is called *releasing* the group. Groups are released strictly in order. A message
+may depend on records, and is sent only after those records are on disk. Otherwise a member could
+send a vote, forget it in a crash, and then vote differently.
 
-One task steps the core. A second task releases a group while the next group fills. If a group is
-small (`_is_light`), the first task releases it itself, because handing it over would cost more than
-the work. Writes always run on a separate thread (disk_writer.py).
+There are two tasks. The stepping task feeds events to the core. The releasing task releases one
+group while the next group fills. As a shortcut, the stepping task releases small groups itself
+(`_is_light`), because switching tasks would cost more than the work. Writes always run on a
+separate thread (disk_writer.py).
+
+An entry is *final* when consensus on it is complete. An *epoch* is a period with fixed members,
+clients and settings, which are listed in an `EpochRecord`.
 """
 
 from __future__ import annotations
@@ -63,22 +67,22 @@ from dwcp_runtime.wire.log import Entry, decode_batch
 STEPS_AT_ONCE_MAX: Final = 128
 """Yield to the event loop after this many events."""
 GROUP_RECORDS_MAX: Final = 4096
-"""Stepping pauses when this many records wait for the disk."""
+"""The stepping task pauses while this many records are waiting to be written."""
 LIGHT_RECORDS_MAX: Final = 8
 LIGHT_ENTRIES_MAX: Final = 2
 LIGHT_BYTES_MAX: Final = 64 * 1024
-"""A group that exceeds one of these three limits is released by the second task."""
+"""A group counts as small if it stays within all three of these limits."""
 
 
 class Effects(Protocol):
-    """The engine's outputs, which are released once their records are durable."""
+    """The callbacks through which the engine carries out the core's effects."""
 
     def send(self, messages: list[Outbound]) -> None:
         """Send to peers."""
         ...
 
     def links(self) -> tuple[frozenset[int], frozenset[int], frozenset[int]]:
-        """The peers for a `Tick`: its fields `connected`, `arriving` and `leaving`."""
+        """Return the sets of peers for the `Tick` fields `connected`, `arriving` and `leaving`."""
         ...
 
     def executed(self, outcomes: tuple[Outcome, ...]) -> None:
@@ -117,9 +121,9 @@ class Engine:
         self.site_time = SiteTime(lambda: core.record)
         self.disk = DiskWriter(journal, self.limits, metrics)
         self.rtts_ms: dict[bytes, float] = {}
-        """The round trip to each member in the last round of measurements, by key."""
+        """The latest measured round-trip time to each member, by public key."""
         self.round_trip_ms = 0
-        """The round trip to a quorum in the last round of measurements."""
+        """The latest measured round-trip time to a quorum."""
         self.core = core
         """Other modules may read the core, but must pass events to it through `inbox`."""
         self._store = store
@@ -131,7 +135,7 @@ class Engine:
         self._phases = PhaseTimer(metrics.phase_seconds)
         self._status: EngineStatus | None = None
         self._next_record: EpochRecord | None = None
-        """The record of an epoch that the store has yet to enter (see `serve`)."""
+        """The next epoch that the store must enter, if any (see `serve`)."""
         self._filling = Ready()
         self._releasing = False
         self._releasing_since_s = 0.0
@@ -162,7 +166,7 @@ class Engine:
 
     @property
     def is_disk_stalled(self) -> bool:
-        """True while writes to the log take so long that this member's votes come too late."""
+        """True while log writes are so slow that this member's votes arrive too late."""
         timeout_s = self.record.settings.request_timeout_ms / 1000
         return self.disk.pace.is_stalled(time.monotonic(), timeout_s)
 
@@ -177,25 +181,35 @@ class Engine:
         return self.core.followed
 
     def timing(self) -> Timing:
-        """The current time and this member's own busy time, for judging the leader's speed."""
+        """Return the current time and the total time that this member has been busy.
+
+        The core uses both to tell a slow leader from its own slowness.
+        """
         return Timing(time.monotonic() * 1000, thread_ms() + self.disk.total_ms)
 
     @property
     def checkpoint_index(self) -> int:
-        """The newest checkpoint that was made here, stable or not."""
+        """The index of this member's newest checkpoint, which may not be stable yet."""
         return self._checkpoints.newest
 
     def observe(self, observer: Callable[[Ready], None]) -> None:
-        """Show `observer` the effects of each step that writes or executes something."""
+        """Call `observer` with the effects of each step that writes or executes something."""
         self._phases.observer = observer
 
     def prove_newest(self, token: bytes, then: Callable[[bool], None]) -> None:
-        """Ask the core to confirm that the executed state is up to date (the read index)."""
-        self._pending_reads.setdefault(token, []).append(then)  # a duplicate query waits again
+        """Ask the core to confirm that our state is up to date, as in Raft's ReadIndex.
+
+        `token` identifies the read. `then` is called with True if the state is confirmed.
+        """
+        self._pending_reads.setdefault(token, []).append(then)  # duplicate queries share a token
         self.inbox.put(ReadIndex(token))
 
     def backup(self) -> tuple[Outline, View | None] | None:
-        """A backup's outline and a snapshot of the saved state; None until it is certified."""
+        """Return the material for a backup, or None if no quorum has certified our state yet.
+
+        The `Outline` holds the certificates and the latest log entries. The `View` is a snapshot of
+        the saved state.
+        """
         if self._store.is_fetching_state:
             return None
         outline = self.core.outline(self._checkpoints.saved)
@@ -206,32 +220,32 @@ class Engine:
 
     @property
     def commit_ms(self) -> float | None:
-        """The median time from an entry's acceptance here until it was known to be final."""
+        """The median time from accepting an entry until learning that it is final."""
         return self._phases.commit_ms
 
     @property
     def committed_s(self) -> float | None:
-        """The monotonic time at which the last entry became final; None before the first."""
+        """The monotonic time at which the last entry became final, or None if there was none."""
         return self._phases.final_s
 
     @property
     def now_ms(self) -> int:
-        """An estimate of the core's time, for reports. The next tick may show an earlier time."""
+        """An estimate of the core's clock, for status reports. The estimate may run ahead."""
         ticker = self._ticker
         return int((ticker.core_s + time.monotonic() - ticker.last_s) * 1000)
 
     @property
     def delay_ms(self) -> int:
-        """The longest recent delay of this process (consensus/clock.py)."""
+        """The longest time that this process was recently held up (consensus/clock.py)."""
         return self._ticker.clock.delay_ms
 
     @property
     def idle(self) -> bool:
-        """True when nothing waits to be stepped, written or released."""
+        """True if there are no events to process and no effects to carry out."""
         return not (self.inbox or self._filling or self._releasing)
 
     async def run(self) -> None:
-        """Step and release, until cancelled or until something fails."""
+        """Run the engine's tasks, until cancelled or until a task fails."""
         try:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._step_forever())
@@ -243,7 +257,7 @@ class Engine:
             self.disk.thread.shutdown()  # waits for a write that is under way
 
     def _has_caught_up(self) -> bool:
-        """True if this member has executed the final entries of at least half of the members."""
+        """True if this member has caught up with at least half of the members."""
         applied = self._store.applied_index
         reached = sum(peer.final <= applied for peer in self.status.peers.values())
         return not self._releasing and reached >= len(self.record.members) // 2
@@ -253,9 +267,11 @@ class Engine:
         await self._waiters.until(condition)
 
     async def watch(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that is checked only after ticks, executed entries and events.
+        """Like `until`, but check the condition less often, which is cheaper for long waits.
 
-        This is cheaper than `until` for long waits. It always waits for at least one check.
+        The condition is checked after each clock tick, after entries are executed, and after the
+        core has reported an event. This method waits for the next check even if the condition is
+        already true.
         """
         await self._waiters.watch(condition)
 
@@ -280,7 +296,7 @@ class Engine:
                 await self.until(lambda: not self._must_wait())
 
     def tick_now(self) -> None:
-        """Tell the core at once which connections are open."""
+        """Trigger a clock tick now, so that the core learns which connections are open."""
         self._ticker.tick_now()
 
     def _must_wait(self) -> bool:
@@ -288,7 +304,7 @@ class Engine:
         return self.disk.is_full or len(self._filling.persist) >= GROUP_RECORDS_MAX
 
     def _step_some(self) -> None:
-        """Pass a tick, if one is due, and the waiting events to the core. Plan the next tick."""
+        """Pass the waiting events to the core, preceded by a clock tick if a tick is due."""
         ticker = self._ticker
         is_routine = True
         if ticker.advance_if_due():
@@ -304,8 +320,8 @@ class Engine:
             if ready.events or not is_progress:
                 is_routine = False
         self._status = None
-        # The routine steps of an entry start no short timeout. So if the next tick is near, there
-        # is no need to ask the core for its deadline.
+        # Routine steps only move an entry forward, and never start a short timer in the core. If a
+        # tick is due soon anyway, we can skip asking the core for its next deadline.
         if is_routine and ticker.next_s <= ticker.last_s + TICK_S_MAX:
             return
         ticker.plan_next(self.core.deadline_ms(), self.core.quiet_ms())
@@ -313,7 +329,7 @@ class Engine:
     def _tick(self) -> None:
         """Tell the core the time, and the state of the connections."""
         ticker = self._ticker
-        if self._releasing:  # new messages wait for the disk, or for execution
+        if self._releasing:  # a running release delays our outgoing messages
             ticker.clock.note_delay(ticker.last_s - self._releasing_since_s)
         now_ms = int(ticker.core_s * 1000)
         wall_ms = int(time.time() * 1000)
@@ -341,8 +357,8 @@ class Engine:
         """Carry out the current group's effects, and start a new group."""
         group = self._filling
         self._filling = Ready()
-        # The records that replace the old log must be taken before the first await. Only now does
-        # the core's state match the end of this group.
+        # To compact the log, the core summarizes its state in a few records. Get them before the
+        # first `await`. After that, the core may take more steps and get ahead of this group.
         is_due = self._compactor.is_due(self._store)
         replacement = self.core.durable(self._checkpoints.saved) if is_due else None
         self._releasing = True
@@ -351,7 +367,7 @@ class Engine:
         self._releasing = False
 
     async def _write_inline(self) -> bool:
-        """Write a small group at once if the disk is fast. False if it wasn't written."""
+        """Write the current group now if it is small and the disk is fast. True on success."""
         group = self._filling
         if not self._is_light(group):
             return False
@@ -362,17 +378,20 @@ class Engine:
             try:
                 await self._write_blocking(group.persist)
             except DiskFull:
-                return False  # nothing was written: the other task waits for room
+                return False  # nothing was written, so leave the group to the releasing task
             group.mark_persisted()
         return True
 
     async def _write_blocking(self, records: list[Record]) -> None:
-        """Block the event loop for a write, but only briefly, so that a stall can be reported."""
+        """Write records, blocking the event loop for at most `sync_stall_s_max`.
+
+        A slower write is awaited instead, so that the process can still report a stalled disk.
+        """
         write = self.disk.thread.submit(self.disk.write, records)
         try:
             write.exception(timeout=self.limits.sync_stall_s_max)
         except TimeoutError:
-            self._releasing = True  # the other task must not write the same group
+            self._releasing = True  # keeps the releasing task from writing the same group
             try:
                 await self.disk.wait_for(asyncio.wrap_future(write))
             finally:
@@ -380,7 +399,7 @@ class Engine:
         write.result()
 
     def _is_light(self, group: Ready) -> bool:
-        """True if a group takes so little work that stepping may wait for it."""
+        """True if a group is so small that the stepping task should release it directly."""
         if self.disk.is_full or group.transfer is not None or group.transferred:
             return False
         if self._compactor.is_busy or self._compactor.is_due(self._store):
@@ -396,7 +415,7 @@ class Engine:
         return size_bytes <= LIGHT_BYTES_MAX
 
     async def _release(self, group: Ready, replacement: list[Record] | None) -> None:
-        """Carry out a group's effects. With `replacement`, start a new log with those records."""
+        """Carry out a group's effects. If given, the `replacement` records start a new log."""
         if group.persist:
             self._send_early(group)
             loop = asyncio.get_running_loop()
@@ -421,8 +440,8 @@ class Engine:
         for answer in group.reads:
             executed = self._store.applied_index - self._store.in_entry
             for then in self._pending_reads.pop(answer.token, ()):
-                # The leader has confirmed that it leads, but must also have executed up to the read
-                # index.
+                # An index in the answer confirms that we still lead. The read is up to date only if
+                # we have also executed all entries up to that index.
                 then(answer.index is not None and executed >= answer.index)
         if group.transfer is not None:
             await self.disk.retry_while_full(
@@ -445,7 +464,7 @@ class Engine:
             self._effects.publish(group.events)
 
     def _save_state(self, events: list[Event]) -> None:
-        """Save the state that a quorum has certified, in parts, so that a restart is fast."""
+        """Save the next part of the latest stable checkpoint. Saved state speeds up a restart."""
         before = self._checkpoints.saved
         stable = [event.index for event in events if isinstance(event, CheckpointStable)]
         if stable:
@@ -456,7 +475,7 @@ class Engine:
             self.inbox.put(Saved(self._checkpoints.saved))
 
     def resume(self) -> None:
-        """Continue the work that waited for the disk: saving the state and compacting the log."""
+        """Resume saving the state and compacting the log, after waiting for the disk."""
         before = self._checkpoints.saved
         self._checkpoints.resume_saving()
         if self._checkpoints.saved != before:
@@ -465,7 +484,7 @@ class Engine:
             self._filled.set()
 
     def _save_now(self) -> None:
-        """Save the changes that wait in memory. Raises DiskFull."""
+        """Save the state changes that have piled up in memory. Raises DiskFull."""
         if self._store.is_fetching_state:
             self._checkpoints.save()
         self.resume()
@@ -474,16 +493,17 @@ class Engine:
 
     def _send_early(self, group: Ready) -> None:
         """Send the messages that depend only on earlier groups, which are already durable."""
-        # These are taken only from the start of the list, so that messages keep their order.
+        # `take_early` stops at the first message that has to wait, so messages keep their order.
         early = group.take_early()
         if early:
             self._effects.send(early)
 
     def serve(self, record: EpochRecord) -> None:
-        """Accept only this record's clients, once all entries before its epoch are executed.
+        """Switch the store to this epoch as soon as all entries of earlier epochs are executed.
 
-        This must not wait for the epoch's first entry. If only a new client sends requests, that
-        entry would never come.
+        The store then accepts the new epoch's clients. The switch cannot wait for the epoch's first
+        entry: if only a newly added client is active, its requests would be refused, and there
+        would never be a first entry.
         """
         self._next_record = record
         self._enter_next_epoch()
@@ -491,7 +511,8 @@ class Engine:
     def _enter_next_epoch(self) -> None:
         following = self._next_record
         store = self._store
-        # Never switch in the middle of an entry. Each member would do so at a different request.
+        # Never switch in the middle of an entry. An entry holds many requests, and different
+        # members would switch at different requests.
         if following is None or store.is_fetching_state or store.in_entry:
             return
         if store.applied_index >= following.start_index:
@@ -500,7 +521,7 @@ class Engine:
                 store.enter(following)
 
     def _enter(self, epoch: int) -> None:
-        """Tell the store which record the next entry belongs to."""
+        """Tell the store which epoch the next entry belongs to."""
         if epoch != self._store.record.epoch:
             self._store.enter(self.core.record_of(epoch))
 
@@ -512,9 +533,10 @@ class Engine:
             outcomes.clear()
 
     async def _execute(self, entries: list[Entry]) -> None:
-        """Execute entries in order. Tell the core at every checkpoint, and after the last entry.
+        """Execute entries in order. Notify the core at each checkpoint and after the last entry.
 
-        This also yields to the event loop within an entry, which can hold many large range reads.
+        A single entry can contain many large range reads. So this method lets other tasks run even
+        in the middle of an entry.
         """
         since_s = time.monotonic()
         for later in entries[1:]:
@@ -527,7 +549,8 @@ class Engine:
             batch = decode_batch(entry.body)
             for outcome in self._store.steps(index, batch):
                 outcomes.append(outcome)
-                if not outcome.duplicate:  # a leader can repeat the requests of other sites
+                # Duplicates don't count against the client, because a hostile leader can add them.
+                if not outcome.duplicate:
                     self.site_time.charge(outcome.client, time.monotonic() - began_s)
                 if time.monotonic() - since_s > self.limits.execute_s_max:
                     self._flush_outcomes(outcomes)
@@ -537,8 +560,9 @@ class Engine:
             self._flush_outcomes(outcomes)
             if self.core.is_timing:
                 self.inbox.put(Executed(batch.envelopes, self.timing(), self.rtts_ms))
-            # The quota affects whether a checkpoint is due, so ask before entering the next epoch.
-            # Otherwise members that already know that epoch would decide differently.
+            # Decide on a checkpoint before entering the next epoch. The decision depends on the
+            # storage quota, which the next epoch may change. Some members don't know that epoch
+            # yet, and all members must make the same decision.
             state = self._checkpoints.executed(len(entry.body))
             self.comparison.executed(state)
             if self._next_record is not None:

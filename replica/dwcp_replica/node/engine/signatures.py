@@ -1,11 +1,12 @@
 """Verifies signatures on other threads, before the consensus core needs them.
 
-PyNaCl releases the interpreter lock while it verifies, so a batch's hundreds of client signatures
-need not stop the event loop. `SignatureFinder` lists the signatures in a message, and
-`SignatureGate` holds the message back until they are verified.
+A batch of requests can carry hundreds of client signatures. PyNaCl releases the GIL while it
+verifies, so other threads can do that work without blocking the event loop. `SignatureFinder` lists
+the signatures in a message, and `SignatureGate` holds the message back until they are verified.
 
-Valid signatures are cached in the verifier that the core uses. The core still asks that verifier
-about each signature, so a signature that this module misses only costs time.
+Valid signatures go into the cache of the core's verifier. The core still checks every signature,
+and normally finds it in the cache. If this module overlooks a signature, the core is slower but
+still safe.
 """
 
 from __future__ import annotations
@@ -47,9 +48,9 @@ Check = tuple[bytes, bytes, bytes]
 
 CHECKS_PER_MESSAGE_MAX: Final = 4096
 CLIENTS: Final = -1
-"""The sender number of all clients. Together, they get as many turns as one member."""
+"""The sender number that all clients share. In the queue, they count as a single sender."""
 INLINE_CHECKS_MAX: Final = 8
-"""Up to this many signatures are faster to check inline than on a thread."""
+"""A small number of signatures, up to this limit, is checked inline on the event loop."""
 CHECKS_AT_ONCE_MAX: Final = 2048
 VERIFY_THREADS: Final = 2
 
@@ -74,8 +75,8 @@ class SignatureFinder:
         return (query.client, query_signing_bytes(self._genesis, query.body), query.sig)
 
     def message(self, message: PeerMessage) -> list[Check]:
-        """The signatures in a peer's message. Single votes are left to the core."""
-        # One large frame must not keep the threads busy for long. The core checks what is left.
+        """List the signatures in a peer's message. The core verifies single votes by itself."""
+        # Cap the list, so that one message cannot tie up the threads. The core checks the rest.
         return list(islice(self._message(message), CHECKS_PER_MESSAGE_MAX))
 
     def _message(self, message: PeerMessage) -> Iterator[Check]:
@@ -83,8 +84,8 @@ class SignatureFinder:
             case PrePrepare(entry):
                 yield from self._entry(entry)
             case Forward(envelopes):
-                # Skip the members' own requests. If a member floods us with them, the core drops
-                # most without checking their signatures.
+                # Skip requests that were signed by members. If a member floods us with such
+                # requests, the core drops most of them without checking their signatures.
                 yield from self._envelopes(
                     envelope for envelope in envelopes if envelope.client not in self._keys
                 )
@@ -167,13 +168,13 @@ def _check_all(checks: list[Check]) -> list[bool]:
 
 
 INLINE_BYTES_MAX: Final = 65_536
-"""Signatures over more than this are checked in a thread."""
+"""`is_quick` returns False for any message that is larger than this."""
 QUICK_BYTES_MAX: Final = INLINE_CHECKS_MAX * SIGNATURE_BYTES
-"""A message up to this size cannot contain more signatures than are checked inline."""
+"""A message of this size has room for at most INLINE_CHECKS_MAX signatures."""
 
 
 def is_quick(message: PeerMessage, size_bytes: int) -> bool:
-    """True if a message surely contains no more signatures than are checked inline."""
+    """True if a cheap test shows that the message has at most INLINE_CHECKS_MAX signatures."""
     if size_bytes <= QUICK_BYTES_MAX:
         return True
     if isinstance(message, PrePrepare) and size_bytes <= INLINE_BYTES_MAX:
@@ -187,7 +188,7 @@ def is_quick(message: PeerMessage, size_bytes: int) -> bool:
 
 
 def _signed_in(entry: Entry) -> int:
-    """How many signatures an entry contains: that of its header, and those of the envelopes."""
+    """Count an entry's signatures: one for its header, and one for each envelope."""
     try:
         return 1 + len(decode_batch(entry.body).envelopes)
     except msgspec.DecodeError:
@@ -197,8 +198,8 @@ def _signed_in(entry: Entry) -> int:
 class SignatureGate:
     """Passes messages on after checking their signatures, in order for each sender.
 
-    Senders take turns, so a busy sender delays only itself. A cheap message passes immediately if
-    its sender's queue is empty, because a thread would cost more than it saves.
+    Senders take turns, so a busy sender delays only itself. A message with few signatures is not
+    worth sending to a thread. It passes immediately if its sender has no other messages waiting.
     """
 
     def __init__(self, verifier: Ed25519Verifier) -> None:
@@ -206,7 +207,7 @@ class SignatureGate:
         self._threads = ThreadPoolExecutor(VERIFY_THREADS, "dwcp-verify")
         self._queue: FairQueue[int, _WaitingCheck] = FairQueue()
         self._counts: Counter[int] = Counter()
-        """The messages of each sender that are in the queue, or being checked."""
+        """For each sender, the number of messages that are queued or being checked."""
         self._wake = asyncio.Event()
 
     def __len__(self) -> int:
@@ -220,8 +221,9 @@ class SignatureGate:
     def push_message(self, checks: list[Check], then: Callable[[], None], sender: int = 0) -> int:
         """Call `then` after the signatures in a peer's message have been checked.
 
-        With few signatures, `then` is called immediately, and checking is left to the core. That
-        saves work, because the core ignores messages that arrive too late to matter.
+        If there are only a few signatures, `then` is called immediately, and the core checks them
+        itself. That saves work, because the core ignores messages that arrive too late to matter.
+
         Returns the number of signatures that were not in the cache.
         """
         unknown = self._unknown(checks)
@@ -232,7 +234,7 @@ class SignatureGate:
         return len(unknown)
 
     def push_envelope(self, check: Check, then: Callable[[bool], None]) -> None:
-        """Call `then`, now or later, with whether a client's signature is valid."""
+        """Verify a client's signature. `then` is called with the result, now or later."""
         unknown = self._unknown([check])
         if self._is_quick(CLIENTS, unknown):
             then(all(self._verifier.verify(*check) for check in unknown))
@@ -263,7 +265,7 @@ class SignatureGate:
         self._threads.shutdown()
 
     def _take(self) -> list[_WaitingCheck]:
-        """Take messages until the threads have enough work. Senders get equally many checks."""
+        """Take the next batch for the threads, giving each sender an equal share of the checks."""
         batch: list[_WaitingCheck] = []
         count = 0
         while self._queue and count < CHECKS_AT_ONCE_MAX:

@@ -1,15 +1,16 @@
-"""Shares a member's time equally between the sites whose clients are active.
+"""Divides a member's processing time equally among the sites that have active clients.
 
-A *site* is one of several parties that run a cluster together without trusting each other. Each has
-its own members and clients, and must not be able to slow down the clients of the other sites.
+A *site* is one of several parties that run a cluster together without trusting each other. Each
+site has its own members and clients, and must not be able to slow down the other sites' clients.
 
 Taking turns in a queue is not enough, because one request can cost a thousand times as much as
-another. So the member measures the time that it spends on each site's clients, and stops reading
-their connections while the site is over its share. Members time requests to detect a slow leader,
-but only after reading them, so the leader is not blamed for this pause.
+another. So the member measures how much time it spends on each site's clients. While a site is over
+its share, the member pauses reading from that site's clients. The pause does not make the leader
+look slow, because the leader's speed is measured from the moment when a request is read.
 
-A site is paused even if the other active sites do not use their shares. So clusters without
-sites do not use this for their clients: one probe a second would halve the speed of a busy gateway.
+A site is limited to its share even if the other active sites need very little time. That is why a
+cluster without sites does not apply this scheme to individual clients. A health check that sent one
+request per second would count as active, and would cut a busy client's share in half.
 """
 
 from __future__ import annotations
@@ -26,22 +27,25 @@ from dwcp_replica.consensus.log.shares import shares_of
 from dwcp_runtime.wire.peer import Forward
 
 ACTIVE_MS: Final = 1000
-"""A site counts as active for this long after it has used up its time."""
+"""A site still counts as active for this long after it is back within its share."""
 BURST_S: Final = 0.2
-"""How far a site may be ahead of its share."""
+"""A site may exceed its share by this many seconds before it is paused."""
 PAUSE_MS_MAX: Final = 10_000
-"""The longest pause. Clients give up a connection that is silent for much longer."""
+"""The longest pause. During a much longer pause, clients would drop their connections."""
 COST_S_MAX: Final = 0.25
-"""The highest charge for one piece of work. A longer time probably means a stalled process."""
+"""The most time that is counted for one piece of work.
+
+A longer measurement probably means that the whole process was stalled.
+"""
 FRAME_S: Final = 0.0001
 BYTE_S: Final = 2e-8
-"""Estimates of the work that is not measured: decrypting, ordering, storing and answering."""
+"""FRAME_S and BYTE_S estimate the unmeasured work, such as decryption, per frame and per byte."""
 FORWARD_PAUSE_MS: Final = 800
 """A site that would have to pause this long is far over its share (see `filtered`)."""
 
 
 class SiteTime:
-    """The time that each site has used. Without sites, it limits nothing."""
+    """Tracks how much time each site has used. In a cluster without sites, it does nothing."""
 
     def __init__(
         self, record: Callable[[], EpochRecord], clock: Callable[[], float] = time.monotonic
@@ -54,7 +58,7 @@ class SiteTime:
         self._lines: defaultdict[Owner, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     def charge(self, client: bytes, cost_s: float) -> None:
-        """Count time that was spent on this client."""
+        """Add `cost_s` to the time that this client's site has used."""
         site = self._site(client)
         if site is not None:
             self._time.charge(site, min(cost_s, COST_S_MAX), self._clock() * 1000)
@@ -66,7 +70,10 @@ class SiteTime:
     def in_turn(
         self, client: bytes, take: Callable[[bytes], None], frame: bytes
     ) -> Awaitable[None] | None:
-        """Call `take` with a client's frame. If the site must wait, return an awaitable for it."""
+        """Call `take(frame)` for a client.
+
+        If the client's site is paused, return an awaitable that makes the call after the pause.
+        """
         site = self._site(client)
         if site is None:
             take(frame)
@@ -77,10 +84,11 @@ class SiteTime:
         return None
 
     def filtered(self, member: bytes, message: Forward) -> Forward:
-        """Drop the requests that a member forwards for its own site, if it is far over its share.
+        """Filter the client requests that another member has forwarded to us.
 
-        Requests that it forwards for other sites are kept. If the leader ignored those, enough
-        members could complain to replace it.
+        If that member's site is far over its share, drop the requests of the site's own clients.
+        Always keep the requests of other sites. If we are the leader and ignored those requests,
+        enough members could complain to get us replaced.
         """
         site = shares_of(self._record()).members.get(member)
         if self._time.wait_ms(site, self._clock() * 1000) < FORWARD_PAUSE_MS:

@@ -1,8 +1,9 @@
-"""Decides when the consensus core is told the time.
+"""Schedules the ticks that tell the consensus core what time it is.
 
-The core has no clock and no timers. Its runner (runner.py) passes it the time in a `Tick` event,
-and the core then acts on the timeouts that have expired. A tick costs processor time, so there is
-no fixed interval. The next tick is planned for the core's next deadline, and an idle member sleeps.
+The core has no clock and no timers. Instead, runner.py sends it `Tick` events with the current
+time, and the core then handles any expired timeouts. Ticking at a fixed, short interval would waste
+processor time. So each tick is scheduled for the core's next deadline, which lets an idle member
+sleep.
 """
 
 from __future__ import annotations
@@ -18,16 +19,16 @@ TICK_S_MIN: Final = 0.005
 TICK_S_MAX: Final = 0.1
 """The longest time between two ticks, unless the core says that it can wait longer."""
 CLOCK_S_MAX: Final = 0.02
-"""If the last tick is older than this, the core gets a tick before it gets other events."""
+"""Before other events, the core gets an extra tick if the last tick is older than this."""
 
 
 class Ticker:
-    """The times of the last and the next tick. It calls `wake` when the next tick is due."""
+    """Tracks the times of the last tick and the next tick. Calls `wake` when a tick is due."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
         self.clock = ListeningClock()
         self.core_s = 0.0
-        """The time that the core was told in the last tick (consensus/clock.py)."""
+        """The core's time as of the last tick (consensus/clock.py)."""
         self.last_s = 0.0
         """The monotonic time of the last tick."""
         self.next_s = 0.0
@@ -46,7 +47,11 @@ class Ticker:
         return True
 
     def plan_next(self, deadline_ms: int | None, quiet_ms: int) -> None:
-        """Plan the next tick from the core's next deadline, and from how long the core can wait."""
+        """Schedule the next tick.
+
+        `deadline_ms` is the core's next deadline, if any. `quiet_ms` says how long the core can go
+        without a tick.
+        """
         pause_s = TICK_S_MAX if deadline_ms is None else deadline_ms / 1000 - self.core_s
         pause_s = max(pause_s, TICK_S_MIN)
         pause_s_max = max(TICK_S_MAX, quiet_ms / 1000)
@@ -61,12 +66,13 @@ class Ticker:
         """Make sure that `wake` is called when the next tick is due."""
         due_s = self.next_s
         if self._timer is not None:
-            # A timer that is too early can stay, because it sets itself again when it fires.
+            # Keep a timer that will fire early. `_on_timer` then sets a new timer.
             if self._timer_due_s <= due_s + TICK_S_MIN:
                 return
             self._timer.cancel()
         loop = asyncio.get_running_loop()
-        # uvloop rounds to milliseconds. An early timer would be set again in a busy loop.
+        # Add 1 ms, because uvloop rounds to milliseconds. Otherwise the timer could fire just
+        # before the tick is due, and we would keep resetting it in a busy loop.
         self._timer = loop.call_at(due_s + 0.001, self._on_timer)
         self._timer_due_s = due_s
 

@@ -1,10 +1,11 @@
 """Keeps a member's volume from filling up.
 
 The state, the log and the evidence each have a *share* of the volume (dwcp_runtime/wire/volume.py).
-Evidence is the archive of signed log headers, which can prove later that a member has lied.
+Evidence is the archive of signed log headers, which can prove later that a member has lied. It is
+kept until the cluster starts a new *epoch*, as it also does for each change of configuration.
 
-A running replica has one keeper, with two tasks. One syncs the state file after each commit. The
-other measures the volume regularly, and then does the following as needed:
+The `VolumeKeeper` runs two tasks. The first syncs the state file after each database commit. The
+second measures the volume regularly, and then does the following as needed:
 
 - It reserves space in a *spare file*, and deletes that file when the disk runs full.
 - It asks for a new epoch when the evidence exceeds its share. Older evidence can then be deleted.
@@ -42,17 +43,17 @@ from dwcp_runtime.wire.volume import MIB, Shares
 
 BUSY_POLL_S: Final = 0.05
 CHECK_S: Final = 0.005
-"""The time that each round spends on checking the state file for damage."""
+"""The time that each iteration of `run` spends on checking the state file for damage."""
 REPEAT_S: Final = 5.0
-"""A report is repeated after this long, if it was lost or its member still waits for a turn."""
+"""The interval for resending a report that was lost, or that asks for a turn to defragment."""
 SPARE_BELOW: Final = 96
-"""The spare file is created only if the free space is less than this many times its size."""
+"""The spare file is created only if the free space is below this multiple of the file's size."""
 
 _log = logging.getLogger(__name__)
 
 
 class _WriteBurst:
-    """Detects the end of a burst of writes: the log has grown, and then stops for `settle_s`."""
+    """Detects the end of a burst of writes, when the log has not grown for `settle_s` seconds."""
 
     def __init__(self, settle_s: float) -> None:
         self._settle_s = settle_s
@@ -62,9 +63,9 @@ class _WriteBurst:
         """When the log last grew by over a MiB; None between bursts."""
 
     def has_ended(self, log_bytes: int, applied_index: int) -> bool:
-        """Take a new measurement. Returns True once for each burst."""
+        """Record a measurement. Returns True if a burst has just ended."""
         now_s = time.monotonic()
-        # A compaction also makes the log grow for a moment, but it executes no entries.
+        # Also require newly executed entries, because compacting the log briefly makes it grow too.
         if log_bytes > self._log_bytes + MIB and applied_index != self._applied_index:
             self._log_bytes = log_bytes
             self._grew_s = now_s
@@ -77,9 +78,10 @@ class _WriteBurst:
 
 
 class VolumeKeeper:
-    """Manages the space in `directory`. It runs on the event loop, and long work runs on threads.
+    """Manages the disk space in `directory`. Runs on the event loop, with threads for slow work.
 
-    Reports are signed with `sign_as`: the genesis hash, and a function that returns the signer.
+    `sign_as` is needed to sign reports. Its first item is the hash that identifies the cluster. Its
+    second item is a function that returns this member's current signer.
     """
 
     def __init__(
@@ -105,7 +107,7 @@ class VolumeKeeper:
         self._sent = NO_REPORT
         self._sent_s = -math.inf
         self._refreshed = -1
-        """The last epoch for which too much evidence was logged."""
+        """The last epoch in which we logged "refresh-requested", so that we log it only once."""
         self._measure()
         self._state.on_commit = self._committed.set
         engine.disk.on_full = self._release_spare
@@ -141,7 +143,7 @@ class VolumeKeeper:
             self._engine.resume()
 
     async def run(self) -> None:
-        """Look at the disk after each commit and once a second, until cancelled."""
+        """Check the volume after each commit and every second, until cancelled."""
         while True:
             self._woken.clear()
             self._measure()
@@ -151,7 +153,8 @@ class VolumeKeeper:
             is_defragmenting = False
             if not self._store.is_fetching_state:
                 is_defragmenting = self._report_and_defragment()
-            # Writes normally trigger the log's compaction, but after a burst there may be no more.
+            # Log compaction is normally triggered by a write. After a burst, the next write may not
+            # come for a long time, so trigger the compaction here.
             if self._burst.has_ended(self._compactor.log_bytes, self._store.applied_index):
                 self._compactor.compact_soon()
             self._engine.resume()
@@ -170,7 +173,7 @@ class VolumeKeeper:
     # --- space -----------------------------------------------------------------------------------
 
     def _measure(self) -> None:
-        """Measure the volume, and adjust the limits of the state and the log to it."""
+        """Measure the volume, and update the size limits of the state and the log."""
         records = self._state.records
         record = self._engine.record
         volume = space.measure(self._directory)
@@ -188,7 +191,7 @@ class VolumeKeeper:
         records.view_bytes_max = 0 if is_low else shares.view_bytes
         records.history_bytes_max = self._unused_bytes + shares.growth_bytes(room_bytes)
         self._compactor.set_limits(shares, is_low=is_low)
-        if record.trust == "Crash":  # nobody lies, so there is nothing to prove
+        if record.trust == "Crash":  # members are assumed not to lie, so keep no evidence
             self._compactor.archive.first_epoch = sys.maxsize
 
     async def _keep_spare(self) -> None:
@@ -216,7 +219,10 @@ class VolumeKeeper:
     # --- reports and turns -----------------------------------------------------------------------
 
     def _report_and_defragment(self) -> bool:
-        """Report this member's needs, and use its turn. True while it has yet to defragment."""
+        """Send a report if needed, and start defragmenting if it is this member's turn.
+
+        Returns True while a defragmentation is pending or running.
+        """
         me = self._signer().public_key
         disks = self._store.key_store.disks.state
         defragmenter = self._defragmenter
@@ -239,7 +245,7 @@ class VolumeKeeper:
         head = self._store.key_store.keys.head
         stored = disks.report_of(signer.public_key)
         file_bytes = self._state.records.used_bytes
-        # An earlier report may still be on its way, and must not displace this one.
+        # Use a higher number than any report that is still in flight, so that the new report wins.
         sequence = max(stored.sequence, self._sent.sequence) + 1
         report = DiskReport(
             sequence, self.is_low, wants_turn, self._defragmenter.served, file_bytes

@@ -1,7 +1,7 @@
 """Lets tasks wait until a condition about the consensus engine is true.
 
-The engine (runner.py) calls `check` after each piece of work. The conditions are evaluated there,
-and a task is woken only if its condition is true. That is cheaper than waking every task each time.
+The engine (runner.py) calls `check` after each piece of work. `check` evaluates the conditions, and
+wakes a task only if its condition is true. That is cheaper than waking every task each time.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ class Waiters:
 
     def __init__(self) -> None:
         self.has_changed = False
-        """The engine sets this after a tick, an executed entry or an event. `check` clears it."""
+        """Set by the engine after a notable change, such as an executed entry or a clock tick."""
         self._awaited: _Conditions = {}
         self._watched: _Conditions = {}
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that is evaluated in every check."""
+        """Wait for a condition. Every call to `check` evaluates it."""
         while not condition():
             await _until_checked(self._awaited, condition)
 
     async def watch(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition that is evaluated only in checks that follow a change."""
-        # Always wait for one check. Otherwise a caller's loop whose condition stays true would
-        # block the event loop, and the member could not vote.
+        """Wait for a condition. `check` evaluates it only if `has_changed` is set."""
+        # Wait for a check even if the condition is already true. Otherwise, calling `watch` in a
+        # loop might never yield to the event loop, and the member could not vote.
         await _until_checked(self._watched, condition)
         while not condition():
             await _until_checked(self._watched, condition)
