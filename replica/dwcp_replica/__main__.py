@@ -24,8 +24,8 @@ from dwcp_runtime.event_loop import EventLoop, on_loop_error
 from dwcp_runtime.garbage_collection import collect_rarely
 
 if __name__ == "__main__":
-    # A container's first process ignores signals for which it has no handler. So set one before the
-    # slow imports. It can simply exit, because no file is open yet.
+    # A container's first process ignores signals for which it has no handler. So install a handler
+    # before the slow imports. The handler can simply exit, because no file is open yet.
     signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
     collect_rarely()  # otherwise, garbage collection takes a tenth of the startup time
 
@@ -42,13 +42,13 @@ from dwcp_runtime.json_log import LogFormat, configure_logging
 GARBAGE_OBJECTS: Final = 5_000
 """The garbage collector's threshold. It is fairly low, because garbage can hold large messages."""
 SWITCH_INTERVAL_S: Final = 0.0005
-"""How long a worker thread waits before the event loop must release the interpreter lock."""
+"""How long a thread waits for the GIL before Python makes the running thread release it."""
 
 _log = logging.getLogger("dwcp_replica")
 
 
 def _token(path: Path | None) -> bytes | None:
-    """The one-time token: the file's content without white space around it."""
+    """Read the one-time token from a file, and strip the surrounding whitespace."""
     if path is None:
         return None
     token = path.read_bytes().strip()
@@ -58,15 +58,15 @@ def _token(path: Path | None) -> bytes | None:
 
 
 def _is_restored_pod(namespace: str) -> bool:
-    """True in a Pod that Velero has restored, or that was copied to another namespace."""
+    """True if this Pod was restored from a Velero backup or copied to another namespace."""
     has_moved = os.environ.get("DWCP_POD_NAMESPACE", namespace) != namespace
     return has_moved or bool(os.environ.get("DWCP_POD_RESTORED_BY"))
 
 
 def _require(context: click.Context, _: click.Parameter, machines: list[tuple[str, int]]) -> None:
-    """Exit unless the code of these custom state machines can be loaded.
+    """Exit if the code of one of these custom state machines cannot be loaded.
 
-    This is only a check. The cluster's settings decide which machine runs.
+    This is only a check. The cluster's settings decide which state machine runs.
     """
     try:
         for machine in machines:
@@ -82,7 +82,7 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
-    """Check the certificate and the key for the client port. None if neither is given."""
+    """Check the TLS certificate and key for the client port. Returns None if neither is given."""
     if certificate is None and key is None:
         return None
     if certificate is None or key is None:
@@ -113,7 +113,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option(
     "--log-bytes",
     type=click.IntRange(min=1),
-    help="Growth of the log that triggers its truncation.  [default: an eighth of the quota]",
+    help="Truncate the log when it has grown this much.  [default: an eighth of the quota]",
 )
 @click.option(
     "--log-retention-bytes",
@@ -125,9 +125,15 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
 @click.option(
     "--restore-tls",
     type=click.Path(file_okay=False, path_type=Path),
-    help="For a URL: this member's tls.crt and tls.key, and the server's certificate as ca.crt.",
+    help="Directory with the TLS files for a --restore URL. It holds this member's tls.crt and "
+    "tls.key. The server's certificate must be in ca.crt.",
 )
-@click.option("--site-key", type=bytes.fromhex, metavar="HEX", help="Public key of its site.")
+@click.option(
+    "--site-key",
+    type=bytes.fromhex,
+    metavar="HEX",
+    help="Public key of the site (the independent party) that runs this member.",
+)
 @_address("--metrics-listen", help="An address that serves only /metrics.")
 @click.option(
     "--require",
@@ -136,7 +142,7 @@ def _tls_files(certificate: Path | None, key: Path | None) -> TlsFiles | None:
     callback=_require,
     is_eager=True,
     expose_value=False,
-    help="Start only if this machine (MODULE:CLASS) has this version.",
+    help="Start only if the given custom state machine (MODULE:CLASS) has the given version.",
 )
 def _command(
     token_file: Path | None,
@@ -152,7 +158,7 @@ def _command(
         stay_on_refusal=os.environ.get("DWCP_STAY_ON_REFUSAL") == "1",
         owns_process=True,
         is_copy=_is_restored_pod(fields["namespace"]),
-        **fields,  # the other options are named like its fields
+        **fields,  # the other options have the same names as the fields of NodeConfig
     )
     configure_logging(log_format, replica=config.name)
     return _run(config)

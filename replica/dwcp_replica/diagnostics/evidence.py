@@ -1,10 +1,12 @@
 """Collects proofs that members have lied, exports them to a file, and verifies them offline.
 
-This is the work behind `dwcp evidence`. A proof consists of two signed statements of one member
-that contradict each other. Checking it needs the *record* of its epoch, which lists the members'
-keys at that time. That record is in turn proved by the *chain* of records, which starts at the
-cluster's first record, the *genesis*. An exported file includes the chain, so its reader needs to
-trust only the genesis.
+This module implements `dwcp evidence`. A proof consists of two contradicting statements that were
+signed by the same member.
+
+Verifying a proof requires the public keys that the members had at the time. The keys are fixed for
+a period called an *epoch*, and are listed in that epoch's *record*. The records form a signed
+*chain* that starts at the cluster's first record, the *genesis*. An exported file includes the
+chain, so its reader needs to trust only the genesis.
 """
 
 from __future__ import annotations
@@ -76,9 +78,9 @@ class EvidenceError(Exception):
 
 
 def load_chain(genesis_file: Path, data_dir: Path | None) -> RecordChain:
-    """Load the genesis that the user trusts, and verify and add the records in `data_dir`.
+    """Build a chain from the trusted genesis file and the epoch records stored in `data_dir`.
 
-    Raises BadCluster, EvidenceError.
+    The records are verified. Raises BadCluster or EvidenceError.
     """
     try:
         signed: SignedGenesis = decode_genesis(genesis_file.read_bytes())
@@ -107,7 +109,7 @@ async def fetch_proofs(chain: RecordChain) -> list[Proof]:
 
 
 async def ask_convictions(chain: RecordChain, patience_s: float) -> list[Conviction]:
-    """Ask the members for proofs, and return one conviction for each key that has lied.
+    """Ask the members for proofs, and return one conviction for each liar's public key.
 
     After a quorum has answered, this waits `patience_s` for the other members.
     """
@@ -144,7 +146,8 @@ def verify_file(chain: RecordChain, file: Path) -> list[Proof]:
     for claim in exported.proofs:
         member = claim.member
         conviction = _verified(chain, claim.proof, claim.record)
-        # The name in the file is not signed. It could pin a liar's proof on an honest member.
+        # The member's name in the file is not signed. Someone could have replaced the liar's name
+        # with the name of an honest member.
         if conviction is None or conviction.liar.name != member:
             raise EvidenceError(f"a proof in {file} does not convict {member}: do not act on it")
         proofs.append(_described(chain, conviction))
@@ -159,7 +162,10 @@ def _extend(chain: RecordChain, records: tuple[CertifiedRecord, ...], source: Pa
 
 
 def _verified(chain: RecordChain, encoded: bytes, shown: bytes) -> Conviction | None:
-    """Verify an encoded proof. `shown` is the record that came with it. None if it is invalid."""
+    """Verify an encoded proof. Returns None if the proof is invalid.
+
+    `shown` is the encoded epoch record that came with the proof.
+    """
     try:
         proof: Evidence = _decode_proof(encoded)
     except msgspec.DecodeError:

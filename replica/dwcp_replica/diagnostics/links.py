@@ -1,8 +1,8 @@
-"""Collects the round trips that members have measured, and predicts commit times from them.
+"""Collects the round-trip times between members, and predicts how long a commit takes.
 
-`dwcp links` uses this to show how fast each protocol would be under each leader. The figures come
-from the members' signed statuses, and are only for display. The cluster chooses its protocol from
-separate reports in its log.
+`dwcp links` uses this module to show how fast Raft and PBFT would be under each possible leader.
+The measurements come from the members' signed statuses, and are only for display. When the cluster
+itself chooses a protocol, it uses other measurements, which the members write to the log.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from dwcp.wire.status import NetworkView, PeerView, StatusView
 from dwcp_replica.consensus.modes.predict import Costs, fitted_costs, ranking, work_per_round
 
 MEASURED_MS_MAX: Final = 3_600_000
-"""Predictions ignore longer times, and negative ones. A liar can report any number."""
+"""Predictions ignore times that are negative or above this limit. A liar can report any number."""
 
 
 async def fetch_reports(chain: RecordChain) -> dict[str, StatusView]:
-    """The verified status of each current member that answers, by name."""
+    """Ask the current members for their status. Returns the verified answers by member name."""
     async with open_session() as http:
         reports, _ = await ask_statuses(chain, clients_of(http, chain.current.members))
     return reports
 
 
 def links_tree(record: EpochRecord, reports: dict[str, StatusView]) -> dict[str, Any]:
-    """The links, the decided mode and the predictions, in machine-readable form."""
+    """Build the machine-readable output of `dwcp links`."""
     return {
         "links": {
             name: {peer.name: msgspec.to_builtins(_numbers(peer)) for peer in status.peers}
@@ -43,7 +43,7 @@ def links_tree(record: EpochRecord, reports: dict[str, StatusView]) -> dict[str,
 
 
 def delays_ms(record: EpochRecord, reports: dict[str, StatusView]) -> list[list[float]] | None:
-    """The one-way delays between all members, by number. None if some link is not measured."""
+    """Return the matrix of one-way delays between members, or None if a measurement is missing."""
     names = [member.name for member in record.members]
     rtt_us: dict[tuple[str, str], float] = {
         (name, peer.name): peer.rtt_us
@@ -69,8 +69,9 @@ def delays_ms(record: EpochRecord, reports: dict[str, StatusView]) -> list[list[
 def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dict[str, Any]]:
     """Predict the commit time for every protocol and leader. Faster leaders come first.
 
-    The current leader measures how long its commits take. Whatever the network does not explain is
-    processing time. For the other protocol, that time is scaled by the protocol's amount of work.
+    The current leader measures how long its commits take. Subtracting the network delays from that
+    measurement gives the processing time of the current protocol. The other protocol's processing
+    time is estimated by comparing how much work the two protocols do for a commit.
     """
     matrix = delays_ms(record, reports)
     if matrix is None:
@@ -79,7 +80,7 @@ def predictions(record: EpochRecord, reports: dict[str, StatusView]) -> list[dic
     unit_ms = 0.0
     current = None
     measured_ms = None
-    # A liar can call itself the leader, so enough members must name the same one.
+    # A lying member can claim to be the leader, so f+1 members must name the same leader.
     leaders = agreed_values((status.primary for status in reports.values()), faults(len(names)))
     for status in reports.values():
         leads = status.name == status.primary and status.name in leaders

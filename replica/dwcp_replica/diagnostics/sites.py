@@ -28,7 +28,8 @@ class PlannedSites(Struct, forbid_unknown_fields=True):
     """The sites of the members and a client, and the delays between the sites.
 
     - `members`: the site of each member
-    - `one_way_ms`: the delay from site to site. If only one direction is given, it counts for both.
+    - `one_way_ms`: the delay between two sites. If only one direction is given, the opposite
+      direction has the same delay.
     - `within_ms`: the delay between two machines of one site
     - `persist_ms`: how long a replica needs for a synced write
     - `handle_ms`: how long a replica needs to process one message
@@ -69,7 +70,10 @@ class PlannedSites(Struct, forbid_unknown_fields=True):
         return [self.delay_ms(self.client, site) for site in self.members]
 
     def predictions(self) -> list[Prediction]:
-        """Predict each possible protocol under each leader, fastest first. Raises SitesError."""
+        """Predict the latency for each possible protocol and leader. Raises SitesError.
+
+        Within each protocol, the fastest leader comes first.
+        """
         n = len(self.members)
         if self.trust == "Byzantine" and (problem := size_problem(n)):
             raise SitesError(f"a cluster of {n} members {problem}")
