@@ -1,7 +1,8 @@
 """Ends a process together with all its descendants.
 
-`dwcp lock` uses this, so that no part of the user's command keeps running without the lock. A
-separate process group would be easier to end, but its processes could not read from the terminal.
+`dwcp lock` runs a user's command while it holds a lock. It uses this module to make sure that no
+part of the command keeps running without the lock. Running the command in its own process group
+would make it easier to kill, but the command could then not read from the terminal.
 """
 
 from __future__ import annotations

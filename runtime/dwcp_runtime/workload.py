@@ -4,8 +4,9 @@ Each simulated client is a task that sends one operation, waits for the answer, 
 All tasks share one `dwcp.Client`. It batches ("folds") waiting operations into signed requests,
 called envelopes, and verifies every answer.
 
-An operation counts if its answer arrives after the warm-up and before the end of the run. An error
-counts even if it arrives after the end, so that a request that hangs is not overlooked.
+An operation is included in the results if its answer arrives between the end of the warm-up and the
+end of the run. Errors are included even if they arrive later, so that a hanging request is not
+overlooked.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ READ_SHARE: Final = {"write": 0.0, "read": 1.0, "mixed": 0.5}
 
 
 Phase = Callable[[str, float | None], AbstractContextManager[None]]
-"""Wraps a phase of the run, given its name and its duration in seconds, if that is known."""
+"""Returns a context manager for one phase of the run, for example to show a progress bar.
+
+The arguments are the phase's name and its duration in seconds (None if unknown).
+"""
 
 
 class Latencies:
@@ -81,15 +85,16 @@ class Benchmark:
     errors: Counter[str] = field(default_factory=Counter)
     answered: int = 0
     envelopes: int = 0
-    """How many envelopes the load has sent, not counting those that wrote the initial keys."""
+    """The number of envelopes sent during the warm-up and the measurement."""
     records: list[EpochRecord] = field(default_factory=list)
     """The configurations that the cluster had during the measurement, in order."""
 
     async def run(
         self, client: Client, phase: Phase = lambda _name, _total_s: nullcontext()
     ) -> None:
-        """Write the keys that reads need, then run the load."""
-        await client.put(PREFIX, b"", timeout_ms=self.timeout_ms)  # fails early if it is down
+        """Run the benchmark. If it includes reads, first create the keys that will be read."""
+        # This write makes the benchmark fail early if the cluster is down.
+        await client.put(PREFIX, b"", timeout_ms=self.timeout_ms)
         if READ_SHARE[self.kind] > 0:
             with phase("writing the keys", None):
                 await self._fill(client)
@@ -158,7 +163,7 @@ def _key(number: int) -> bytes:
 
 
 def measure(benchmark: Benchmark, data_dir: Path, phase: Phase, *, fold: bool) -> dict[str, object]:
-    """Run a benchmark against the cluster in `data_dir`, and return its results and conditions.
+    """Benchmark the cluster in `data_dir`. Returns the results and a description of the setup.
 
     Without `fold`, each operation gets an envelope of its own. Raises DWCPError if the cluster does
     not answer before the load begins.
