@@ -2,7 +2,7 @@
 
 The state, the log and the evidence each have a *share* of the volume (dwcp_runtime/wire/volume.py).
 Evidence is the archive of signed log headers, which can prove later that a member has lied. It is
-kept until the cluster starts a new *epoch*, as it also does for each change of configuration.
+kept only for the current *epoch*, which is a period with a fixed cluster configuration.
 
 The `VolumeKeeper` runs two tasks. The first syncs the state file after each database commit. The
 second measures the volume regularly, and then does the following as needed:
@@ -65,7 +65,7 @@ class _WriteBurst:
     def has_ended(self, log_bytes: int, applied_index: int) -> bool:
         """Record a measurement. Returns True if a burst has just ended."""
         now_s = time.monotonic()
-        # Also require newly executed entries, because compacting the log briefly makes it grow too.
+        # Ignore growth without newly executed entries. A compaction causes such growth briefly.
         if log_bytes > self._log_bytes + MIB and applied_index != self._applied_index:
             self._log_bytes = log_bytes
             self._grew_s = now_s
