@@ -1,19 +1,22 @@
-"""Shares one verified stream of events among all watches that it covers.
+"""Lets the watches of one client share a few verified streams of events.
 
-The client opens few streams, however many watches it has. Each event is verified once
-(watch_core.py), and the same object is delivered to every matching watch.
+A *stream* fetches the events for a range of keys from the cluster. Each event is verified only once
+(watch_core.py), and the same object is delivered to every matching watch. The watches are called
+the stream's *subscribers*.
 
-    add ──> a stream covers the watch ──> it joins, and gets the recent events that it lacks
-      └───> none does ──> a stream of its own, which others may join
+    new watch ──> a stream covers it ──> the watch joins, and gets the recent events that it lacks
+            └───> no stream covers it ──> the watch gets a new stream, which other watches may join
 
-A watch that starts in the past, or whose consumer was slow, catches up on its own stream. That
-stream is merged into a wider one as soon as the wider one has all the following events. Above
-STREAMS_MAX, one stream that covers all watched keys replaces the others. If this client may not
-read all of those keys, each watch goes back to its own stream. The same happens if a revision is
-too large for the shared stream. Such a revision then ends only the watches that need all of it.
+A watch may start in the past, or fall behind because its consumer is slow. Such a watch catches up
+on its own stream. It moves to a wider stream as soon as it can do so without missing an event.
 
-A `position` is a revision up to which all events are delivered. This module does no I/O:
-subscription.py, the *shell*, connects it to the network.
+If there are more than STREAMS_MAX streams, they are replaced by one common stream for all watched
+keys. The common stream fails if the client may not read its whole range, or if the events of one
+revision are too large. The watches then return to narrower streams, so that the error ends only
+those watches that would also have failed alone.
+
+A `position` is a revision up to which all events have been delivered. This module does no I/O.
+Its caller, subscription.py, connects it to the network.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ STREAMS_MAX: Final = 32
 RECENT_EVENTS_MAX: Final = 1024
 RECENT_BYTES_MAX: Final = 4 * 1024 * 1024
 PROGRESS_S: Final = 5.0
-"""How often a watch without changes gets the current revision."""
+"""An idle watch gets a progress notification, with the current revision, at this interval."""
 ALL: Final = b"\0"
 """The range end of an interval without an upper bound."""
 PREFIX_BYTES_MAX: Final = 256
@@ -70,14 +73,17 @@ class Interest(Struct, frozen=True):
         return end is None or key < end
 
     def covers(self, other: Interest) -> bool:
-        """True if a watch with this interest gets every event that the other one would."""
+        """True if this interest selects every event that `other` selects."""
         if other.key < self.key or self.filters or (other.prev_kv and not self.prev_kv):
             return False
         return self.end is None or (other.end is not None and other.end <= self.end)
 
 
 class Subscriber(Protocol):
-    """A stream's view of a watch. `position` is valid only while it is on no stream."""
+    """The interface through which a stream delivers to a watch.
+
+    `position` is not updated while the watch is on a stream. Use `Streams.position` then.
+    """
 
     interest: Interest
     position: int
@@ -97,9 +103,10 @@ class Subscriber(Protocol):
 
 
 class SubscriberIndex:
-    """An index of subscribers, which finds those of a key without scanning all of them.
+    """Finds the subscribers that watch a key, without scanning all subscribers.
 
-    An interval is indexed by the common prefix of its bounds, which all its keys share.
+    Each watched interval is indexed by the common prefix of its two bounds. Every key in the
+    interval starts with that prefix.
     """
 
     def __init__(self) -> None:
@@ -145,7 +152,7 @@ class SubscriberIndex:
             if (own := _filtered(response, interest, events)) is None:
                 continue
             for subscriber in self._by_interest[interest]:
-                if subscriber.position < response.revision:  # otherwise the watch starts later
+                if subscriber.position < response.revision:  # skip watches that start later
                     subscriber.take(own)
                     notified.append(subscriber)
         return notified
@@ -188,10 +195,10 @@ class EventStream:
         self.interest = interest
         self.position = position
         self.floor = position
-        """All events after this revision are in `recent`."""
+        """All events after this revision are in `_recent`."""
         self.subscribers = SubscriberIndex()
         self.progress_wanted: dict[Subscriber, int] = {}
-        """The subscribers that wait for a progress notification, and its lowest revision."""
+        """The open progress requests: the revision that each subscriber is waiting for."""
         self.paused = False
         self._recent: deque[tuple[WatchResponse, int]] = deque()
         self._events = self._bytes = 0
@@ -251,7 +258,7 @@ class EventStream:
 
 
 class Streams:
-    """All streams of a client. The shell passes in the output of `core` until there is none."""
+    """All streams of a client. The caller must pass every update from `core` to `take`."""
 
     def __init__(self, core: WatchCore) -> None:
         self.streams_max = STREAMS_MAX
@@ -261,7 +268,10 @@ class Streams:
         self._progress_wanted: dict[Subscriber, int] = {}
         """The open progress requests of subscribers that are on no stream at the moment."""
         self._common_from: float = 0
-        """A stream for all watches would fail below this position. Infinite if access is denied."""
+        """The common stream would fail if it started below this position.
+
+        The value is infinite if the client was denied access to the common stream.
+        """
 
     def __len__(self) -> int:
         return len(self._streams)
@@ -281,7 +291,10 @@ class Streams:
         self._progress_wanted.pop(subscriber, None)
 
     def remembers(self, subscriber: Subscriber) -> bool:
-        """True if the past events for a new subscriber are buffered. They may be compacted."""
+        """True if a new subscriber would get past events from a stream's buffer.
+
+        The cluster may have compacted those events since, so the caller must check for that.
+        """
         stream = self._find(subscriber)
         return stream is not None and subscriber.position < stream.position
 
@@ -300,7 +313,10 @@ class Streams:
             self._core.pause(stream.number, paused=False)
 
     def request_progress(self, subscriber: Subscriber, revision: int) -> None:
-        """Request a progress notification at `revision` or later. Open requests get one answer."""
+        """Request a progress notification at `revision` or later.
+
+        If the subscriber already has an open request, one notification answers both requests.
+        """
         stream = self._stream_of.get(subscriber)
         wanted = self._progress_wanted if stream is None else stream.progress_wanted
         wanted[subscriber] = max(revision, wanted.get(subscriber, 0))
@@ -308,7 +324,7 @@ class Streams:
             self._core.request_progress(stream.number, revision)
 
     def take(self, update: Delivery | Cancelled | WatchEnded, now_s: float) -> None:
-        """Pass the core's output for a stream to its subscribers."""
+        """Handle an update from `WatchCore`, and pass it on to the stream's subscribers."""
         stream = self._streams.get(update.watch)
         if stream is None:
             return
@@ -353,7 +369,7 @@ class Streams:
         return stream
 
     def _limit_streams(self) -> None:
-        """If there are too many, replace those that are up to date by one for all their keys."""
+        """If there are too many streams, merge the up-to-date streams into one common stream."""
         newest = max((stream.position for stream in self._streams.values()), default=0)
         if len(self._streams) <= self.streams_max or newest < self._common_from:
             return
@@ -390,7 +406,7 @@ class Streams:
             self._core.pause(stream.number, paused=True)
 
     def _merge(self, newest: EventStream) -> None:
-        """Merge other streams into this one, or this one into another."""
+        """Merge other streams into `newest`, or merge `newest` into another stream."""
         for other in list(self._streams.values()):
             if other is newest or newest.number not in self._streams:
                 continue
@@ -413,7 +429,10 @@ class Streams:
             self._core.remove(stream.number)
 
     def _denied(self, stream: EventStream, denied: WatchEnded) -> None:
-        """Fail the watches that need the whole refused stream. Retry the narrower watches."""
+        """Handle a stream that has ended with an error.
+
+        A watch fails too if it needs exactly the same events. The other watches try again.
+        """
         subscribers = self._dissolve(stream)
         whole = (stream.interest.key, stream.interest.range_end)
         if denied.code == Code.PERMISSION_DENIED:
@@ -434,7 +453,10 @@ class Streams:
 
 
 def _common_interest(interests: Iterable[Interest]) -> Interest:
-    """All keys with the common prefix of these interests, so later watches can join, too."""
+    """Return an interest that covers all the given interests.
+
+    It selects every key under their common prefix, so that future watches are likely to fit too.
+    """
     all_interests = list(interests)
     ends = [interest.end for interest in all_interests]
     end = ALL if None in ends else max(bound for bound in ends if bound is not None)

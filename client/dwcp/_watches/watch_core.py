@@ -7,43 +7,51 @@ confirm them. All claims describe the same history, so they can be compared revi
     quiet    f+1 members claim that nothing happened up to a revision
     events   f+1 members report exactly the same events for the next revision that has any
 
-At least one of them is honest and has executed what it reports. A member whose signed report
-contradicts f+1 others has lied, and is not asked again. A member that reconnects is pulled from the
-watch's current position.
+At least one of these f+1 members is honest, so their claim is true. If another member has signed a
+contradicting claim, that member has lied and is not asked again. After a member reconnects, the
+client asks it for the events after the watch's current position.
 
-Events are compared with hashes in place of their long keys and values, and only one member is asked
-for the whole events (sources.py). If it does not send them, one more member after another is pulled
-again for them. The wait ends only when all events that were agreed at its start have come, or a
-large part of a page. Otherwise a source could send one revision at a time, each just early enough,
-and the watch would fall ever further behind. Other silent members cause no delay.
+*Large events.* To save traffic, only one member, the *source*, is asked for the whole events
+(sources.py). The other members replace long keys and values with hashes. If the hashes agree before
+the whole events have arrived, a timed wait begins, which is called a *download*. Each time the
+timeout expires, one more member is asked for the whole events.
 
-Honest members may differ in `prev_kv`, which is left out once it is compacted: one member renders
-an event before it executes the compaction, another one after it. A revision that lacks any is
-therefore delivered without any. So there are two honest versions of a revision; of any 2f+1 honest
-members f+1 report the same one, and the other version is not a lie.
+A download waits for all revisions that were agreed when it began, or for DOWNLOAD_BYTES of them.
+If one revision were enough, a source could send each revision just before the timeout, and the
+watch would fall further and further behind. A silent member causes a delay only if it is a source.
 
-The members and f come from the newest verified epoch record. When that changes, reports of the
-remaining members still count, because epochs share one history. Reports of removed members are
-dropped. All members are asked again, because answers from an unknown epoch were discarded.
+*Previous values.* An event loses its previous value (`prev_kv`) when that value is compacted. One
+honest member may answer before the compaction and another after it, so their events can differ.
+If one event of a revision lacks its previous value, the client removes the previous values from all
+events of that revision. Only two honest versions of a revision remain: with and without previous
+values. Among 2f+1 honest members, at least f+1 report the same version. Neither version is a lie.
 
-A member reports a compaction if it cannot rule out that the watch has missed compacted events, for
-instance after its restart. So f+1 such reports end a watch only if f+1 others cannot take it past
-the compaction, or do not do so soon.
+*Membership changes.* An *epoch* is a period with fixed members, who are listed in a signed record.
+The history continues across epochs. So when a new epoch begins, only the claims of removed members
+are dropped. All open pulls are sent again, because the client has discarded any answers from the
+new epoch that arrived before it knew the record.
 
-A member is pulled only while few of its events await confirmation, and while the consumer keeps up.
-This limits a watch's memory. Empty pages use none, so they are counted instead: a member that has
-sent too many is not pulled until the shell calls `tick`.
+*Compaction.* A member reports a compaction if the watch may have missed events that are now
+compacted. The report can be a false alarm, for example after the member has restarted. So after f+1
+such reports, the client briefly waits for f+1 other members to continue the watch. If that fails,
+the watch is cancelled.
 
-A revision is delivered whole, so its events must fit into memory. Honest members can send more: a
-delete has no limit. If f+1 members do, that watch ends with an error, and nobody has lied.
+*Limits.* To limit memory, the client stops pulling from a member that has many unconfirmed events.
+It also stops pulling while the consumer is behind. Empty pages use no memory, but they cost time.
+If a member sends too many empty pages, it gets no more pulls until the next call of `tick`.
 
-A watch never hangs because of the answers that it got. If all but f members have answered without
-agreeing, they are asked again. If more than f have lied, all watches end with an error.
+A revision is delivered whole, so its events must fit into memory. Even an honest member can exceed
+that limit, because one delete can remove any number of keys. If f+1 members exceed the limit, the
+watch ends with an error, and no member is treated as a liar.
 
-A progress request names a revision, and stays open until f+1 members have answered at or after it.
-A member has at most one such pull to answer, so requests that arrive meanwhile cost it nothing.
+*Disagreement.* Bad answers never make a watch hang. If all but f members have answered without
+agreeing, they are asked again. If more than f members have lied, all watches end with an error.
 
-This module does no I/O. Its caller, the *shell* (subscription.py), sends the pulls and keeps time.
+*Progress requests.* The caller can ask to be notified when a watch has reached a given revision.
+The request stays open until f+1 members have reported up to that revision. Each member has at most
+one pull open for this purpose, so repeated requests cause no extra work for the member.
+
+This module does no I/O. Its caller (subscription.py) sends the pulls and runs the timers.
 """
 
 from __future__ import annotations
@@ -78,15 +86,15 @@ from dwcp.wire.watch import (
 )
 
 AHEAD_BYTES_MAX: Final = 4 * 1024 * 1024
-"""The limit for one member's unconfirmed claims. Above it, the member is not pulled."""
+"""A member gets no more pulls while its unconfirmed claims are this large."""
 REVISION_BYTES_MAX: Final = 256 * 1024 * 1024
 """The limit for the events of one revision. A larger revision ends the watch."""
 DOWNLOAD_BYTES: Final = 256 * 1024
-"""The wait starts again after a source has sent this much. A full page is always enough."""
+"""A download ends after this many bytes have arrived. A full page always has enough."""
 EMPTY_PAGES_MAX: Final = 128
-"""The empty pages that a member may send between two calls of `tick`, plus one per watch."""
+"""A member may send this many empty pages between two ticks, and one more for each watch."""
 COMPACTION_TICKS_MAX: Final = 3
-"""For this many calls of `tick`, other members may take a watch past a reported compaction."""
+"""After a compaction is reported, other members have this many ticks to continue the watch."""
 TOO_MANY_LIARS: Final = "too many members sent wrong events: check the cluster, and watch again"
 
 RevisionEvents = tuple[int, bytes]
@@ -94,7 +102,10 @@ RevisionEvents = tuple[int, bytes]
 
 
 class Delivery(Struct, frozen=True):
-    """A watch's next events, all of one revision. If empty, there were none up to `revision`."""
+    """A watch's next events, which all belong to one revision.
+
+    If `events` is empty, this is a progress notification: nothing happened up to `revision`.
+    """
 
     watch: int
     revision: int
@@ -119,7 +130,7 @@ class WatchEnded(Struct, frozen=True):
 
 
 class WatchOutput(Struct):
-    """What the shell must do, in field order."""
+    """The work for the caller of `WatchCore`. The caller must handle the fields in this order."""
 
     send: list[tuple[int, Pull]] = field(default_factory=list)
     updates: list[Delivery | Cancelled | WatchEnded] = field(default_factory=list)
@@ -130,17 +141,17 @@ class WatchOutput(Struct):
 
 
 class _Claims(Struct):
-    """One member's claims in one watch that are not delivered yet.
+    """The claims that one member has made for one watch, until they are delivered.
 
-    `after` is the position up to which it has reported. `revisions` are the complete revisions with
-    events, and `part` holds the events of an incomplete one.
+    The member has reported everything up to the position `after`. `revisions` holds the revisions
+    whose events have all arrived. If a page ends within a revision, `part` holds the events so far.
     """
 
     after: Place
     asked: bytes | None = None
     """The digest of the pull that the member has yet to answer."""
     prompt_at: int = 0
-    """The revision at which that pull wants an answer even without events, or 0."""
+    """If not 0, the member must answer the open pull at this revision, even without events."""
     revisions: deque[RevisionEvents] = field(default_factory=deque)
     whole: dict[int, bytes] = field(default_factory=dict)
     """The encoded events of those `revisions` that the member has sent without hashes."""
@@ -154,7 +165,7 @@ class _Claims(Struct):
     """The revision after `last_complete` exceeds REVISION_BYTES_MAX."""
 
     def whole_events(self, agreed: RevisionEvents) -> bytes | None:
-        """The member's next events, if it has sent them whole and they are the agreed ones."""
+        """The whole events of the agreed revision, or None if this member has not sent them."""
         is_agreed = self.revisions and self.revisions[0] == agreed
         return self.whole.get(agreed[0]) if is_agreed else None
 
@@ -191,9 +202,9 @@ class _Watch(Struct):
     resumes: bool
     paused: bool = False
     compaction_ticks: int = 0
-    """Counts ticks, from 1, once f+1 members have reported a compaction. 0 until then."""
+    """Set to 1 when f+1 members have reported a compaction. Each later tick adds 1."""
     heard: set[int] | None = None
-    """The members that answered since the progress request, or None if none is open."""
+    """The members that have answered the open progress request. None if no request is open."""
     progress_revision: int = 1
     """The highest revision that a progress request has named."""
     due_revision: int = 0
@@ -202,7 +213,7 @@ class _Watch(Struct):
 
 
 class WatchCore:
-    """All watches of one client, whose `checker` follows the epochs."""
+    """All watches of one client. `checker` knows the current members, and verifies signatures."""
 
     def __init__(self, checker: ReplyChecker, sources: Sources) -> None:
         self.revision_bytes_max = REVISION_BYTES_MAX
@@ -212,7 +223,7 @@ class WatchCore:
         self._checker = checker
         self._sources = sources
         self._downloads: dict[int, Download] = {}
-        """For each watch whose next revision is agreed, but known only by its hashes."""
+        """The running downloads, by watch number."""
         self._ignored: set[int] = set()
         """The liars that are not asked any more: at most f."""
         self._connected: set[int] = set()
@@ -223,7 +234,7 @@ class WatchCore:
         self._next = 1
         self._out = WatchOutput()
 
-    # --- what the shell calls ----------------------------------------------------------------
+    # --- public interface --------------------------------------------------------------------
 
     def add(
         self,
@@ -235,7 +246,10 @@ class WatchCore:
         prev_kv: bool = False,
         resumes: bool = False,
     ) -> int:
-        """Start a watch at a revision (1 or more), and return its number. `resumes` as in Pull."""
+        """Start a watch at a revision (1 or more), and return the watch's number.
+
+        `resumes` means that this watch continues an earlier watch (see `Pull`).
+        """
         assert start_revision >= 1, "revisions start at 1"
         delivered = start_revision - 1
         claims = {member: _Claims((delivered, LAST)) for member in self._checker.current}
@@ -258,7 +272,7 @@ class WatchCore:
         watch = self._watches.get(number)
         if watch is not None and watch.paused != paused:
             watch.paused = paused
-            if paused:  # nobody is pulled, so nobody is late
+            if paused:  # a paused watch sends no pulls, so its source must not time out
                 self._downloads.pop(number, None)
             else:
                 self._advance(watch)
@@ -296,7 +310,7 @@ class WatchCore:
             self._advance(watch)
 
     def connected(self, member: int) -> None:
-        """A member has connected. Each watch pulls from it at its current position."""
+        """Note that a member has connected, and send it a pull for each watch."""
         if member not in self._checker.current:
             return
         self._connected.add(member)
@@ -316,9 +330,9 @@ class WatchCore:
                 self._fetch(watch)
 
     def tick(self) -> None:
-        """Reset the counts of empty pages, and pull from members that were busy or sent too many.
+        """Reset the counts of empty pages, and pull again from busy or throttled members.
 
-        The shell calls this regularly while pages arrive, and while `needs_tick`.
+        Call this regularly while pages arrive, and while `needs_tick` is true.
         """
         self._empty_pages.clear()
         self._throttled.clear()
@@ -331,11 +345,11 @@ class WatchCore:
 
     @property
     def needs_tick(self) -> bool:
-        """True while a watch waits to see whether it can pass a reported compaction."""
+        """True while a watch is waiting to see whether a reported compaction is a false alarm."""
         return any(watch.compaction_ticks for watch in self._watches.values())
 
     def deadline_ms(self) -> int | None:
-        """The time at which the next `poll` matters."""
+        """The time at which the next download times out. Call `poll` then."""
         return min((download.due_ms for download in self._downloads.values()), default=None)
 
     def is_mine(self, member: int, request: bytes) -> bool:
@@ -410,7 +424,10 @@ class WatchCore:
         return member == self._sources.choose(self._connected - self._ignored)
 
     def _restart_if_undecided(self, watch: _Watch) -> None:
-        """Drop answers that decide nothing, if the members that are missing may all be faulty."""
+        """If a quorum has answered without agreeing, drop the answers so that we ask again.
+
+        We cannot wait for the remaining members, because they may all be faulty.
+        """
         download = self._downloads.get(watch.number)
         if download is not None and not download.is_exhausted:
             return
@@ -472,15 +489,16 @@ class WatchCore:
     def _deny(self, watch: _Watch, member: int, message: Rejected) -> None:
         """Count a refusal, and end the watch once all but f members have refused it.
 
-        Fewer refusals may come from lagging members: f+1 others have executed the grant that this
-        client knows of.
+        Fewer refusals are not enough. If the client has just been granted access, only f+1 members
+        may have executed the grant so far. All the other members could still refuse.
         """
         claims = watch.claims[member]
         self._forget(member, claims)
         claims.denial = message
         denials = [other.denial for other in watch.claims.values() if other.denial]
         if len(watch.claims) - len(denials) < self._needed:
-            reason = most_common(denial.reason for denial in denials)  # the last one may be a lie
+            # Take the most common reason, because any single refusal may be a lie.
+            reason = most_common(denial.reason for denial in denials)
             codes = {"internal": Code.INTERNAL, TOO_MANY_WATCHES: Code.RESOURCE_EXHAUSTED}
             code = codes.get(reason, Code.PERMISSION_DENIED)
             self._end(watch, code, message_for(reason, denials) or plain(reason), reason)
@@ -559,8 +577,8 @@ class WatchCore:
             claims = [c for m, c in watch.claims.items() if m not in self._ignored]
             if len(claims) < self._needed:
                 return
-            # The (f+1)-th highest claim: a liar could hide events by claiming that nothing happened
-            # far into the future.
+            # Take the (f+1)-th highest claim. If we took the highest, a liar could hide events by
+            # claiming that nothing happened up to a distant revision.
             quiet = agreed_highest((c.quiet for c in claims), self._needed - 1, 0)
             if quiet > watch.delivered:
                 watch.delivered = quiet
@@ -597,7 +615,7 @@ class WatchCore:
             self._check_compacted(watch)
 
     def _whole_events(self, watch: _Watch, agreed: RevisionEvents) -> bytes | None:
-        """The events that have the agreed hashes. If nobody has sent them, begin to wait."""
+        """Return the events that match the agreed hashes. If they are missing, start a download."""
         download = self._downloads.get(watch.number)
         for member, claims in watch.claims.items():
             if (data := claims.whole_events(agreed)) is not None:
@@ -613,14 +631,18 @@ class WatchCore:
         return None
 
     def _count_download(self, watch: _Watch, member: int, revision: int, size_bytes: int) -> None:
-        """Note that a member has sent an awaited revision, and end the wait if that is enough."""
+        """Count a revision that has arrived, and end the download if enough has arrived."""
         arrived_bytes = watch.downloaded_bytes + watch.claims[member].ahead_bytes
         watch.downloaded_bytes += size_bytes
         if revision >= watch.due_revision or watch.downloaded_bytes >= DOWNLOAD_BYTES:
             self._downloads.pop(watch.number).finish(member, arrived_bytes)
 
     def _settle(self, watch: _Watch, revision: int, data: bytes | None) -> None:
-        """Check claims against the agreed history: no events before `revision`, then `data`."""
+        """Compare each member's claims with the agreed history, to detect lies.
+
+        The agreed history has no new events before `revision`. `data` holds the hashed events of
+        `revision` itself, or is None if that revision has no events either.
+        """
         self._checker.history.advance(revision)
         watch.resumes = True
         if revision >= watch.due_revision:
@@ -646,7 +668,7 @@ class WatchCore:
         """Cancel a watch if f+1 members report that its position is compacted."""
         honest = (c for m, c in watch.claims.items() if m not in self._ignored)
         compactions = [c.compact_revision for c in honest]
-        # The (f+1)-th highest: f liars alone must not be able to cancel a watch.
+        # Take the (f+1)-th highest report, so that f liars alone cannot cancel a watch.
         compact_revision = agreed_highest(compactions, self._needed - 1, 0)
         if compact_revision <= watch.delivered + 1:
             watch.compaction_ticks = 0
@@ -667,7 +689,7 @@ class WatchCore:
 
 
 def _is_late(watch: _Watch, claims: _Claims, page: Page) -> bool:
-    """True if a page covers only what others have confirmed. It is dropped without a check."""
+    """True if a page covers only revisions that are already delivered, so it can be dropped."""
     is_awaited = claims.prompt_at and watch.heard is not None
     is_plain = not (page.compact_revision or is_awaited or claims.part)
     return is_plain and claims.after < page.upto <= (watch.delivered, LAST)
@@ -676,7 +698,7 @@ def _is_late(watch: _Watch, claims: _Claims, page: Page) -> bool:
 def _page_problem(
     watch: _Watch, claims: _Claims, page: Page, events: tuple[WatchEvent, ...]
 ) -> str | None:
-    """Why an honest member cannot have signed these events as an answer to its pull."""
+    """Describe why this page cannot come from an honest member. None if the page is plausible."""
     if page.upto < claims.after:
         return "sent less than was requested"
     after_revision, sub = claims.after
