@@ -1,7 +1,7 @@
 """The queues and rate limits with which DWCP shares resources fairly (docs/design/limits.md).
 
-They do no I/O and read no clock, so the engine and the simulator can use them too. Applications
-don't need this package.
+They do no I/O and never read the clock, so the consensus engine and the simulator can use them too.
+Applications don't need this package.
 """
 
 from dwcp.limits.allowance import Allowance

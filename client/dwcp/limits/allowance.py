@@ -1,8 +1,8 @@
 """A rate limit for each owner, such as a client or an address: a token bucket that allows debt.
 
-Instead of counting tokens, it stores the time at which an owner's use will be paid off. An owner is
-in debt while that time is more than one burst ahead. For example, with `per_s=10` and `burst=20`, a
-cost of 50 is paid off after 5 s. The burst covers 2 s of that, so the owner must wait for 3 s.
+Instead of counting tokens, the limit stores the time at which an owner's usage will be paid off.
+For example, take `per_s=10` and `burst=20`. A cost of 50 is paid off after 5 s. The burst covers
+20 units, or 2 s. So the owner is *in debt* for 3 s, and must wait that long.
 """
 
 from __future__ import annotations
@@ -16,15 +16,17 @@ K = TypeVar("K", bound=Hashable)
 
 
 class Allowance(Generic[K]):
-    """Each owner may use `burst` at once, and `per_s` in each second after that.
+    """Each owner may use `burst` units at once, and `per_s` units per second after that.
 
     The caller chooses the unit, such as bytes or seconds of processor time, and passes a monotonic
-    time. An owner without debt may do one more thing of any size, so nothing is too large to ever
-    pass, and a cost can be charged after it was measured.
+    time. An owner without debt may start one more operation, no matter how much it costs. So even
+    an operation larger than `burst` can run, and the caller can charge the cost afterwards.
 
-    With `is_shared`, the owners that were recently charged get equal parts of `per_s` and `burst`.
-    Debt beyond `wait_ms_max` is forgiven. To save memory, an owner is forgotten once its use has
-    been paid off for `idle_ms`, or for the time of one burst if that is longer.
+    With `is_shared`, all recently active owners share `per_s` and `burst` equally.
+    No owner has to wait longer than `wait_ms_max`: any further debt is forgiven.
+
+    To save memory, an owner is forgotten `idle_ms` after its usage was paid off. `idle_ms` is
+    raised to at least the time that it takes to pay off one burst.
     """
 
     def __init__(
@@ -42,7 +44,7 @@ class Allowance(Generic[K]):
         self._is_shared = is_shared
         self._wait_ms_max = wait_ms_max
         self._paid_ms: OrderedDict[K, float] = OrderedDict()
-        """The time at which each owner's use is paid off."""
+        """The time at which each owner's usage is paid off."""
 
     def __len__(self) -> int:
         """The number of owners that were recently charged."""

@@ -1,10 +1,13 @@
-"""Flow control for what a member sends to a member or client (docs/design/limits.md).
+"""Flow control for the messages that a cluster member sends to another member or to a client.
 
-Small messages are written at once. Large ones wait in a queue, and leave in parts. The receiver
-confirms each part with a receipt, and only a window of bytes may be unconfirmed. So the buffers of
-the kernel, of proxies and of routers stay almost empty, and a vote waits behind little data.
+Without it, large messages would fill the buffers of the kernel, of proxies and of routers. An
+urgent message, such as a vote, would have to wait behind all that data (docs/design/limits.md).
 
-This module does no I/O and reads no clock, so the simulator uses it too.
+Small messages are written at once. Large messages wait in a queue, and are sent in parts. The
+receiver confirms each part with a *receipt*. As in TCP, a *window* limits how many bytes may be
+unconfirmed, so the buffers stay almost empty. An encoded message is called a *frame*.
+
+This module does no I/O and never reads the clock, so the simulator can use it too.
 """
 
 from __future__ import annotations
@@ -21,15 +24,21 @@ PART_BYTES: Final = 32 * 1024
 QUEUE_FRAMES_MAX: Final = 4096
 QUEUE_BYTES_MAX: Final = 2 * MAX_FRAME_BYTES
 QUEUE_MS_MAX: Final = 15_000
-"""A frame that has waited this long is dropped, because members refuse old proposals."""
+"""A frame is dropped after waiting this long. Members would refuse such an old proposal anyway."""
 SHORT_QUEUE_BYTES: Final = 4 * PART_BYTES
-"""A queue this short never expires while connected. Dropping it would cost more than it saves."""
+"""Frames do not expire while the connection is up and the queue has at most this size.
+
+Dropping so little data would cost more than sending it.
+"""
 PAUSE_MS_MAX: Final = transfer_ms(4 * PART_BYTES)
-"""The longest pause within a transfer. TCP stands still for seconds if it loses a packet twice."""
+"""The longest expected pause in a transfer. TCP stalls for seconds if it loses a packet twice."""
 RECONNECT_BYTES_MAX: Final = 512 * 1024
-"""A new connection begins with at most this much of the queue."""
+"""After a reconnect, the oldest frames are dropped until the queue has at most this size."""
 BUFFERED_MS: Final = 100
-"""The window holds one part, plus what the link carries in a round trip and this extra time."""
+"""The target for the time that data spends in network buffers.
+
+The window tends towards: PART_BYTES + the link's rate * (round trip + BUFFERED_MS).
+"""
 
 PART: Final = b"\0"
 LAST_PART: Final = b"\1"
@@ -39,18 +48,20 @@ _MARKS: Final = (PART, LAST_PART, LAST_OF_QUEUE)
 
 
 class Channel:
-    """The sending end. `spare` returns a frame of low priority, if there is one.
+    """The sending end. When the queue is empty, it asks `spare` for a frame of low priority.
 
     Invariants:
 
-    - Proposals and large frames keep their order. Other frames overtake them only while they wait.
-    - A frame is not queued again until it is confirmed or dropped, or the connection was lost.
-    - A peer that confirms late or falsely changes only its own window.
+    - Large frames and frames with `is_ordered` (a leader's proposals) keep their order. Other
+      frames skip the queue, but never overtake a frame that has been written completely.
+    - A duplicate of a frame is ignored while the original is queued or unconfirmed. After a
+      reconnect, unconfirmed frames can be queued again.
+    - If a peer sends late or false receipts, only the window for that peer is affected.
     """
 
     _queue_ms_max: float = QUEUE_MS_MAX
     _head_bytes: int | None = None
-    """Frames that begin with this many equal bytes are copies. None compares all bytes."""
+    """How many leading bytes are compared to detect a duplicate frame. None means all bytes."""
     _parts_per_window = inf
 
     def __init__(self, spare: Callable[[], bytes | None], on_drop: Callable[[int], None]) -> None:
@@ -63,7 +74,8 @@ class Channel:
     def connect(self, write: Callable[[bytes], object] | None) -> None:
         """Switch to a new connection, or to None. Data sent on the old connection may be lost."""
         self._write = write
-        # Proposals behind a lost one are useless, and the peer fetches them anyway.
+        # If a proposal was lost, the peer cannot use the later proposals and will fetch them again.
+        # So a long queue is not worth sending.
         while self._queue_bytes > RECONNECT_BYTES_MAX:
             self._pop()
             self._on_drop(1)
@@ -71,7 +83,10 @@ class Channel:
         self._frame = b""
         self._offset = 0
         self._parts: deque[tuple[float, int, bytes]] = deque()
-        """Each unconfirmed part: when it left, `_sent_bytes` then, and the frame that it ends."""
+        """A tuple (send time, `_sent_bytes` at that time, head) for each unconfirmed part.
+
+        For the last part of a frame, the head identifies that frame. For other parts it is empty.
+        """
         self._sent_bytes = 0
         self._marked_bytes = 0
         """`_sent_bytes` after the last part that needs a receipt."""
@@ -82,7 +97,7 @@ class Channel:
 
     @property
     def is_busy(self) -> bool:
-        """True while frames that were `put` wait for the link, or for their last receipt."""
+        """True while the connection is up and any frame from the queue is unsent or unconfirmed."""
         return self._write is not None and bool(self._under_way)
 
     @property
@@ -113,7 +128,8 @@ class Channel:
         took_ms = now_ms - sent_ms
         window = self._window_bytes
         self._round_trip_ms = min(self._round_trip_ms, took_ms)
-        # As in TCP Vegas, the extra part gives connections that share a link equal rates.
+        # Each connection may buffer one extra part. As in TCP Vegas, this makes the connections
+        # on a shared link converge to the same rate.
         if (window - PART_BYTES) * took_ms > window * (self._round_trip_ms + BUFFERED_MS):
             self._window_bytes = max(2 * PART_BYTES, window - self._part_bytes // 2)
         elif 2 * (self._sent_bytes - self._confirmed_bytes + PART_BYTES) >= window:
@@ -161,8 +177,9 @@ class Channel:
             self._offset = 0
         if len(frame) <= PART_BYTES and self._sent_bytes - self._marked_bytes < PART_BYTES:
             self._under_way.discard(head)
-            return frame  # small frames share the receipt of a later one
-        # The route may have changed. Only an idle connection shows its round trip without a queue.
+            return frame  # the receipt for a later frame also confirms this small frame
+        # Measure the round trip again from time to time, because the route may have changed. Do so
+        # only while the connection is idle, so that the result includes no queueing delay.
         if not self._parts and now_ms - self._measured_ms > QUEUE_MS_MAX:
             self._round_trip_ms = inf
             self._measured_ms = now_ms
@@ -179,13 +196,14 @@ class ClientChannel(Channel):
     """A channel for the answers to a client."""
 
     _queue_ms_max = inf  # only the client knows its deadlines
-    # The first bytes identify the request. The rest can differ if a repeat has a newer proof.
+    # The first bytes of an answer identify the request. Compare only those, because a repeated
+    # answer can carry a newer proof.
     _head_bytes = 96
     # Use larger parts on a fast link. Otherwise large reads would spend their time on receipts.
     _parts_per_window = 8
 
     def carries(self, request: bytes) -> bool:
-        """True if an answer to the request with this digest waits for the link or its receipt."""
+        """True if an answer to this request is queued or unconfirmed. `request` is a digest."""
         return any(request in head for head in self._under_way)
 
 
@@ -202,7 +220,7 @@ class Assembler:
     def take(self, frame: bytes, now_ms: float) -> bytes | None:
         """Return the message that this frame completes, if any.
 
-        An invalid part is returned as it is, and is then refused like any malformed message.
+        An invalid part is returned unchanged. The caller then refuses it as a malformed message.
         """
         mark = frame[:1]
         size_bytes = self._size_bytes + len(frame) - 1
@@ -215,7 +233,7 @@ class Assembler:
         if mark == LAST_OF_QUEUE:
             self.busy_until_ms = -inf
         else:
-            # Parts that came early pay for a pause, so the average rate decides.
+            # Each part extends the deadline. So a sender that was fast may pause for a while.
             earned_ms = max(self.busy_until_ms, now_ms) + transfer_ms(PART_BYTES)
             self.busy_until_ms = min(earned_ms, now_ms + PAUSE_MS_MAX)
         if mark == PART:

@@ -1,7 +1,8 @@
 """A queue in which owners, such as clients, take turns, so that a busy owner cannot starve others.
 
-This is start-time fair queueing (Goyal, Vin and Cheng 1996). Each owner has a line of items and a
-count of what it has used. A new owner starts with the count of the owner that was served last.
+This is start-time fair queueing (Goyal, Vin and Cheng 1996). Each owner has its own line of items,
+and a counter for its *usage*: the total cost of its items that were served. The owner with the
+lowest usage is served next. A new owner starts at the usage of the most recently served owner.
 """
 
 from __future__ import annotations
@@ -16,21 +17,21 @@ V = TypeVar("V")
 
 
 class FairQueue(Generic[K, V]):
-    """Items in order for each owner. The next one belongs to the owner that has used the least.
+    """A fair queue of items. The items of one owner keep their order.
 
-    The caller chooses the unit of use, such as turns, bytes or processor time. An idle owner earns
-    no credit, and all counts are reset when an item is added to an empty queue. The queue has no
+    The caller chooses the unit of cost, such as turns, bytes or processor time. An idle owner earns
+    no credit, and all counters are reset when an item is added to an empty queue. The queue has no
     size limit, because only the caller knows how to refuse an item.
     """
 
     def __init__(self) -> None:
         self.lines: dict[K, deque[V]] = {}
-        """The items of each owner that has any. Only this class changes them."""
+        """The waiting items, by owner. No line is empty. Callers must not change this."""
         self._used: dict[K, float] = {}
         self._heap: list[tuple[float, int, K]] = []
-        """A (use, ticket, owner) for each owner. After a `charge`, `peek` updates the entry."""
+        """A tuple (usage, ticket, owner) for each owner. `peek` updates outdated usages."""
         self._level = 0.0
-        """The use with which a new owner starts."""
+        """The usage with which a new owner starts."""
         self._tickets = 0
         self._count = 0
 
@@ -38,7 +39,7 @@ class FairQueue(Generic[K, V]):
         return self._count
 
     def put(self, owner: K, item: V, *, is_urgent: bool = False) -> None:
-        """Add an item after the owner's others, or before them if it is urgent."""
+        """Add an item at the end of its owner's line, or at the front if the item is urgent."""
         if not self._count:
             self._used.clear()
             self._heap.clear()
@@ -59,25 +60,25 @@ class FairQueue(Generic[K, V]):
                 self._level = used
                 return owner, self.lines[owner][0]
             else:
-                # Forget an idle owner only when its turn comes. Otherwise it could reset its use
+                # Forget an idle owner only when its turn comes. Otherwise it could reset its usage
                 # by queueing one item at a time.
                 heappop(self._heap)
                 del self._used[owner]
 
     def pop(self, cost: float = 1) -> tuple[K, V]:
-        """Remove what `peek` returns, and charge its owner."""
+        """Remove and return the next item with its owner. Adds `cost` to the owner's usage."""
         owner, item = self.peek()
         self.remove(owner, item)
         self.charge(owner, cost)
         return owner, item
 
     def charge(self, owner: K, cost: float) -> None:
-        """Count what an owner has used, for example when the cost of its last item is known."""
+        """Add to an owner's usage. This is useful if a cost is known only after `pop`."""
         if owner in self._used:
             self._used[owner] += cost
 
     def remove(self, owner: K, item: V) -> None:
-        """Remove a waiting item. This takes longer the further back it is in the owner's line."""
+        """Remove a waiting item. This does a linear search from the front of the owner's line."""
         line = self.lines[owner]
         line.remove(item)
         self._count -= 1

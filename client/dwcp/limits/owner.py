@@ -6,12 +6,14 @@ from typing import Literal, NamedTuple
 
 
 class Owner(NamedTuple):
-    """A party with its own turn in queues and its own allowance.
+    """A party that gets its own turn in queues, and its own rate limit.
 
-    Nobody may get a larger share by creating more names. So all sessions of a client count as that
-    client, and all clients of a site (an organization in a shared cluster) count as that site.
-    A gateway is one client, and divides its share among its users. A caller that has not
-    authenticated is identified by its address.
+    Creating more sessions or clients must not give anybody a larger share. So all sessions of a
+    client have the same owner. If several organizations (*sites*) share a cluster, all clients of
+    a site have the same owner too.
+
+    A gateway is one client, and divides its share among its users. An unauthenticated caller is
+    identified by its address.
     """
 
     kind: Literal["site", "client", "user", "member", "address"]

@@ -11,8 +11,8 @@ TLS_RECORD_BYTES = 16 * 1024
 def transfer_ms(size: int) -> int:
     """The time in which the slowest supported connection carries `size` bytes.
 
-    Add it to a timeout for the bytes that we have sent, and for those that have really arrived.
-    Never count bytes that the other party only announces. A liar that trickles then runs out of
-    time, and one that sends at full speed runs into the limit on the size.
+    Use this to extend a timeout. Count only bytes that you have sent or actually received, never a
+    size that the other party has announced. A malicious party then cannot keep you waiting forever:
+    if it sends slowly, it hits the timeout, and if it sends quickly, it hits your size limit.
     """
     return size * 1000 // SLOWEST_LINK_BYTES_PER_S
